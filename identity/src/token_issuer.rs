@@ -58,7 +58,24 @@ const GITHUB: PlatformClaims = PlatformClaims {
         "runner_environment",
         "workflow_ref",
     ],
-    named: Some(("event_name", &["pull_request"])),
+    // All but those of pull requests run on the default branch, so `ref` does not keep them out. Checks, statuses and
+    // `workflow_run` can follow from an outsider's pull request; `gollum` is a change to the wiki.
+    named: Some((
+        "event_name",
+        &[
+            "check_run",
+            "check_suite",
+            "discussion",
+            "fork",
+            "gollum",
+            "issue_comment",
+            "issues",
+            "pull_request",
+            "status",
+            "watch",
+            "workflow_run",
+        ],
+    )),
 };
 
 const GITLAB: PlatformClaims = PlatformClaims {
@@ -481,6 +498,39 @@ mod tests {
             &selectors(&["github:ref:main"]),
             &selectors(&["github:ref:main"])
         ));
+    }
+
+    #[test]
+    fn what_an_outsider_starts_on_the_default_branch_counts_only_for_entries_that_name_it() {
+        let platform = TokenPlatform::GitHub;
+        let token = |event: &str| {
+            let claims =
+                json!({ "repository_id": "7", "ref": "refs/heads/main", "event_name": event });
+            shown(&platform, claims)
+        };
+        let (repository, branch) = ("github:repository_id:7", "github:ref:refs/heads/main");
+        let plain = selectors(&[repository, branch]);
+        for event in [
+            "check_run",
+            "check_suite",
+            "discussion",
+            "discussion_comment",
+            "fork",
+            "gollum",
+            "issue_comment",
+            "issues",
+            "status",
+            "watch",
+            "workflow_run",
+        ] {
+            assert!(!platform.admits(&plain, &token(event)), "{event}");
+            let named = format!("github:event_name:{event}");
+            let naming = selectors(&[repository, branch, named.as_str()]);
+            assert!(platform.admits(&naming, &token(event)), "{event}");
+        }
+        for event in ["push", "release", "schedule", "workflow_dispatch"] {
+            assert!(platform.admits(&plain, &token(event)), "{event}");
+        }
     }
 
     #[test]
