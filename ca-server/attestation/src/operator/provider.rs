@@ -15,6 +15,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::web::WebClient;
+use mintmark_runtime::network::PublicNetwork;
 use serde::Deserialize;
 use thiserror::Error;
 use tokio::time::Instant;
@@ -226,7 +227,7 @@ impl OidcProvider {
         let place: WebAddress = place
             .parse()
             .map_err(|error| nonsense(format!("its own address {error}")))?;
-        let document = self.get(issuer, &place).await?;
+        let document = self.get(issuer, &place, &place).await?;
         let document: DiscoveryDocument =
             serde_json::from_slice(&document).map_err(|error| nonsense(error.to_string()))?;
         if document.issuer != issuer {
@@ -249,7 +250,7 @@ impl OidcProvider {
                 "its jwks_uri {keys} leads into a private network; an admin can give its keys instead: `mintmark issuer add --keys FILE`"
             )));
         }
-        let keys = self.get(issuer, &keys).await?;
+        let keys = self.get(issuer, &place, &keys).await?;
         let keys =
             ProviderKeys::parse(&keys).map_err(|error| nonsense(describe_with_causes(&error)))?;
         Ok(ProviderMetadata {
@@ -262,8 +263,20 @@ impl OidcProvider {
         })
     }
 
-    async fn get(&self, issuer: &str, address: &WebAddress) -> Result<Bytes, ProviderError> {
-        let why = match self.web.get(address).await {
+    /// Reads a document at `address` for the issuer that describes itself at `home`.
+    async fn get(
+        &self,
+        issuer: &str,
+        home: &WebAddress,
+        address: &WebAddress,
+    ) -> Result<Bytes, ProviderError> {
+        let mut web = self.web.clone();
+        // An admin chose the issuer's host. The issuer chose any other, and its name may resolve to a private address.
+        let is_elsewhere = address.place().host() != home.place().host();
+        if self.provider_use == ProviderUse::ProgramTokens && is_elsewhere {
+            web.host.network = Arc::new(PublicNetwork(Arc::clone(&self.web.host.network)));
+        }
+        let why = match web.get(address).await {
             Ok(answer) if answer.status() == StatusCode::OK => return Ok(answer.into_body()),
             Ok(answer) => format!("{address} answers {}", answer.status()),
             Err(error) => describe_with_causes(&error),
@@ -274,7 +287,7 @@ impl OidcProvider {
 }
 
 /// Whether an issuer at `issuer` can have its keys there. It must not lead a server to what only the server reaches, and
-/// addresses of that are mostly numbers.
+/// addresses of that are mostly numbers. This judges only the text; what a name resolves to is checked when connecting.
 fn may_have_keys_at(issuer: &WebAddress, keys: &WebAddress) -> bool {
     let (own, other) = (issuer.place().host(), keys.place().host());
     let is_number = other.parse::<std::net::IpAddr>().is_ok();
@@ -285,7 +298,35 @@ fn may_have_keys_at(issuer: &WebAddress, keys: &WebAddress) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use mintmark_runtime::testing::{FakeIdentityProvider, MemoryNetwork};
+
     use super::*;
+
+    /// An issuer on a network in memory, and how a server knows it.
+    async fn issuer_and_provider() -> (FakeIdentityProvider, OidcProvider) {
+        let host = Host {
+            network: Arc::new(MemoryNetwork::new()),
+            ..Host::os()
+        };
+        let fake = FakeIdentityProvider::start(&host, "127.0.0.1:9000").await;
+        (fake, OidcProvider::for_program_tokens(&host))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_on_another_host_are_read_only_at_a_public_address() {
+        let (fake, provider) = issuer_and_provider().await;
+        let home: WebAddress = fake.issuer.parse().unwrap();
+        // The same server under another name.
+        let elsewhere: WebAddress = "http://localhost:9000/keys".parse().unwrap();
+        let refused = provider.get(&fake.issuer, &home, &elsewhere).await;
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("private network"), "{refused}");
+        assert_eq!(fake.behaviour().keys_asked, 0);
+
+        // Its own host is private too, but an admin chose it.
+        provider.known(&fake.issuer).await.unwrap();
+        assert_eq!(fake.behaviour().keys_asked, 1);
+    }
 
     #[test]
     fn an_issuer_leads_to_no_private_address_but_its_own() {
