@@ -26,6 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 256 * 1024;
 /// How long an answer is used before the provider is asked again.
 const KNOWN_FOR: Duration = Duration::from_secs(3600);
+/// How long an answer is used while the provider cannot be asked: it may have withdrawn a key since.
+const KNOWN_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Between two questions that tokens with unknown keys cause.
 const REFRESH_PAUSE: Duration = Duration::from_secs(60);
 /// Between two questions while the provider does not answer.
@@ -151,13 +153,16 @@ impl OidcProvider {
     /// What is known of this issuer; it is asked when that is nothing, or too old.
     ///
     /// # Errors
-    /// When nothing is known, and it cannot be asked.
+    /// When it cannot be asked, and has not answered within the last day.
     pub async fn known(&self, issuer: &str) -> Result<Arc<ProviderMetadata>, ProviderError> {
         let known = self.kept(issuer);
         match known {
             Some(known) if known.asked_at.elapsed() < KNOWN_FOR => Ok(known),
-            // While it is down, the keys of an hour ago are as good as they were.
-            Some(known) => Ok(self.ask(issuer, KNOWN_FOR).await.unwrap_or(known)),
+            Some(known) => match self.ask(issuer, KNOWN_FOR).await {
+                // A short outage must not stop everybody whose key is known.
+                Err(_) if known.asked_at.elapsed() < KNOWN_FOR_MAX => Ok(known),
+                asked => asked,
+            },
             None => self.ask(issuer, Duration::ZERO).await,
         }
     }
@@ -326,6 +331,27 @@ mod tests {
         // Its own host is private too, but an admin chose it.
         provider.known(&fake.issuer).await.unwrap();
         assert_eq!(fake.behaviour().keys_asked, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_of_an_issuer_that_is_down_count_for_a_day_and_no_longer() {
+        let (fake, provider) = issuer_and_provider().await;
+        let first = provider.known(&fake.issuer).await.unwrap();
+        fake.behaviour().is_down = true;
+        tokio::time::advance(Duration::from_secs(23 * 3600)).await;
+        let kept = provider.known(&fake.issuer).await.unwrap();
+        assert!(Arc::ptr_eq(&first, &kept));
+
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        let refused = provider.known(&fake.issuer).await.unwrap_err();
+        assert!(matches!(refused, ProviderError::Unreachable { .. }));
+
+        // It is asked again after the short pause, and no sooner.
+        fake.behaviour().is_down = false;
+        provider.known(&fake.issuer).await.unwrap_err();
+        tokio::time::advance(RETRY_PAUSE).await;
+        provider.known(&fake.issuer).await.unwrap();
+        assert_eq!(fake.behaviour().keys_asked, 2);
     }
 
     #[test]
