@@ -1,7 +1,8 @@
 //! An identity provider, or another issuer of tokens: where it is asked, and by which keys it signs.
 //!
-//! Always: what it publishes is kept, so that signing in does not wait for it each time; it is asked at most once a minute,
-//! whatever strangers show; its answers are bounded in size and time. One that says to be another is not believed.
+//! Always: what it publishes is kept, so that signing in does not wait for it each time; whatever strangers show, it is asked
+//! no sooner than a minute after a good answer, and five seconds after a failure; its answers are bounded in size and time, and
+//! are used for a day at most. One that says to be another is not believed.
 //!
 //! Not here: what its tokens say (`oidc`).
 
