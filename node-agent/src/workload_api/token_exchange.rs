@@ -13,7 +13,10 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use http::{HeaderMap, StatusCode, header::CACHE_CONTROL};
+use http::{
+    HeaderMap, StatusCode,
+    header::{CACHE_CONTROL, PRAGMA},
+};
 use mintmark_identity::{spiffe_id::SpiffeId, svid::jwt::Audience};
 use serde_json::json;
 use tonic::{Code, Extensions, Status, metadata::MetadataMap};
@@ -43,7 +46,8 @@ async fn answer_token_request(State(local_api): State<LocalApi>, request: Reques
         Err(refused) => refused.into_response(),
     };
     // Section 2.2.1, and RFC 6749 section 5.1.
-    ([(CACHE_CONTROL, "no-store")], answer).into_response()
+    let headers = [(CACHE_CONTROL, "no-store"), (PRAGMA, "no-cache")];
+    (headers, answer).into_response()
 }
 
 async fn exchange_token(
@@ -113,8 +117,9 @@ impl TokenExchange {
             }
             None => return Err(invalid("grant_type is missing; send a form")),
         }
-        if take("actor_token").is_some() {
-            let text = "the agent sees which program asks: leave out actor_token";
+        if take("actor_token").is_some() || take("actor_token_type").is_some() {
+            let text =
+                "the agent sees which program asks: leave out actor_token and actor_token_type";
             return Err(invalid(text));
         }
         if take("scope").is_some() {
@@ -132,6 +137,10 @@ impl TokenExchange {
         let person = SpiffeId::parse(&person)
             .map_err(|error| invalid(&format!("subject_token is no SPIFFE ID: {error}")))?;
         let audience = match (take("audience"), take("resource")) {
+            (None, Some(resource)) if !is_absolute_uri(&resource) => {
+                let text = "resource must be an absolute URI without a fragment; send other names as audience";
+                return Err(TokenError::new("invalid_target", text));
+            }
             (Some(audience), None) | (None, Some(audience)) => audience.into_owned(),
             _ => return Err(TokenError::one_audience()),
         };
@@ -139,6 +148,23 @@ impl TokenExchange {
             .map_err(|error| TokenError::new("invalid_target", &error.to_string()))?;
         Ok(Self { person, audience })
     }
+}
+
+/// Whether a text has a scheme, only the characters of a URI, and no fragment (RFC 3986 section 4.3).
+fn is_absolute_uri(text: &str) -> bool {
+    let Some((scheme, rest)) = text.split_once(':') else {
+        return false;
+    };
+    let has_only = |part: &str, signs: &str| {
+        part.chars()
+            .all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+    };
+    let begins_with_two_hex_digits =
+        |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+        && has_only(scheme, "+-.")
+        && has_only(rest, "-._~:/?[]@!$&'()*+,;=%")
+        && rest.split('%').skip(1).all(begins_with_two_hex_digits)
 }
 
 /// Why there is no token, as RFC 6749 section 5.2 has it.

@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, StatusCode, header::CACHE_CONTROL};
+use http::{
+    Request, StatusCode,
+    header::{CACHE_CONTROL, PRAGMA},
+};
 use mintmark_runtime::{Host, dial::DialTarget, http::client::HttpClient};
 use serde_json::{Value, json};
 
@@ -52,6 +55,7 @@ async fn send(bed: &Bed, request: Request<Bytes>) -> (StatusCode, Value) {
     };
     let answer = client.send(request).await.unwrap();
     assert_eq!(answer.headers()[CACHE_CONTROL], "no-store");
+    assert_eq!(answer.headers()[PRAGMA], "no-cache");
     let body = serde_json::from_slice(answer.body()).unwrap();
     (answer.status(), body)
 }
@@ -143,6 +147,7 @@ async fn requests_that_are_not_right_are_refused_with_the_reason() {
         (and("resource", "https://chat"), "invalid_target"),
         (and("scope", "all"), "invalid_scope"),
         (and("actor_token", "x"), "invalid_request"),
+        (and("actor_token_type", SPIFFE_ID), "invalid_request"),
         (and("grant_type", GRANT), "invalid_request"),
         (
             and(
@@ -166,6 +171,37 @@ async fn requests_that_are_not_right_are_refused_with_the_reason() {
     by_resource.retain(|(name, _)| *name != "audience");
     by_resource.push(("resource", "https://mail.example.org".to_owned()));
     assert_eq!(send(&bed, form(&by_resource)).await.0, StatusCode::OK);
+}
+
+#[tokio::test]
+async fn a_resource_is_an_absolute_uri_without_a_fragment() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    bed.world.with(|inner| inner.delegating.insert(person()));
+    let _agent = bed.start().await;
+    let for_resource = |resource: &str| {
+        let mut parameters = parameters();
+        parameters.retain(|(name, _)| *name != "audience");
+        parameters.push(("resource", resource.to_owned()));
+        form(&parameters)
+    };
+    for resource in [
+        "mail",
+        "/mail:1",
+        "://mail",
+        "1a://mail",
+        "https://mail.example.org/#inbox",
+        "https://mail.example.org/a b",
+        "https://mail.example.org/%2",
+    ] {
+        let (error, why) = refusal(&bed, for_resource(resource)).await;
+        assert_eq!(error, "invalid_target", "{resource}: {why}");
+        assert!(why.contains("absolute URI"), "{resource}: {why}");
+    }
+    for resource in ["urn:example:mail", "https://mail.example.org/a%20b?c=d"] {
+        let (status, answer) = send(&bed, for_resource(resource)).await;
+        assert_eq!(status, StatusCode::OK, "{resource}: {answer}");
+    }
 }
 
 #[tokio::test]
