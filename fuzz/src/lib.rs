@@ -9,6 +9,7 @@ use std::time::Duration;
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::hybrid::pretbs::{pre_tbs, without_alternative_signature};
+use mintmark_identity::id_token::{ExpectedToken, IdToken, ProviderKeys, claimed_issuer};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -100,6 +101,40 @@ pub fn jwt_svid(data: &[u8]) {
     if let Ok(svid) = UnverifiedJwtSvid::parse(text) {
         assert!(svid.spiffe_id.has_path() && !svid.kid.is_empty());
         assert_eq!(text.matches('.').count(), 2);
+    }
+}
+
+/// No ID token verifies but the one good token that the issuer signed, and no key set changes what it says; nothing panics.
+pub fn id_token(data: &[u8]) {
+    const ISSUER: &str = "https://ci.example.org";
+    const KEYS: &[u8] = include_bytes!("../seeds/id_token/keys");
+    const SIGNED: &str = include_str!("../seeds/id_token/signed");
+    let now = Timestamp::from_unix_secs(1_800_000_000);
+    let expected = ExpectedToken {
+        issuer: ISSUER,
+        client_id: "a",
+    };
+    let Ok(keys) = ProviderKeys::parse(KEYS) else {
+        panic!("the seeds are good");
+    };
+    let Ok(good) = IdToken::verify(SIGNED, &keys, expected, now) else {
+        panic!("the seeds are good");
+    };
+    if let Ok(other_keys) = ProviderKeys::parse(data)
+        && let Ok(token) = IdToken::verify(SIGNED, &other_keys, expected, now)
+    {
+        assert_eq!(token, good);
+    }
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
+    let claimed = claimed_issuer(text);
+    let of_person = IdToken::verify(text, &keys, expected, now);
+    let of_program = IdToken::verify_of_program(text, &keys, ISSUER, "a", now);
+    assert_eq!(of_person.is_ok(), of_program.is_ok());
+    for token in [of_person, of_program].into_iter().flatten() {
+        assert_eq!(token, good);
+        assert_eq!(claimed.as_deref(), Some(ISSUER));
     }
 }
 

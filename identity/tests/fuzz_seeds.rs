@@ -86,6 +86,11 @@ fn jwt_svids_keep_their_property() {
 }
 
 #[test]
+fn id_tokens_and_their_keys_keep_their_property() {
+    check("id_token", properties::id_token);
+}
+
+#[test]
 fn certificates_keep_their_property() {
     check("x509_svid", properties::x509_svid);
 }
