@@ -137,7 +137,7 @@ fn openbao_accepts_the_identity_that_it_was_set_up_for_and_no_other() {
         (file, fetched["spiffe_id"].as_str().unwrap().to_owned())
     };
     let (token, id) = fetch("openbao");
-    let name = id.rsplit('/').next().unwrap();
+    let name = id.splitn(4, '/').nth(3).unwrap().replace('/', "-");
     let text = instructions(&cluster, &id);
     bao.set_up(&text.replace(&format!("role/{name} "), "role/web "));
 

@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 use serde::Serialize;
 
 use self::relying_parties::TrustFacts;
-pub use self::relying_parties::{GOOGLE_SUBJECT_MAX, RelyingParty};
+pub use self::relying_parties::{GOOGLE_SUBJECT_MAX, RelyingParty, role_name};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -126,6 +126,25 @@ fn warnings(service: RelyingParty, facts: &TrustFacts<'_>, settings: &Settings) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_role_is_named_after_the_whole_path() {
+        for (subject, role) in [
+            ("spiffe://example.org/web", "role/web "),
+            ("spiffe://example.org/a/web", "role/a-web "),
+            ("spiffe://example.org/b/c/web", "role/b-c-web "),
+        ] {
+            let facts = TrustFacts {
+                issuer: "https://id.example.org",
+                subject,
+                audience: "a",
+            };
+            for service in [RelyingParty::Openbao, RelyingParty::Aws] {
+                let text = service.instructions(&facts);
+                assert!(text.contains(role), "{text}");
+            }
+        }
+    }
 
     #[test]
     fn whoever_will_be_refused_hears_it_before() {

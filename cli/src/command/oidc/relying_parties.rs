@@ -100,7 +100,7 @@ impl RelyingParty {
             Self::Anthropic => ANTHROPIC,
         };
         let provider = facts.issuer.split_once("://").map_or("", |(_, rest)| rest);
-        let name = facts.subject.rsplit('/').next().unwrap_or_default();
+        let name = role_name(facts.subject);
         let domain = facts.subject.split('/').nth(2).unwrap_or_default();
         let realm = facts.audience.rsplit('/').next().unwrap_or_default();
         template
@@ -108,10 +108,17 @@ impl RelyingParty {
             .replace("{provider}", provider)
             .replace("{subject}", facts.subject)
             .replace("{audience}", facts.audience)
-            .replace("{name}", name)
+            .replace("{name}", &name)
             .replace("{domain}", domain)
             .replace("{realm}", realm)
     }
+}
+
+/// What a service calls the role or client of a SPIFFE ID: `a-web` for the path `/a/web`. With only the last part of the
+/// path, setting up `/b/web` would replace the role of `/a/web`.
+pub fn role_name(spiffe_id: &str) -> String {
+    let path = spiffe_id.splitn(4, '/').nth(3).unwrap_or_default();
+    path.replace('/', "-")
 }
 
 const AWS: &str = r#"# Once for each AWS account: trust the issuer.

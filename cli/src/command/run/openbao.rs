@@ -23,6 +23,7 @@ use mintmark_runtime::tls::web::WebTrust;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use crate::command::oidc::role_name;
 use crate::command::x509::inspect::read_certificates;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -50,7 +51,7 @@ pub struct OpenBaoArgs {
     /// Where the server trusts this cluster, as `mintmark oidc setup openbao` configures it.
     #[arg(long, value_name = "PATH", default_value = "spiffe")]
     bao_mount: String,
-    /// Role to log in with (default: the last part of the SPIFFE ID).
+    /// Role to log in with (default: the path of the SPIFFE ID, such as shop-web for /shop/web).
     #[arg(long, value_name = "NAME")]
     bao_role: Option<String>,
     /// Audience that the role asks for.
@@ -136,8 +137,8 @@ impl OpenBaoSession {
             let what = "the agent gave no JWT-SVID";
             return Err(Failure::new("MM-3752", Exit::Failure, what));
         };
-        let own_name = svid.spiffe_id.path().rsplit('/').next();
-        let role = args.bao_role.as_deref().or(own_name).unwrap_or_default();
+        let own_name = role_name(svid.spiffe_id.as_str());
+        let role = args.bao_role.as_deref().unwrap_or(&own_name);
         let path = format!("auth/{}/login", args.bao_mount.trim_matches('/'));
         let login = json!({ "role": role, "jwt": svid.token });
         let doing = format!("log in as {role}");
