@@ -125,7 +125,7 @@ pub fn instructions(cluster: &DaemonCluster, id: &str) -> String {
 #[test]
 fn openbao_accepts_the_identity_that_it_was_set_up_for_and_no_other() {
     let bao = OpenBao::start();
-    let cluster = start_issuer();
+    let mut cluster = start_issuer();
     let files = tempfile::tempdir().unwrap();
     let fetch = |audience: &str| {
         let file = files.path().join(audience);
@@ -150,4 +150,14 @@ fn openbao_accepts_the_identity_that_it_was_set_up_for_and_no_other() {
     assert!(token.exists());
     let (is_in, said) = bao.log_in(&fetch("billing").0);
     assert!(!is_in && said.contains("audience"), "{said}");
+
+    let entry = wait::wait_until("a second entry", PATIENCE, || {
+        cluster.create_own_entry(None)
+    });
+    let other = format!("spiffe://{}/{entry}", cluster.endpoints().trust_domain);
+    let whose = ["--spiffe-id", &other, "--write", token.to_str().unwrap()];
+    let for_openbao = ["jwt", "fetch", "--audience", "openbao"];
+    cluster.run_json_until_success(None, &[&for_openbao[..], &whose].concat());
+    let (is_in, said) = bao.log_in(&token);
+    assert!(!is_in && said.contains("subject"), "{said}");
 }
