@@ -112,7 +112,8 @@ impl DatabaseTest {
         test.bao.set_up(&SET_UP.replace("ADDRESS", &address));
         let id = &test.cluster.endpoints().workload_spiffe_id;
         let trust = openbao::instructions(&test.cluster, id);
-        let policies = ["token_policies=default", "token_policies=app"];
+        // The login ends after 12 s too unless somebody renews it, and its users end with it.
+        let policies = ["token_policies=default", "token_policies=app token_ttl=12s"];
         assert!(trust.contains(policies[0]), "{trust}");
         test.bao.set_up(&trust.replace(policies[0], policies[1]));
         test
