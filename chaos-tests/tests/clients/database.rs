@@ -1,5 +1,6 @@
 //! Users of a database that live as long as one program: `mintmark run` with OpenBao and PostgreSQL.
 
+use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
@@ -116,11 +117,22 @@ impl DatabaseTest {
         let policies = ["token_policies=default", "token_policies=app token_ttl=12s"];
         assert!(trust.contains(policies[0]), "{trust}");
         test.bao.set_up(&trust.replace(policies[0], policies[1]));
+        // The key that signs now is of the kind that OpenBao knows within seconds.
+        wait::wait_until("OpenBao accepts a token", PATIENCE, || {
+            let output = test.run("database/creds/app", "true");
+            eprintln!("{}", String::from_utf8_lossy(&output.stderr));
+            output.status.success().then_some(())
+        });
         test
     }
 
     /// Runs a script that finds the user of the database, and its password at this path.
     fn run(&self, path: &str, script: &str) -> Output {
+        self.command(path, script).output().unwrap()
+    }
+
+    /// The same, not yet started.
+    fn command(&self, path: &str, script: &str) -> Command {
         let password = format!("PGPASSWORD=bao:{path}#password");
         let mut command = Command::new(binary::mintmark_binary());
         let user = "PGUSER=bao:database/creds/app#username";
@@ -129,9 +141,8 @@ impl DatabaseTest {
             .show_to(&mut command)
             .args(["--", "sh", "-ec", script])
             .env("MINTMARK_DIR", self.cluster.directory())
-            .env("BAO_ADDR", self.bao.url())
-            .output()
-            .unwrap()
+            .env("BAO_ADDR", self.bao.url());
+        command
     }
 }
 
@@ -139,12 +150,6 @@ impl DatabaseTest {
 fn a_user_of_a_database_lives_as_long_as_the_program_that_has_it() {
     let test = DatabaseTest::new();
     let path = "database/creds/app";
-    // The key that signs now is of the kind that OpenBao knows within seconds.
-    wait::wait_until("OpenBao accepts a token", PATIENCE, || {
-        let output = test.run(path, "true");
-        eprintln!("{}", String::from_utf8_lossy(&output.stderr));
-        output.status.success().then_some(())
-    });
     let log_in_again_later = "psql -XtAc 'select current_user'; sleep 15; \
         psql -XtAc \"select count(*) from pg_roles where rolname like 'v-%'\"; exit 3";
     let output = test.run(path, log_in_again_later);
@@ -162,5 +167,28 @@ fn a_user_of_a_database_lives_as_long_as_the_program_that_has_it() {
         "{said}"
     );
     // The first user is revoked, although there was no second one.
+    test.database.wait_for_no_users();
+}
+
+#[test]
+fn a_signal_to_end_reaches_the_program_and_its_user_is_revoked() {
+    let test = DatabaseTest::new();
+    test.database.wait_for_no_users();
+    // `cat` runs until its input is closed, even if this test fails.
+    let script = "psql -XtAc 'select current_user'; exec cat";
+    let mut command = test.command("database/creds/app", script);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut running = command.spawn().unwrap();
+    let _input = running.stdin.take();
+    let mut printed = BufReader::new(running.stdout.take().unwrap());
+    let mut user = String::new();
+    printed.read_line(&mut user).unwrap();
+    assert!(user.starts_with("v-"), "{user}");
+    assert_eq!(test.database.count_users(), Some(1));
+
+    send_signal(running.id(), "TERM");
+    wait::wait_until("the command ends", PATIENCE, || running.try_wait().unwrap());
+    // If the signal had ended `mintmark run` itself, there would be no exit code.
+    assert_eq!(running.wait().unwrap().code(), Some(128 + 15));
     test.database.wait_for_no_users();
 }
