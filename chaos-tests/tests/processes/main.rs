@@ -19,6 +19,7 @@ mod restart;
 mod secrets_at_rest;
 mod setup;
 mod status_page;
+mod token_file;
 mod upgrade;
 mod upstream;
 mod witnesses;
