@@ -10,6 +10,7 @@ mod daemons;
 mod error_codes;
 mod failover;
 mod federation;
+mod github_jobs;
 mod guides;
 mod importing;
 mod logs;
