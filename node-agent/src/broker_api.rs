@@ -54,6 +54,15 @@ pub struct BrokerApi {
     streams: StreamLimiter,
 }
 
+/// A request within its broker's limit, which is not authorized yet.
+struct BrokerRequest<'a> {
+    method: &'static str,
+    extensions: &'a Extensions,
+    permission: &'a Arc<BrokerPermission>,
+    /// The workload that it is about, or why that cannot be read.
+    reference: Result<WorkloadReference, Status>,
+}
+
 impl BrokerApi {
     /// The service, ready to be routed behind [`guard::BrokerGuard::protect`].
     #[must_use]
@@ -67,51 +76,55 @@ impl BrokerApi {
         ApiServer::new(api).max_decoding_message_size(REQUEST_MAX)
     }
 
-    /// Authorizes a request, and says in the log what came of it.
-    async fn begin(
+    /// Counts a request against its broker's limit.
+    fn admit<'a>(
         &self,
         method: &'static str,
-        extensions: &Extensions,
+        extensions: &'a Extensions,
         reference: Option<WireReference>,
-    ) -> Result<(AttestedCaller, StreamSlot), Status> {
+    ) -> Result<BrokerRequest<'a>, Status> {
         let permission = extensions.get::<Arc<BrokerPermission>>();
         let permission = permission.ok_or_else(|| Status::internal("not authorized"))?;
         let broker = permission.spiffe_id.to_string();
         // One line in the log for each request, so their number is limited first.
         let taken = self.requests.take(&broker, 1);
         taken.map_err(|wait| grpc_status::too_many_broker_requests(&broker, wait))?;
-        let metrics = &self.local_api.metrics;
-        metrics.broker_requests.inc();
-        let reference = WorkloadReference::parse(reference);
-        let workload = reference
-            .as_ref()
-            .map_or_else(|_| String::new(), ToString::to_string);
-        let authorized = match reference {
-            Ok(reference) => self.authorize(permission, extensions, reference).await,
-            Err(error) => Err(grpc_status::reference_invalid(&error.to_string())),
-        };
-        match &authorized {
-            Ok((_, _, identities)) => {
+        self.local_api.metrics.broker_requests.inc();
+        let reference = WorkloadReference::parse(reference)
+            .map_err(|error| grpc_status::reference_invalid(&error.to_string()));
+        Ok(BrokerRequest {
+            method,
+            extensions,
+            permission,
+            reference,
+        })
+    }
+
+    /// Logs the SPIFFE IDs that a broker gets, or why it gets none.
+    fn log_outcome(&self, request: &BrokerRequest<'_>, outcome: Result<Vec<&str>, &Status>) {
+        let (broker, method) = (&request.permission.spiffe_id, request.method);
+        let reference = request.reference.as_ref();
+        let workload = reference.map_or_else(|_| String::new(), ToString::to_string);
+        match outcome {
+            Ok(identities) => {
                 tracing::info!(%broker, method, workload, ?identities, "a broker's request is allowed");
             }
             Err(status) => {
-                metrics.broker_requests_refused.inc();
+                self.local_api.metrics.broker_requests_refused.inc();
                 let reason = status.message();
                 tracing::warn!(%broker, method, workload, reason, "a broker's request is refused");
             }
         }
-        authorized.map(|(caller, slot, _)| (caller, slot))
     }
 
     /// The workload as it is now, with the SPIFFE IDs that the broker may have of it.
     async fn authorize(
         &self,
-        permission: &Arc<BrokerPermission>,
-        extensions: &Extensions,
-        reference: WorkloadReference,
+        request: &BrokerRequest<'_>,
     ) -> Result<(AttestedCaller, StreamSlot, Vec<String>), Status> {
+        let (permission, reference) = (request.permission, request.reference.clone()?);
         permission.check_reference(&reference)?;
-        let broker = self.local_api.attest_caller(extensions).await?;
+        let broker = self.local_api.attest_caller(request.extensions).await?;
         let caller = self
             .local_api
             .represent(broker, permission, reference)
@@ -125,6 +138,16 @@ impl BrokerApi {
         Ok((caller, slot, ids.collect()))
     }
 
+    async fn fetch_tokens(
+        &self,
+        request: &BrokerRequest<'_>,
+        wanted: JwtsvidRequest,
+    ) -> Result<JwtsvidResponse, Status> {
+        let query = JwtSvidQuery::check(wanted)?;
+        let (caller, _slot, _) = self.authorize(request).await?;
+        fetch_jwt_svids(&self.local_api, caller, &query).await
+    }
+
     async fn stream<R: MessageRenderer>(
         &self,
         method: &'static str,
@@ -132,7 +155,12 @@ impl BrokerApi {
         reference: Option<WireReference>,
         render: R,
     ) -> Result<Response<MessageStream<R::Message>>, Status> {
-        let (caller, slot) = self.begin(method, extensions, reference).await?;
+        let request = self.admit(method, extensions, reference)?;
+        let authorized = self.authorize(&request).await;
+        let outcome = authorized.as_ref();
+        let outcome = outcome.map(|(_, _, ids)| ids.iter().map(String::as_str).collect());
+        self.log_outcome(&request, outcome);
+        let (caller, slot, _) = authorized?;
         let workload = caller.represented_workload().cloned();
         let workload = workload.ok_or_else(|| Status::internal("no workload"))?;
         let messages = self.local_api.stream_messages(caller, slot, render);
@@ -197,14 +225,16 @@ impl Api for BrokerApi {
             audience,
             spiffe_id,
         } = message;
-        let query = JwtSvidQuery::check(JwtsvidRequest {
+        let request = self.admit("FetchJWTSVID", &extensions, reference)?;
+        let wanted = JwtsvidRequest {
             audience,
             spiffe_id,
-        })?;
-        let (caller, _slot) = self.begin("FetchJWTSVID", &extensions, reference).await?;
-        fetch_jwt_svids(&self.local_api, caller, &query)
-            .await
-            .map(Response::new)
+        };
+        let answer = self.fetch_tokens(&request, wanted).await;
+        let svids = answer.as_ref().map(|answer| answer.svids.iter());
+        let outcome = svids.map(|svids| svids.map(|svid| svid.spiffe_id.as_str()).collect());
+        self.log_outcome(&request, outcome);
+        answer.map(Response::new)
     }
 
     async fn subscribe_to_jwt_bundles(

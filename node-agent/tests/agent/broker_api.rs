@@ -23,6 +23,7 @@ use tonic::{Code, Status, Streaming};
 use crate::{
     broker::{self, BrokerClient, client, parsed, process, reason, workload, x509},
     harness::{Bed, entry, ids, next, serial, silent, wait_state, within},
+    told::Log,
     workload_api::foreign,
 };
 
@@ -165,6 +166,34 @@ async fn bra_26_n2_a_broker_gets_no_identity_outside_its_paths_and_none_with_rig
         .with(|inner| inner.delegating.insert(person.clone()));
     let refused = jwt(&mut client, reference, &["there"], &person).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn the_log_names_the_tokens_that_a_broker_got_and_the_requests_that_were_refused() {
+    const ALLOWED: &str = "a broker's request is allowed";
+    let bed = broker::bed().await;
+    let log = Log::new();
+    let agent = bed.start().await;
+    let workload = workload(&bed, "one").await;
+    bed.world
+        .put_entry(second(&entry_of(&bed, "one"), "two", "two"));
+    wait_state(&agent, |state| state.entries.len() == 3).await;
+    let (mut client, one) = (client(&bed).await, process(workload.id()));
+    let (two, other) = (format!("{OWN}/apps/two"), format!("{OWN}/apps/other"));
+
+    jwt(&mut client, one.clone(), &["there"], &two)
+        .await
+        .unwrap();
+    assert_eq!(log.count(&[ALLOWED, "FetchJWTSVID", &two]), 1);
+    assert_eq!(log.count(&[ALLOWED, "/apps/one"]), 0);
+
+    jwt(&mut client, one.clone(), &["there"], &other)
+        .await
+        .unwrap_err();
+    jwt(&mut client, one, &[], "").await.unwrap_err();
+    x509(&mut client, None).await.unwrap_err();
+    assert_eq!(log.count(&["a broker's request is refused"]), 3);
+    assert_eq!(log.count(&[ALLOWED]), 1);
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use crate::lifecycle::key_is_learned;
 use crate::sds::{Envoy, request};
 
 /// What is logged on this thread, which is where everything of a test runs.
-struct Log {
+pub struct Log {
     text: Text,
     _guard: DefaultGuard,
 }
@@ -36,7 +36,7 @@ impl Write for Text {
 }
 
 impl Log {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let text = Text::default();
         let writer = text.clone();
         let subscriber = tracing_subscriber::fmt()
@@ -50,7 +50,7 @@ impl Log {
     }
 
     /// How many lines have these texts.
-    fn count(&self, texts: &[&str]) -> usize {
+    pub fn count(&self, texts: &[&str]) -> usize {
         let log = String::from_utf8(self.text.0.lock().unwrap().clone()).unwrap();
         let is_it = |line: &&str| texts.iter().all(|text| line.contains(text));
         log.lines().filter(is_it).count()
