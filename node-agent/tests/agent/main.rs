@@ -30,6 +30,7 @@ mod harness;
 mod health;
 mod lifecycle;
 mod namespaces;
+mod node_certificate;
 mod refused;
 mod repeatable;
 mod rotation;
