@@ -90,10 +90,15 @@ async fn check_endpoint(server: &RunningServer, tls: ClientConfig) {
     assert_eq!(refused.status(), 405);
     let elsewhere = ask(server, &tls, (Method::GET, "/elsewhere")).await;
     assert_eq!(elsewhere.status(), 404);
+    // FED-25 and FED-45 allow only temporary redirects. There are none, not even for paths that are nearly right.
+    for path in ["/?a=b", "/bundle", "/bundle/", "/index.html"] {
+        let answer = ask(server, &tls, (Method::GET, path)).await;
+        assert!(!answer.status().is_redirection(), "{path}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fed_11_39_40_41_42_43_everybody_gets_the_newest_bundle_from_a_server_with_its_svid() {
+async fn fed_11_39_40_41_42_43_45_everybody_gets_the_newest_bundle_from_a_server_with_its_svid() {
     let mut home = home(TRUST_DOMAIN);
     let server = home.ready().await;
     let clock = Arc::new(SystemClock);
@@ -104,7 +109,8 @@ async fn fed_11_39_40_41_42_43_everybody_gets_the_newest_bundle_from_a_server_wi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fed_20_21_22_23_everybody_gets_the_newest_bundle_from_a_server_with_a_web_certificate() {
+async fn fed_20_21_22_23_25_everybody_gets_the_newest_bundle_from_a_server_with_a_web_certificate()
+{
     let mut home = home(TRUST_DOMAIN);
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
