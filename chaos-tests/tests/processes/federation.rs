@@ -21,7 +21,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Runs the line that `host` prints, at `guest`, as an operator there does.
-fn accept(guest: &DevCluster, host: &DevCluster) {
+pub fn accept(guest: &DevCluster, host: &DevCluster) {
     let invitation = host.run(&["federation", "invite"]);
     let line = String::from_utf8(invitation.stdout).unwrap();
     assert_eq!(line.lines().count(), 1, "{line}");

@@ -1,4 +1,4 @@
-//! `mintmark import spire`. Another cluster stands for the SPIRE server: it has the same API. `spire_migration` does the same
+//! `mintmark import spire`. Another cluster stands for the SPIRE server: it has the same API. `../spire.rs` does the same
 //! with a real one.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
@@ -11,7 +11,7 @@ use mintmark_workload_api::Peers;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::federation::{is_served, workload};
+use crate::federation::{accept, is_served, workload};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const DOMAIN: [&str; 2] = ["--trust-domain", "example.test"];
@@ -128,4 +128,21 @@ fn files_of_spires_command_line_are_read_and_others_named() {
 
 fn text_of(path: &Path) -> &str {
     path.to_str().unwrap()
+}
+
+#[test]
+fn federations_are_taken_with_their_bundles() {
+    let (old, new) = (DevCluster::start(&DOMAIN), DevCluster::start(&DOMAIN));
+    let partner = DevCluster::start(&["--trust-domain", "partner.test"]);
+    accept(&old, &partner);
+    let socket = old.endpoints().servers[0].admin_socket.clone();
+    let import = ["import", "spire", "--spire-socket", text_of(&socket)];
+    assert_eq!(new.json(&import)["federations"][0], "partner.test");
+
+    let refreshed = new.run(&["federation", "refresh", "partner.test"]);
+    assert!(refreshed.status.success(), "{refreshed:?}");
+    let taken = new.run(&["bundle", "show", "--trust-domain", "partner.test"]);
+    assert!(taken.status.success(), "{taken:?}");
+    assert_eq!(taken.stdout, partner.run(&["bundle", "show"]).stdout);
+    assert_eq!(count(&new.json(&import), "federations"), 0);
 }
