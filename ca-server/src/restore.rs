@@ -218,7 +218,11 @@ pub async fn restore_from_survivor(
         .await
 }
 
-fn check_trust_domain(verified: &VerifiedBackup, config: &Config) -> Result<(), RestoreError> {
+/// Refuses a backup of another trust domain than the one in the configuration.
+///
+/// # Errors
+/// [`RestoreError::OtherTrustDomain`], which names both.
+pub fn check_trust_domain(verified: &VerifiedBackup, config: &Config) -> Result<(), RestoreError> {
     if verified.head.trust_domain == config.trust_domain.as_str() {
         return Ok(());
     }

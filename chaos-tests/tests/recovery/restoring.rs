@@ -340,6 +340,70 @@ fn a_back_up_is_restored_only_if_something_shows_whose_it_is() {
     );
 }
 
+/// A cluster of one server, without an agent.
+fn one_server() -> DaemonCluster {
+    let mut cluster = DaemonCluster::create(binary::mintmark_binary(), &["--servers", "1"]);
+    cluster.start("server-1");
+    cluster.run_json_until_success(Some("server-1"), &["entry", "list"]);
+    cluster
+}
+
+/// Makes the backup that [`dry_run`] reads. Returns the pin of the cluster.
+fn back_up_for_dry_run(directory: &Path) -> String {
+    let (key, file) = (directory.join("key.txt"), directory.join("cluster.age"));
+    let made = run(&["backup", "keygen", text(&key)], directory);
+    let recipient = made["recipient"].as_str().unwrap();
+    let create = ["backup", "create", text(&file), "--recipient", recipient];
+    let made = run(&create, directory);
+    made["trust_domain_key_pin"].as_str().unwrap().to_owned()
+}
+
+/// The outcome of `backup restore --dry-run`.
+struct DryRun {
+    status: i32,
+    /// Standard error.
+    notes: String,
+}
+
+fn dry_run(arguments: &str, directory: &Path) -> DryRun {
+    let restore =
+        "mintmark backup restore cluster.age --identity key.txt --config config/server-1.toml";
+    let output = shell(
+        &format!("{restore} --dry-run -o json {arguments}"),
+        directory,
+    );
+    DryRun {
+        status: output.status.code().unwrap(),
+        notes: String::from_utf8(output.stderr).unwrap(),
+    }
+}
+
+fn copy_audit_log(directory: &Path) {
+    let log = "mintmark audit tail --from 0 -o json >audit.jsonl";
+    assert!(shell(log, directory).status.success());
+}
+
+#[test]
+fn a_dry_run_shows_what_would_stop_the_restore() {
+    let mut cluster = one_server();
+    let directory = cluster.directory().to_owned();
+    let pin = back_up_for_dry_run(&directory);
+    copy_audit_log(&directory);
+    let arguments = format!("--audit audit.jsonl --pin {pin}");
+    let DryRun { status, notes } = dry_run(&arguments, &directory);
+    assert!(status == 0 && notes.contains("MM-3554"), "{notes}");
+
+    cluster.kill("server-1");
+    let DryRun { status, notes } = dry_run(&arguments, &directory);
+    assert!(status == 0 && !notes.contains("MM-3554"), "{notes}");
+
+    let domain = format!("\"{}\"", cluster.endpoints().trust_domain);
+    cluster.edit_config("server-1", |file| file.replace(&domain, "\"other.test\""));
+    let DryRun { status, notes } = dry_run(&arguments, &directory);
+    assert!(status == 1 && notes.contains("MM-3555"), "{notes}");
+    assert!(notes.contains("other.test"), "{notes}");
+}
+
 #[test]
 fn servers_that_are_behind_their_agents_issue_nothing_until_that_is_confirmed() {
     let mut cluster = running(&["server-1"]);

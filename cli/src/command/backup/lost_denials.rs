@@ -105,6 +105,19 @@ impl LostDenialsArgs {
         self.dry_run
     }
 
+    /// A dry run only warns of this refusal, so that its numbers can be seen while the cluster runs.
+    pub fn refuse_unless_dry_run(&self, refusal: Failure) -> Result<(), Failure> {
+        if !self.dry_run {
+            return Err(refusal);
+        }
+        print_note(&format!(
+            "{}. Without --dry-run, this command is refused ({}): do not delete any data yet",
+            refusal.what(),
+            refusal.code()
+        ));
+        Ok(())
+    }
+
     /// Reads the copy of the log, if there is one. The first `known` leaves are there without it; `last` are some of them.
     pub fn read_log_copy(
         &self,

@@ -51,13 +51,16 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     if backup.pin.is_none() {
         check_origin(&verified, &config, told.as_ref())?;
     }
+    restore::check_trust_domain(&verified, &config).map_err(|error| restore_failure(&error))?;
+    if !args.force {
+        let checked = check_no_server_runs(context, state, &config, verified.pin, None).await;
+        checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
+    }
+    warn_of_later_authority(state, told.as_ref());
+    // Operators delete their data after a dry run, so every check that needs no empty directory comes before this.
     if lost.is_dry_run() {
         return lost.print_summary(told.as_ref(), context);
     }
-    if !args.force {
-        check_no_server_runs(context, state, &config, verified.pin, None).await?;
-    }
-    warn_of_later_authority(state, told.as_ref());
     let denials = lost.denials_to_repeat(
         told.as_ref(),
         state.last_command_time(),

@@ -61,12 +61,14 @@ async fn from_survivor(
     let found = found.map_err(|error| restore_failure(&error))?;
     let (state, lost) = (&found.state, &args.lost);
     let told = lost.read_log_copy(state.audit_size(), &BTreeMap::new(), context)?;
+    if !args.force {
+        let checked =
+            check_no_server_runs(context, state, config, found.pin, Some(found.node_id)).await;
+        checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
+    }
     if lost.is_dry_run() {
         lost.print_summary(told.as_ref(), context)?;
         return Ok(None);
-    }
-    if !args.force {
-        check_no_server_runs(context, state, config, found.pin, Some(found.node_id)).await?;
     }
     let denials = lost.denials_to_repeat(
         told.as_ref(),
