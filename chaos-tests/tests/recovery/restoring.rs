@@ -363,6 +363,22 @@ struct DryRun {
     status: i32,
     /// Standard error.
     notes: String,
+    rows: Vec<Value>,
+}
+
+impl DryRun {
+    /// The count and the column `applied` of each row of one kind.
+    fn rows_of(&self, kind: &str) -> Vec<(u64, &str)> {
+        assert_eq!(self.status, 0, "{}", self.notes);
+        let rows = self.rows.iter().filter(|row| row["kind"] == kind);
+        rows.map(|row| {
+            (
+                row["count"].as_u64().unwrap(),
+                row["applied"].as_str().unwrap(),
+            )
+        })
+        .collect()
+    }
 }
 
 fn dry_run(arguments: &str, directory: &Path) -> DryRun {
@@ -375,6 +391,7 @@ fn dry_run(arguments: &str, directory: &Path) -> DryRun {
     DryRun {
         status: output.status.code().unwrap(),
         notes: String::from_utf8(output.stderr).unwrap(),
+        rows: serde_json::from_slice(&output.stdout).unwrap_or_default(),
     }
 }
 
@@ -390,18 +407,48 @@ fn a_dry_run_shows_what_would_stop_the_restore() {
     let pin = back_up_for_dry_run(&directory);
     copy_audit_log(&directory);
     let arguments = format!("--audit audit.jsonl --pin {pin}");
-    let DryRun { status, notes } = dry_run(&arguments, &directory);
+    let DryRun { status, notes, .. } = dry_run(&arguments, &directory);
     assert!(status == 0 && notes.contains("MM-3554"), "{notes}");
 
     cluster.kill("server-1");
-    let DryRun { status, notes } = dry_run(&arguments, &directory);
+    let DryRun { status, notes, .. } = dry_run(&arguments, &directory);
     assert!(status == 0 && !notes.contains("MM-3554"), "{notes}");
 
     let domain = format!("\"{}\"", cluster.endpoints().trust_domain);
     cluster.edit_config("server-1", |file| file.replace(&domain, "\"other.test\""));
-    let DryRun { status, notes } = dry_run(&arguments, &directory);
+    let DryRun { status, notes, .. } = dry_run(&arguments, &directory);
     assert!(status == 1 && notes.contains("MM-3555"), "{notes}");
     assert!(notes.contains("other.test"), "{notes}");
+}
+
+#[test]
+fn a_dry_run_without_a_copy_of_the_log_says_that_all_api_keys_would_be_revoked() {
+    let cluster = one_server();
+    let directory = cluster.directory();
+    let file = directory.join("deploy.key");
+    let enable = ["governance", "enable", "--who", "oidc:group:admins"];
+    run(&enable, directory);
+    let create = ["key", "create", "deployments", "--ttl", "1d", "--write"];
+    run(&[&create[..], &[text(&file)]].concat(), directory);
+    let pin = back_up_for_dry_run(directory);
+    let arguments = format!("--accept-lost-denials --pin {pin}");
+    let warning = "all API keys (1) would be revoked";
+    let revoking = dry_run(&arguments, directory);
+    assert_eq!(revoking.rows_of("keys"), [(1, "yes")]);
+    assert!(revoking.notes.contains(warning), "{}", revoking.notes);
+    let keeping = dry_run(&format!("{arguments} --skip keys"), directory);
+    assert_eq!(keeping.rows_of("keys"), [(1, "no")]);
+    assert!(!keeping.notes.contains(warning), "{}", keeping.notes);
+
+    let confirm = [
+        "cluster",
+        "confirm-restore",
+        "--accept-lost-denials",
+        "--dry-run",
+    ];
+    assert_eq!(run(&confirm, directory)[0]["count"], 1);
+    let keys = run(&["key", "list"], directory);
+    assert_eq!(keys.as_array().unwrap().len(), 1, "{keys}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub struct LostDenialsArgs {
     #[arg(long, value_name = "TIME", requires = "skip")]
     since: Option<SearchStart>,
     /// Show how many changes of each kind would be applied again, and do nothing.
-    #[arg(long, requires = "audit")]
+    #[arg(long)]
     dry_run: bool,
 }
 
@@ -55,8 +55,9 @@ fn kinds() -> impl clap::builder::TypedValueParser<Value = DenialKind> {
 struct Group {
     kind: &'static str,
     count: usize,
-    first: String,
-    last: String,
+    /// `None` without a copy of the audit log, like `last`.
+    first: Option<String>,
+    last: Option<String>,
     /// `yes`, `no` or `by hand`.
     applied: &'static str,
 }
@@ -70,8 +71,8 @@ impl TableRow for Group {
         vec![
             self.kind.to_owned(),
             self.count.to_string(),
-            self.first.clone(),
-            self.last.clone(),
+            self.first.as_deref().unwrap_or("-").to_owned(),
+            self.last.as_deref().unwrap_or("-").to_owned(),
             self.applied.to_owned(),
         ]
     }
@@ -84,8 +85,8 @@ fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<Group> {
         Some(Group {
             kind: kind.name(),
             count: times.len(),
-            first: times.iter().min()?.to_string(),
-            last: times.iter().max()?.to_string(),
+            first: Some(times.iter().min()?.to_string()),
+            last: Some(times.iter().max()?.to_string()),
             applied: if applied == YES && kind.needs_operator() {
                 "by hand"
             } else {
@@ -153,21 +154,49 @@ impl LostDenialsArgs {
         move |kind, at| !self.skip.contains(&kind) || since.is_some_and(|since| at < since)
     }
 
-    /// Shows what a copy tells, by kind.
+    /// Shows what a copy tells, by kind. Without a copy, shows what happens to the cluster's `key_count` API keys.
     pub fn print_summary(
         &self,
         lost_period: Option<&LostPeriod>,
+        key_count: usize,
         context: &Context,
     ) -> Result<(), Failure> {
+        let Some(told) = lost_period else {
+            return self.print_summary_without_copy(key_count, context);
+        };
         let wants = self.wants(context.now());
-        let mut rows = Vec::new();
-        if let Some(told) = lost_period {
-            rows = groups(&told.denials(&wants)?, YES);
-            // A denial that cannot be read no longer matters, now that its kind is left out.
-            let skipped = told.denials(|kind, at| !wants(kind, at));
-            rows.extend(groups(&skipped.unwrap_or_default(), "no"));
-        }
+        let mut rows = groups(&told.denials(&wants)?, YES);
+        // A denial that cannot be read no longer matters, now that its kind is left out.
+        let skipped = told.denials(|kind, at| !wants(kind, at));
+        rows.extend(groups(&skipped.unwrap_or_default(), "no"));
         context.output.list(&rows, "denials after that")
+    }
+
+    fn print_summary_without_copy(
+        &self,
+        key_count: usize,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        print_note(
+            "without a copy of the audit log, later bans, evictions, deletions and revocations would be forgotten",
+        );
+        let keeps_keys = self.skip.contains(&DenialKind::Keys);
+        let mut rows = Vec::new();
+        if key_count > 0 {
+            if !keeps_keys {
+                print_note(&format!(
+                    "all API keys ({key_count}) would be revoked, because nobody can tell which ones were. To keep them, add `--skip keys`"
+                ));
+            }
+            rows.push(Group {
+                kind: DenialKind::Keys.name(),
+                count: key_count,
+                first: None,
+                last: None,
+                applied: if keeps_keys { "no" } else { YES },
+            });
+        }
+        context.output.list(&rows, "API keys to revoke")
     }
 
     /// The denials to repeat; prints what is lost. Without a copy these are all API keys of `keys`.

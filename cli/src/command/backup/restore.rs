@@ -59,7 +59,7 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     warn_of_later_authority(state, told.as_ref());
     // Operators delete their data after a dry run, so every check that needs no empty directory comes before this.
     if lost.is_dry_run() {
-        return lost.print_summary(told.as_ref(), context);
+        return lost.print_summary(told.as_ref(), api_key_ids(state).len(), context);
     }
     let denials = lost.denials_to_repeat(
         told.as_ref(),

@@ -67,7 +67,7 @@ async fn from_survivor(
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
     if lost.is_dry_run() {
-        lost.print_summary(told.as_ref(), context)?;
+        lost.print_summary(told.as_ref(), api_key_ids(state).len(), context)?;
         return Ok(None);
     }
     let denials = lost.denials_to_repeat(
@@ -128,13 +128,13 @@ pub async fn confirm_restore(
     let told = lost
         .read_log_copy_beside(channel.clone(), size, context)
         .await?;
-    if lost.is_dry_run() {
-        return lost.print_summary(told.as_ref(), context);
-    }
     let keys = match told {
         Some(_) => Vec::new(),
         None => keys_at(channel).await?,
     };
+    if lost.is_dry_run() {
+        return lost.print_summary(told.as_ref(), keys.len(), context);
+    }
     let since = Timestamp::from_unix_millis(since);
     let denials = lost.denials_to_repeat(told.as_ref(), since, keys, context)?;
     let denials = denials.into_iter().map(|denial| wire::LostDenial {
