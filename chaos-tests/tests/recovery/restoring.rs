@@ -452,6 +452,34 @@ fn a_dry_run_without_a_copy_of_the_log_says_that_all_api_keys_would_be_revoked()
 }
 
 #[test]
+fn a_backup_is_refused_if_the_configuration_names_another_cluster() {
+    let mut cluster = one_server();
+    let directory = cluster.directory().to_owned();
+    let pin = back_up_for_dry_run(&directory);
+    cluster.kill("server-1");
+    lose(&cluster, "server-1");
+    let other = "0".repeat(64);
+    let address = &cluster.endpoints().servers[0].api;
+    let join =
+        format!("\n[join]\naddress = \"{address}\"\ntoken = \"unused\"\npin = \"{other}\"\n");
+    cluster.edit_config("server-1", |file| file + &join);
+    let restore = "mintmark backup restore cluster.age --identity key.txt --config config/server-1.toml --accept-lost-denials";
+    let output = shell(restore, &directory);
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(8), "{said}");
+    assert!(said.contains("MM-3635") && said.contains(&other), "{said}");
+
+    // The suggested flag overrules the configuration.
+    assert!(said.contains(&format!("--pin {pin}")), "{said}");
+    let pinned = dry_run(&format!("--accept-lost-denials --pin {pin}"), &directory);
+    assert_eq!(pinned.status, 0, "{}", pinned.notes);
+    // A configuration with the right pin needs no flag.
+    cluster.edit_config("server-1", |file| file.replace(&other, &pin));
+    let configured = dry_run("--accept-lost-denials", &directory);
+    assert_eq!(configured.status, 0, "{}", configured.notes);
+}
+
+#[test]
 fn servers_that_are_behind_their_agents_issue_nothing_until_that_is_confirmed() {
     let mut cluster = running(&["server-1"]);
     let directory = cluster.directory().to_owned();
