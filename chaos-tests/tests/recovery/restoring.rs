@@ -480,6 +480,21 @@ fn a_backup_is_refused_if_the_configuration_names_another_cluster() {
 }
 
 #[test]
+fn since_limits_skipping_to_what_happened_from_that_time_on() {
+    let mut cluster = one_server();
+    let directory = cluster.directory().to_owned();
+    let entry = cluster.create_own_entry(None).unwrap();
+    let pin = back_up_for_dry_run(&directory);
+    cluster.delete_entry(&entry);
+    copy_audit_log(&directory);
+    let skip = format!("--audit audit.jsonl --pin {pin} --skip deletions");
+    for (since, applied) in [("1h", "no"), ("2099-01-01", "yes")] {
+        let shown = dry_run(&format!("{skip} --since {since}"), &directory);
+        assert_eq!(shown.rows_of("deletions"), [(1, applied)], "{since}");
+    }
+}
+
+#[test]
 fn servers_that_are_behind_their_agents_issue_nothing_until_that_is_confirmed() {
     let mut cluster = running(&["server-1"]);
     let directory = cluster.directory().to_owned();
