@@ -368,7 +368,7 @@ impl RequestGuard {
         body: command::Body,
         idempotency: Option<[u8; 16]>,
     ) -> Result<Proposed, ApiError> {
-        let actor = Box::pin(self.ask_policy(actor, &body)).await?;
+        let actor = Box::pin(self.ask_policy(actor, &body, idempotency)).await?;
         let needs_approval = |state: &State| state.needs_approval(&actor, &body);
         // Most commands come from agents, which need none: they do not wait for the state.
         let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)

@@ -170,15 +170,26 @@ pub struct PolicyVerdict {
 
 /// Evaluates policies in child processes: so many at a time.
 #[derive(Debug, Clone)]
-pub struct PolicyEvaluator(Arc<Semaphore>);
+pub struct PolicyEvaluator {
+    program: &'static Path,
+    turns: Arc<Semaphore>,
+}
 
 impl Default for PolicyEvaluator {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(EVALUATIONS_MAX)))
+        Self::with_program(Path::new(OWN_PROGRAM))
     }
 }
 
 impl PolicyEvaluator {
+    /// An evaluator that runs `policy evaluate` of this program.
+    pub(crate) fn with_program(program: &'static Path) -> Self {
+        Self {
+            program,
+            turns: Arc::new(Semaphore::new(EVALUATIONS_MAX)),
+        }
+    }
+
     /// Whether a policy can be used at all.
     ///
     /// # Errors
@@ -196,10 +207,10 @@ impl PolicyEvaluator {
     /// # Errors
     /// Why it says nothing, or what is wrong with it.
     pub async fn evaluate(&self, question: &PolicyQuestion) -> Result<Vec<PolicyVerdict>, String> {
-        let _turn = self.0.acquire().await;
+        let _turn = self.turns.acquire().await;
         let input = serde_json::to_vec(question).map_err(|error| error.to_string())?;
         let arguments = ["policy", "evaluate"];
-        let answer = run_with_input(Path::new(OWN_PROGRAM), &arguments, &input, ANSWER_LIMIT).await;
+        let answer = run_with_input(self.program, &arguments, &input, ANSWER_LIMIT).await;
         let answer = answer.map_err(|error| {
             format!("it cannot be evaluated within its limits of time and memory: {error}")
         })?;

@@ -199,7 +199,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             emergency: false,
         };
         let body = command::Body::PutGrant(PutGrant { grant });
-        let actor = self.guard.ask_policy(actor, &body).await?;
+        let actor = self.guard.ask_policy(actor, &body, Some(key)).await?;
         // It cannot be approved yet.
         match self.guard.open_request(actor, body, terms).await {
             Ok(_) | Err(ApiError::ApprovalNeeded { .. }) => {}

@@ -84,6 +84,12 @@ fn upstream_id(authority: &Authority) -> Option<String> {
     Some(above.id().to_owned())
 }
 
+/// Whether a tainted authority is out of the bundle. The rotation does that by itself as soon as nobody needs it.
+fn is_withdrawn(authority: &Authority) -> bool {
+    let gone = [AuthorityState::Retired, AuthorityState::Revoked];
+    authority.tainted && gone.contains(&authority.state())
+}
+
 fn to_wire(authority: &Authority) -> wire::AuthorityState {
     wire::AuthorityState {
         authority_id: authority.id.clone(),
@@ -219,7 +225,7 @@ impl LocalAuthorityService {
         }
         let actor = permit.actor().clone();
         let is_old = slots.old.iter().any(|old| old.id == id);
-        if !is_old && !self.guard.repeats_request(&actor) {
+        if !is_old && !self.guard.repeats_request(&actor, &body) {
             return Err(ApiError::invalid("authority_id", "is not an old one"));
         }
         self.guard.propose(actor, body, None).await?;
@@ -227,12 +233,10 @@ impl LocalAuthorityService {
         self.found(id)
     }
 
-    /// Whether a tainted authority is out of the bundle. The rotation does that by itself as soon as nobody needs it.
     fn is_withdrawn(&self, kind: AuthorityKind, id: &str) -> bool {
-        let gone = [AuthorityState::Retired, AuthorityState::Revoked];
         self.guard.consensus.read(|state| {
             let known = state.authority(id).filter(|one| one.kind() == kind);
-            known.is_some_and(|one| one.tainted && gone.contains(&one.state()))
+            known.is_some_and(is_withdrawn)
         })
     }
 
@@ -259,12 +263,14 @@ impl LocalAuthorityService {
                 "is the one that signed the active authority",
             ));
         }
-        let below: Vec<_> = slots
-            .old
-            .iter()
-            .filter(|old| upstream_id(old).as_ref() == Some(&id))
-            .collect();
-        if below.is_empty() {
+        let is_below = |one: &Authority| upstream_id(one).as_ref() == Some(&id);
+        let below: Vec<_> = slots.old.iter().filter(|old| is_below(old)).collect();
+        // The rotation may have taken the tainted ones out of the bundle already.
+        let was_withdrawn = |state: &State| {
+            let mut all = state.authorities(X509);
+            all.any(|one| is_withdrawn(one) && is_below(one))
+        };
+        if below.is_empty() && !self.guard.consensus.read(was_withdrawn) {
             return Err(ApiError::invalid(FIELD, "signed no old authority"));
         }
         for old in below {

@@ -100,7 +100,7 @@ impl RequestGuard {
     pub async fn allow_once(&self, actor: Actor, action: Allowed) -> Result<Actor, ApiError> {
         let action = Some(action);
         let body = Body::AllowOnce(AllowOnce { action });
-        let actor = Box::pin(self.ask_policy(actor, &body)).await?;
+        let actor = Box::pin(self.ask_policy(actor, &body, None)).await?;
         let needs_approval = |state: &State| state.needs_approval(&actor, &body);
         if !self.consensus.read(needs_approval) {
             return Ok(actor);
@@ -121,19 +121,27 @@ impl RequestGuard {
         Ok(permit.with_allowed_actor(actor))
     }
 
-    /// Whether this call repeats one of the same actor that has become a request. What it asks for may be done by now.
+    /// Whether this call continues the actor's request for this action. What it asks for may be done by now.
     #[must_use]
-    pub fn repeats_request(&self, actor: &Actor) -> bool {
-        self.repeated_request(actor).is_some()
+    pub fn repeats_request(&self, actor: &Actor, action: &Body) -> bool {
+        self.repeated_request(actor, action, None).is_some()
     }
 
-    /// The request that an earlier call with the same key has become.
-    pub(super) fn repeated_request(&self, actor: &Actor) -> Option<ActionRequest> {
-        let key = CALL.try_with(|terms| terms.key).ok()??;
+    /// The request for this action that an earlier call with the same key has become. It answers this call too.
+    pub(super) fn repeated_request(
+        &self,
+        actor: &Actor,
+        action: &Body,
+        idempotency: Option<[u8; 16]>,
+    ) -> Option<ActionRequest> {
+        let key = idempotency.or_else(|| CALL.try_with(|terms| terms.key).ok().flatten())?;
         let id = RequestId::from_bytes(key);
-        let known = |state: &State| state.action_request(&id).cloned();
-        let known = self.consensus.read(known);
-        known.filter(|known| known.requester == actor.spiffe_id)
+        let known = self.consensus.read(|state| {
+            // Without a rule, the action would be carried out anew instead of being answered by the request.
+            state.approval_rule()?;
+            state.action_request(&id).cloned()
+        });
+        known.filter(|known| is_request_for(known, actor, action))
     }
 
     /// Opens a request, unless the same call did before, and returns it if it was approved.
@@ -217,12 +225,14 @@ impl RequestGuard {
         let known = self
             .consensus
             .read(|state| state.action_request(&id).cloned());
-        Ok(known.filter(|known| {
-            let asked = decode_action(&known.action);
-            known.requester == actor.spiffe_id
-                && asked.is_some_and(|asked| is_same_action(&asked, action))
-        }))
+        Ok(known.filter(|known| is_request_for(known, actor, action)))
     }
+}
+
+/// Whether this actor asked for this action by this request.
+fn is_request_for(request: &ActionRequest, actor: &Actor, action: &Body) -> bool {
+    request.requester == actor.spiffe_id
+        && decode_action(&request.action).is_some_and(|asked| is_same_action(&asked, action))
 }
 
 /// Whether two commands come from the same call.

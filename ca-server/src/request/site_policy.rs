@@ -16,9 +16,16 @@ use crate::state::State;
 impl RequestGuard {
     /// Asks the policy about an action. The actor that comes back says so to the state, and how many have to approve it.
     ///
+    /// `key` is the ID of the request that the action may become; `None`: the idempotency key of the call.
+    ///
     /// # Errors
     /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if the policy has an error.
-    pub async fn ask_policy(&self, actor: Actor, action: &Body) -> Result<Actor, ApiError> {
+    pub async fn ask_policy(
+        &self,
+        actor: Actor,
+        action: &Body,
+        key: Option<[u8; 16]>,
+    ) -> Result<Actor, ApiError> {
         let now = self.host.clock.now();
         let asked = self.consensus.read(|state| {
             let policy = state.policy();
@@ -31,7 +38,7 @@ impl RequestGuard {
         let Some((policy, leaves)) = asked else {
             return Ok(actor);
         };
-        let approvals = match self.repeated_request(&actor) {
+        let approvals = match self.repeated_request(&actor, action, key) {
             Some(known) => known.approvals_needed,
             None => self.judge(&actor, policy.text, &leaves).await?,
         };

@@ -6,6 +6,7 @@
     reason = "tests"
 )]
 
+use std::path::Path;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -45,6 +46,7 @@ use crate::api::local_authority::LocalAuthorityService;
 use crate::api::sign_in::SignInService;
 use crate::api::svid::SvidService;
 use crate::approval_page::approval_router;
+use crate::site_policy::PolicyEvaluator;
 use crate::state::FORMAT_NEWEST;
 use crate::state::testing::{grant, put_grant};
 
@@ -372,6 +374,74 @@ async fn others_see_their_own_requests_only() {
     assert_eq!(denied.state(), RequestState::Denied);
     let ended = repeated(&id).scope(settings()).await.unwrap_err();
     assert!(ended.message().starts_with("MM-1372"), "{ended}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_id_of_an_old_request_does_not_skip_the_policy() {
+    let place = Place::new().await;
+    let grace = place.sign_in("grace", "ops").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Whatever the policy is asked about is refused, because it cannot be evaluated.
+    let mut guard = place.server.context.guard.clone();
+    guard.policy_evaluator = PolicyEvaluator::with_program(Path::new("/no/such/program"));
+    let call = request_with_chain((), &grace.chain);
+    let (_, permit) = guard.authorize(&call, Action::Elevate).await.unwrap();
+    let give = async |role: Role| {
+        let body = put_grant(grant(5, &["oidc:group:new"], role, "/"));
+        let proposed = Box::pin(guard.propose(permit.actor().clone(), body, None)).await;
+        Status::from(proposed.map(drop).unwrap_err())
+    };
+    let was_judged = |status: &Status| status.message().starts_with("MM-1375");
+    let id = needed(&give(Role::Auditor).await);
+    let text = "package mintmark".to_owned();
+    let change = command::Body::ChangePolicy(ChangePolicy { text });
+    place.server.apply(change).await;
+
+    // The same action gets the answer of its request, which the new policy has ended.
+    let same = repeated(&id).scope(give(Role::Auditor)).await;
+    assert!(same.message().starts_with("MM-1372"), "{same}");
+    let other = repeated(&id).scope(give(Role::Admin)).await;
+    assert!(was_judged(&other), "{other}");
+
+    let service = ApprovalService {
+        guard: guard.clone(),
+        ..place.approvals.clone()
+    };
+    let wish = wire::ElevateRequest {
+        role: Role::Security.into(),
+        scope: "/".to_owned(),
+        until_ms: guard.host.clock.now().unix_millis() + 3_600_000,
+        reason: "OPS-512".to_owned(),
+    };
+    let wish = service.elevate(request_with_chain(wish, &grace.chain));
+    let refused = repeated(&id).scope(wish).await.unwrap_err();
+    assert!(was_judged(&refused), "{refused}");
+
+    // With approvals off, no request stands in for the action.
+    let off = local_request(wire::ChangeRuleRequest::default());
+    place.approvals.change_rule(off).await.unwrap();
+    for role in [Role::Auditor, Role::Admin] {
+        let refused = repeated(&id).scope(give(role)).await;
+        assert!(was_judged(&refused), "{refused}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_id_of_another_request_does_not_make_an_authority_an_old_one() {
+    let place = Place::new().await;
+    let grace = place.sign_in("grace", "ops").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let asked = CreateServerTokenRequest { ttl_seconds: 600 };
+    let token = place
+        .cluster
+        .create_server_token(request_with_chain(asked, &grace.chain));
+    let id = needed(&token.await.unwrap_err());
+    let service = LocalAuthorityService::from(&place.server.context);
+    let authority_id = place.authority();
+    let asked = spire::TaintX509AuthorityRequest { authority_id };
+    let taint = service.taint_x509_authority(request_with_chain(asked, &grace.chain));
+    let refused = repeated(&id).scope(taint).await.unwrap_err();
+    assert!(refused.message().contains("is not an old one"), "{refused}");
 }
 
 /// What an authenticator gives to a page: a signature in DER.
