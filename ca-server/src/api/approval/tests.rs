@@ -21,12 +21,15 @@ use mintmark_identity::webauthn::{ApprovalPage, registration_challenge};
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
 use mintmark_proto::mintmark::cluster::v1::{
-    ChangeSettingsRequest, CreateServerTokenRequest, RevokeAuthorityRequest, TaintAuthorityRequest,
+    ChangeSettingsRequest, CreateBackupRequest, CreateServerTokenRequest, RemoveServerRequest,
+    RevokeAuthorityRequest, TaintAuthorityRequest,
 };
-use mintmark_proto::mintmark::raft::v1::{ChangeSettings, EnableGovernance, RaiseFormat};
+use mintmark_proto::mintmark::raft::v1::{
+    AdmitServer, ChangeSettings, EnableGovernance, RaiseFormat,
+};
 use mintmark_proto::mintmark::signin::v1::sign_in_server::SignIn as _;
 use mintmark_proto::mintmark::signin::v1::{GetNonceRequest, SignInByTokenRequest, WhoAmIRequest};
-use mintmark_proto::mintmark::state::v1::{AuthorityKind, Provider, Role};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, Provider, Role, Server};
 use mintmark_proto::spire::localauthority as spire;
 use mintmark_proto::spire::localauthority::local_authority_server::LocalAuthority as _;
 use mintmark_proto::spire::svid::MintX509svidRequest;
@@ -442,6 +445,69 @@ async fn the_id_of_another_request_does_not_make_an_authority_an_old_one() {
     let taint = service.taint_x509_authority(request_with_chain(asked, &grace.chain));
     let refused = repeated(&id).scope(taint).await.unwrap_err();
     assert!(refused.message().contains("is not an old one"), "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_people_remove_a_server_from_afar() {
+    let place = Place::new().await;
+    let (grace, ada) = (
+        place.sign_in("grace", "ops").await,
+        place.sign_in("ada", "ops").await,
+    );
+    let second = AdmitServer {
+        server: Some(Server {
+            name: "two".into(),
+            incarnation: vec![8; 16],
+            peer_address: "two:7000".into(),
+            api_address: "two:8081".into(),
+            peer_spki_sha256: vec![8; 32],
+            peer_certificate: vec![1],
+            vault_public_key: vec![2],
+            issuing: true,
+            ..Server::default()
+        }),
+        ..AdmitServer::default()
+    };
+    place.server.apply(command::Body::AdmitServer(second)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let stays = || {
+        let stays = |state: &State| state.server(2).is_some_and(|server| !server.leaving);
+        place.server.context.consensus.read(stays)
+    };
+    let asked = RemoveServerRequest {
+        node_id: 2,
+        ..RemoveServerRequest::default()
+    };
+    let removal = place
+        .cluster
+        .remove_server(request_with_chain(asked, &grace.chain));
+    let id = needed(&removal.await.unwrap_err());
+    assert!(stays());
+    let done = place.approve(&id, &ada).await.unwrap();
+    assert_eq!(done.state(), RequestState::Done);
+    assert!(!stays());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_approved_backup_is_given_once() {
+    const RECIPIENT: &str = "age1xn0x9wshgn94jlzzjylcahjsu7t4geqtnzs7nz4j937mcgqvhd9sq8fqmm";
+    let place = Place::new().await;
+    let (grace, ada) = (
+        place.sign_in("grace", "ops").await,
+        place.sign_in("ada", "ops").await,
+    );
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let backup = || {
+        let recipients = vec![RECIPIENT.to_owned()];
+        let asked = CreateBackupRequest { recipients };
+        place
+            .cluster
+            .create_backup(request_with_chain(asked, &grace.chain))
+    };
+    let id = needed(&backup().await.map(drop).unwrap_err());
+    place.approve(&id, &ada).await.unwrap();
+    repeated(&id).scope(backup()).await.map(drop).unwrap();
+    assert!(repeated(&id).scope(backup()).await.is_err());
 }
 
 /// What an authenticator gives to a page: a signature in DER.
