@@ -7,11 +7,14 @@
 )]
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mintmark_audit::detection::job::DetectionJob;
+use mintmark_audit::detection::rule::parse_rules;
 use mintmark_identity::approval::{ActionStatement, sign_approval};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::id_token::nonce_for_key;
@@ -35,6 +38,8 @@ use mintmark_proto::spire::localauthority::local_authority_server::LocalAuthorit
 use mintmark_proto::spire::svid::MintX509svidRequest;
 use mintmark_proto::spire::svid::svid_server::Svid as _;
 use mintmark_runtime::http::ConnectionInfo;
+use mintmark_runtime::task::Tasks;
+use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
 use rcgen::{CertificateParams, KeyPair, SanType};
 use serde_json::json;
@@ -508,6 +513,56 @@ async fn an_approved_backup_is_given_once() {
     place.approve(&id, &ada).await.unwrap();
     repeated(&id).scope(backup()).await.map(drop).unwrap();
     assert!(repeated(&id).scope(backup()).await.is_err());
+}
+
+const WITHHOLDING_RULE: &str = "\
+title: Request
+name: request
+detection: {selection: {action: request.open}, condition: selection}
+fields: [actor]
+mintmark_response: withhold-access
+";
+
+#[tokio::test(start_paused = true)]
+async fn a_finding_keeps_its_operator_out_and_nobody_else() {
+    let place = Place::new().await;
+    let (grace, ada) = (
+        place.sign_in("grace", "ops").await,
+        place.sign_in("ada", "ops").await,
+    );
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let token = |person: &Person| {
+        let asked = CreateServerTokenRequest { ttl_seconds: 600 };
+        request_with_chain(asked, &person.chain)
+    };
+    let asked = place.cluster.create_server_token(token(&grace)).await;
+    let id = needed(&asked.unwrap_err());
+
+    let context = &place.server.context;
+    let job = DetectionJob {
+        consensus: context.consensus.clone(),
+        leaves: Arc::clone(&context.audit.reader().leaves),
+        rules: parse_rules("a.yaml", WITHHOLDING_RULE.as_bytes()).unwrap(),
+        metrics: context.metrics.detection.clone(),
+    };
+    let stop = context.tasks.cancellation_token().child_token();
+    let schedule = PeriodicSchedule::new(Duration::from_secs(1), LoopWaker::new(), stop.clone());
+    let tasks = Tasks::new();
+    tasks.spawn("detection", job.run(schedule));
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    stop.cancel();
+
+    let request = place.approvals.known(&id.parse().unwrap()).unwrap();
+    assert_eq!(request.state(), RequestState::Void);
+    let requester = SpiffeId::parse(&request.requester).unwrap();
+    let (operator, now) = (requester.operator().unwrap(), context.host.clock.now());
+    let until = |state: &State| state.access_withheld_until(&operator, now);
+    assert!(context.consensus.read(until).is_some());
+    let refused = place.cluster.create_server_token(token(&grace)).await;
+    let refused = refused.unwrap_err();
+    assert!(!refused.message().starts_with("MM-1370"), "{refused}");
+    let asked = place.cluster.create_server_token(token(&ada)).await;
+    assert_ne!(needed(&asked.unwrap_err()), id);
 }
 
 /// What an authenticator gives to a page: a signature in DER.
