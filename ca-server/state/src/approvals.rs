@@ -129,12 +129,18 @@ impl Approvals {
             .unwrap_or(grant.created_at)
     }
 
-    /// Whether those who have a grant have it by an emergency that nobody has confirmed yet.
-    fn is_unconfirmed(&self, grant: &Grant) -> bool {
+    /// Whether a grant cannot approve `request`, because an emergency that nobody has confirmed yet gave or extended it.
+    fn is_unconfirmed(&self, grant: &Grant, request: &ActionRequest) -> bool {
         let since = self.held_since(grant).unix_millis();
+        // An emergency is confirmed by the rights from before it. Otherwise nobody could confirm one that extends the only
+        // grant of all approvers.
+        let before = match request.confirm_by_ms {
+            0 => i64::MAX,
+            _ => request.opened_at_ms,
+        };
         let emergencies = self.requests.values();
-        let mut emergencies =
-            emergencies.filter(|one| one.confirm_by_ms != 0 && one.opened_at_ms == since);
+        let mut emergencies = emergencies
+            .filter(|one| one.confirm_by_ms != 0 && (since..before).contains(&one.opened_at_ms));
         emergencies.any(|one| match decode_action(&one.action) {
             Some(Body::PutGrant(body)) => body
                 .grant

@@ -198,7 +198,7 @@ impl State {
         let counts = |one: &Grant| {
             one.role.allows(permission)
                 && self.approvals.held_since(one) < opened_at
-                && !self.approvals.is_unconfirmed(one)
+                && !self.approvals.is_unconfirmed(one, request)
         };
         match grants.any(counts) {
             true => Ok(()),

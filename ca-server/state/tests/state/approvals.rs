@@ -647,6 +647,41 @@ fn nobody_approves_by_a_role_from_an_unconfirmed_emergency() {
     assert!(place.cluster.state.approval_rule().is_none());
 }
 
+/// The grant by which Carol approves, with other dates.
+fn carols_grant(until_ms: i64, review_by_ms: i64) -> Body {
+    put_grant(Grant {
+        until_ms,
+        review_by_ms,
+        ..grant(1, &["group:security"], Role::Security, "/")
+    })
+}
+
+#[test]
+fn a_grant_that_an_emergency_extended_approves_only_after_the_confirmation() {
+    // Carol had her role before the emergency, so she can confirm it as well.
+    for confirming in [BOB, CAROL] {
+        let mut place = Place::new(needs(1));
+        let (alice, now) = (place.actor(ALICE), place.cluster.now);
+        place
+            .cluster
+            .accept(local_actor(), carols_grant(now + HOUR, 0));
+        let urgent = Body::OpenRequest(OpenRequest {
+            id: id_from_byte(1),
+            action: encode_action(carols_grant(now + 8 * HOUR, 0)),
+            reason: "the night is not over".into(),
+            emergency: true,
+        });
+        place.cluster.accept(alice, urgent);
+        place.cluster.sleep(2 * HOUR);
+        place.sign_in();
+        place.ask(ALICE, 2, taint());
+        place.refuse_approval(CAROL, 2, Refusal::OutOfRole);
+        place.approve(confirming, 1);
+        place.approve(CAROL, 2);
+        assert!(place.is_tainted());
+    }
+}
+
 #[test]
 fn emergencies_that_nobody_confirms_are_bounded() {
     let mut place = Place::new(needs(1));
