@@ -126,6 +126,13 @@ impl Grant {
         }
     }
 
+    /// Whether it gives no more time than another one, even if all reviews confirm both.
+    #[must_use]
+    pub fn ends_no_later_than(&self, other: &Self) -> bool {
+        let keeps_limit = |limit: Timestamp| self.until.is_some_and(|own| own <= limit);
+        other.outlasts(self) && other.until.is_none_or(keeps_limit)
+    }
+
     fn end(&self) -> Option<Timestamp> {
         self.until.into_iter().chain(self.review_by).min()
     }

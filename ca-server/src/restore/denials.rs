@@ -319,7 +319,9 @@ fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> RepeatSt
     match new.filter(|new| is_alike(new) && new.is_live(now)) {
         // The change only gave more time, so there is nothing to take away.
         Some(new) if new.scope == old.scope && new.outlasts(old) => RepeatStep::Nothing,
-        Some(new) if old.outlasts(&new) => {
+        Some(mut new) if old.outlasts(&new) => {
+            // An earlier review may have come with a later end, which is no denial.
+            new.until = new.until.into_iter().chain(old.until).min();
             let grant = Some((&new).into());
             RepeatStep::Command(Body::PutGrant(PutGrant { grant }))
         }

@@ -226,7 +226,8 @@ impl State {
         let (Some(new), Some(old)) = (new, old) else {
             return false;
         };
-        (&new.who, new.role, &new.scope) == (&old.who, old.role, &old.scope) && old.outlasts(&new)
+        (&new.who, new.role, &new.scope) == (&old.who, old.role, &old.scope)
+            && new.ends_no_later_than(old)
     }
 
     /// SHA-256 of what a command is about, as far as somebody else could change it while the request waits.

@@ -682,6 +682,23 @@ fn a_grant_that_an_emergency_extended_approves_only_after_the_confirmation() {
     }
 }
 
+/// A review can be confirmed again and again, but an end stays.
+#[test]
+fn turning_the_end_of_a_grant_into_a_review_needs_an_approval() {
+    let mut place = Place::new(needs(1));
+    let (alice, end) = (place.actor(ALICE), place.cluster.now + DAY);
+    place.cluster.accept(local_actor(), carols_grant(end, 0));
+    for longer in [carols_grant(0, end), carols_grant(end + DAY, end - HOUR)] {
+        place
+            .cluster
+            .refuse(alice.clone(), longer, Refusal::ApprovalNeeded);
+    }
+    place
+        .cluster
+        .accept(alice.clone(), carols_grant(end, end - HOUR));
+    place.cluster.accept(alice, carols_grant(end - HOUR, 0));
+}
+
 #[test]
 fn emergencies_that_nobody_confirms_are_bounded() {
     let mut place = Place::new(needs(1));
