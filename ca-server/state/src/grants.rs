@@ -184,6 +184,7 @@ impl State {
                 "grant.update"
             }
         };
+        self.approvals.note_new_holders(old, &new, context.now);
         self.store_grant(context, action, new);
         Ok(CommandResult::default())
     }

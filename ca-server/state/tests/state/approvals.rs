@@ -11,8 +11,9 @@ use mintmark_proto::mintmark::approval::v1::{
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, BanAgent, ChangeApprovalRule, ChangeSettings, CreateApiKey, CreateJoinToken, DenyAction,
-    OpenRequest, PruneExpired, RaiseFormat, Refusal, RotateApiKey, TaintAuthority, WithholdAccess,
+    Actor, BanAgent, ChangeApprovalRule, ChangeSettings, ConfirmGrant, CreateApiKey,
+    CreateJoinToken, DenyAction, OpenRequest, PruneExpired, RaiseFormat, Refusal, RotateApiKey,
+    TaintAuthority, WithholdAccess,
 };
 use mintmark_proto::mintmark::state::v1::{
     ApiKey, Entry, Grant, JoinToken, KeyedSecret, Provider, Role,
@@ -697,6 +698,30 @@ fn turning_the_end_of_a_grant_into_a_review_needs_an_approval() {
         .cluster
         .accept(alice.clone(), carols_grant(end, end - HOUR));
     place.cluster.accept(alice, carols_grant(end - HOUR, 0));
+}
+
+#[test]
+fn a_lapsed_grant_that_is_confirmed_approves_only_later_requests() {
+    let mut place = Place::new(needs(2));
+    let now = place.cluster.now;
+    let confirm = |days: i64| {
+        Body::ConfirmGrant(ConfirmGrant {
+            id: id_from_byte(1),
+            review_by_ms: now + days * DAY,
+        })
+    };
+    place
+        .cluster
+        .accept(local_actor(), carols_grant(0, now + MINUTE));
+    place.cluster.sleep(2 * MINUTE);
+    place.ask(ALICE, 1, taint());
+    place.cluster.accept(local_actor(), confirm(1));
+    place.sign_in();
+    place.refuse_approval(CAROL, 1, Refusal::OutOfRole);
+    // A review in time changes nothing.
+    place.ask(ALICE, 2, taint());
+    place.cluster.accept(local_actor(), confirm(2));
+    place.approve(CAROL, 2);
 }
 
 #[test]
