@@ -11,7 +11,9 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::Grant;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
-use mintmark_proto::mintmark::approval::v1::{ApprovalRule, MintSvid, NewAuthenticator};
+use mintmark_proto::mintmark::approval::v1::{
+    ApprovalRule, ConfirmRestore, MintSvid, NewAuthenticator,
+};
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
@@ -339,11 +341,22 @@ fn allowed(action: Allowed) -> Option<Vec<String>> {
                 authority_kind_name(kind)
             ))
         }
-        Allowed::ConfirmRestore(body) => only(format!(
-            "continue after a restore, in epoch {}, and repeat {} denials of the lost time",
-            body.epoch, body.denials
-        )),
+        Allowed::ConfirmRestore(body) => Some(confirmed_restore(&body)),
     }
+}
+
+fn confirmed_restore(restore: &ConfirmRestore) -> Vec<String> {
+    let mut lines = vec![format!(
+        "continue after a restore, in epoch {}, and repeat {} denials of the lost time",
+        restore.epoch, restore.denials
+    )];
+    let authorities = restore.authorities.iter();
+    lines.extend(authorities.map(|id| format!("taint or revoke authority {id}")));
+    lines.push(format!(
+        "denials = sha256:{}",
+        hex::encode(&restore.denials_sha256)
+    ));
+    lines
 }
 
 fn minted(mint: &MintSvid) -> Vec<String> {
@@ -450,6 +463,22 @@ mod tests {
             explained += usize::from(is_critical);
         }
         assert!(explained > 10, "{explained}");
+    }
+
+    #[test]
+    fn the_words_for_a_restore_name_its_authorities_and_its_list() {
+        let words = allowed(Allowed::ConfirmRestore(ConfirmRestore {
+            epoch: 2,
+            denials_sha256: vec![0xab, 0xcd],
+            denials: 3,
+            authorities: vec!["x0".into()],
+        }));
+        let expected = [
+            "continue after a restore, in epoch 2, and repeat 3 denials of the lost time",
+            "taint or revoke authority x0",
+            "denials = sha256:abcd",
+        ];
+        assert_eq!(words.unwrap(), expected);
     }
 
     #[test]

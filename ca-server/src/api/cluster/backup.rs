@@ -1,5 +1,6 @@
 //! Backups over the private socket, and going on after a restore.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use futures_util::{Stream, StreamExt as _};
@@ -19,7 +20,7 @@ use crate::backup::age::AgeRecipient;
 use crate::backup::create::{BackupSource, CreateBackupError};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::restore::denials::{LostDenial, PendingDenials, RepeatStep};
+use crate::restore::denials::{DenialKind, LostDenial, PendingDenials, RepeatStep};
 use crate::state::State;
 
 /// Denials that one request repeats.
@@ -122,14 +123,19 @@ async fn allow_confirmation(
     denials: &[wire::LostDenial],
 ) -> Result<Actor, ApiError> {
     let mut hasher = Sha256::new();
+    let mut authorities = BTreeSet::new();
     for denial in denials {
         hasher.update(denial.encode_length_delimited_to_vec());
+        if DenialKind::of_action(&denial.action) == Some(DenialKind::Authorities) {
+            authorities.insert(denial.subject.clone());
+        }
     }
     let next = |state: &State| state.epoch().saturating_add(1);
     let asked_for = Allowed::ConfirmRestore(approval::ConfirmRestore {
         epoch: guard.consensus.read(next),
         denials_sha256: hasher.finalize().to_vec(),
         denials: u32::try_from(denials.len()).unwrap_or(u32::MAX),
+        authorities: authorities.into_iter().collect(),
     });
     guard.allow_once(actor, asked_for).await
 }

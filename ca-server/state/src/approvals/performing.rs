@@ -232,9 +232,15 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
         (Allowed::PrepareAuthority(allowed), Body::PrepareAuthority(body)) => {
             body.authority.as_ref()?.kind == allowed.kind && !body.cold_start
         }
-        (Allowed::ConfirmRestore(allowed), Body::BeginEpoch(body)) => body.epoch == allowed.epoch,
+        (Allowed::ConfirmRestore(allowed), Body::BeginEpoch(body)) => {
+            let mut revoked = body.revoked_authorities.iter();
+            body.epoch == allowed.epoch && revoked.all(|id| allowed.authorities.contains(id))
+        }
         // Before the epoch begins, what was withdrawn in the lost time is withdrawn again.
-        (Allowed::ConfirmRestore(_), Body::TaintAuthority(_)) => return Some(false),
+        (Allowed::ConfirmRestore(allowed), Body::TaintAuthority(body)) => {
+            let is_named = allowed.authorities.contains(&body.authority_id);
+            return is_named.then_some(false);
+        }
         (Allowed::ConfirmRestore(_), Body::UpdateEntries(body)) => {
             let mut entries = body.updates.iter().filter_map(|one| one.entry.as_ref());
             let is_marked = entries.any(|entry| entry.admin || entry.downstream);

@@ -6,7 +6,7 @@ use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{
-    ActionRequest, AllowOnce, ApprovalRule, JoinNode, MintSvid,
+    ActionRequest, AllowOnce, ApprovalRule, ConfirmRestore, JoinNode, MintSvid,
 };
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -722,6 +722,39 @@ fn a_lapsed_grant_that_is_confirmed_approves_only_later_requests() {
     place.ask(ALICE, 2, taint());
     place.cluster.accept(local_actor(), confirm(2));
     place.approve(CAROL, 2);
+}
+
+#[test]
+fn a_confirmed_restore_withdraws_only_the_authorities_that_were_approved() {
+    let mut place = Place::new(needs(1));
+    for (request, authority) in [(1, "x9"), (2, "x0")] {
+        let action = Some(Allowed::ConfirmRestore(ConfirmRestore {
+            epoch: 2,
+            denials_sha256: sha256_of_text(authority),
+            denials: 1,
+            authorities: vec![authority.into()],
+        }));
+        place.ask(ALICE, request, Body::AllowOnce(AllowOnce { action }));
+        place.approve(BOB, request);
+    }
+    let [for_another, for_this] = [1, 2].map(|request| Actor {
+        approved_request: id_from_byte(request),
+        ..place.actor(ALICE)
+    });
+    let mut epoch = crate::epoch::epoch(&place.cluster);
+    epoch.revoked_authorities = vec!["x0".into()];
+    let begin = Body::BeginEpoch(epoch);
+    for body in [taint(), begin.clone()] {
+        place
+            .cluster
+            .refuse(for_another.clone(), body, Refusal::Conflict);
+    }
+    assert!(!place.is_tainted());
+    place.cluster.accept(for_this.clone(), taint());
+    assert!(place.is_tainted());
+    assert_eq!(place.request(2).state(), RequestState::Approved);
+    place.cluster.accept(for_this, begin);
+    assert_eq!(place.cluster.state.epoch(), 2);
 }
 
 #[test]

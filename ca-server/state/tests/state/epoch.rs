@@ -25,7 +25,7 @@ fn cluster() -> TestCluster {
     cluster
 }
 
-fn epoch(cluster: &TestCluster) -> BeginEpoch {
+pub fn epoch(cluster: &TestCluster) -> BeginEpoch {
     let origin = format!("{TRUST_DOMAIN}/audit/2-0a0b0c0d");
     let signer = NoteSigner::from_seed(&origin, &[8; 32]).unwrap();
     BeginEpoch {
