@@ -145,6 +145,22 @@ fn verify_elsewhere(ada: &RemoteUser, request: &str) {
         std::fs::write(&file, text.replacen(good, bad, 1)).unwrap();
         elsewhere.run_refused(&verify, 8, &["MM-3705"]);
     }
+    // With the key given, the file's own key still counts, and so does each spelling.
+    let key = verified["log_key"].as_str().unwrap();
+    let verify = ["request", "verify", file.to_str().unwrap(), "--vkey", key];
+    std::fs::write(&file, &text).unwrap();
+    assert_eq!(elsewhere.json(&verify), verified);
+    let line = text.lines().find(|line| line.contains("\"signature\""));
+    let signature = line.unwrap().split('"').nth(3).unwrap();
+    let changes = [
+        (key, key.replacen('+', "-", 1)),
+        (signature, signature.to_uppercase()),
+        (": ", ":\t".to_owned()),
+    ];
+    for (good, bad) in changes {
+        std::fs::write(&file, text.replacen(good, &bad, 1)).unwrap();
+        elsewhere.run_refused(&verify, 8, &["MM-3705"]);
+    }
 }
 
 /// Nobody has to give a role.

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use aws_lc_rs::digest;
+use mintmark_tlog::note::NoteVerifier;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{self, FilesByName};
@@ -121,6 +122,11 @@ impl Evidence {
             return Err(wrong(format!("its format is {}", manifest.format)));
         }
         Ok(Self { manifest, files })
+    }
+
+    /// Whether the manifest names this log and its key.
+    pub fn is_of_log(&self, verifier: &NoteVerifier) -> bool {
+        self.manifest.origin == verifier.name() && self.manifest.vkey == verifier.to_string()
     }
 
     /// The leaves in it.

@@ -81,6 +81,9 @@ pub async fn run(
             return report::verify_report(path, &content, &verifier, context);
         }
         let evidence = Evidence::open(path, &content)?;
+        if !evidence.is_of_log(&verifier) {
+            return Err(tampered_log(format!("{place} names another log or key")));
+        }
         let expected = ExpectedLeaves {
             range: evidence.range(),
             incident: evidence

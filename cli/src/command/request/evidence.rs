@@ -113,6 +113,11 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     };
     let exported: ExportedRequest =
         serde_json::from_str(&text).map_err(|error| altered(error.to_string()))?;
+    // Another spelling of the same data is a change too. Mail may have changed the ends of lines.
+    let written = serde_json::to_string_pretty(&exported);
+    if !written.is_ok_and(|written| written.lines().eq(text.lines())) {
+        return Err(altered("its text was formatted or edited".to_owned()));
+    }
     let verified = exported.verify(vkey).map_err(altered)?;
     let fields = [
         ("valid", "yes".to_owned()),
@@ -146,11 +151,13 @@ impl ExportedRequest {
         if self.format != FORMAT {
             return Err(format!("its format is {}", self.format));
         }
-        let bytes = |text: &str| hex::decode(text).map_err(|error| error.to_string());
         let log_key = vkey.map_or(self.log_key.as_str(), str::trim);
         let verifier = NoteVerifier::parse(log_key);
         let verifier = verifier.map_err(|error| format!("the key of the log: {error}"))?;
-        let (cluster_id, action) = (bytes(&self.cluster_id)?, bytes(&self.action)?);
+        if verifier.to_string() != self.log_key {
+            return Err("it names another key of the log".to_owned());
+        }
+        let (cluster_id, action) = (decode_hex(&self.cluster_id)?, decode_hex(&self.action)?);
         let request = self.request.parse::<RequestId>();
         let statement = ActionStatement {
             trust_domain: &self.trust_domain,
@@ -168,8 +175,8 @@ impl ExportedRequest {
         let action = statement.sha256();
         let mut approved_by = Vec::new();
         for approval in &self.approvals {
-            let key = bytes(&approval.public_key)?;
-            let signature = bytes(&approval.signature)?;
+            let key = decode_hex(&approval.public_key)?;
+            let signature = decode_hex(&approval.signature)?;
             approval.verify_signature(&key, &action, &signature)?;
             let leaf = approval.leaf(&verifier)?;
             let change = leaf.approval.unwrap_or_default();
@@ -197,6 +204,14 @@ impl ExportedRequest {
     }
 }
 
+/// Accepts only lower case, so that bytes have one spelling.
+fn decode_hex(text: &str) -> Result<Vec<u8>, String> {
+    if text.bytes().any(|digit| digit.is_ascii_uppercase()) {
+        return Err("hexadecimal digits must be in lower case".to_owned());
+    }
+    hex::decode(text).map_err(|error| error.to_string())
+}
+
 impl ExportedApproval {
     /// Whether the key signed the action: itself, or as an authenticator does, which signs what the browser says as well.
     fn verify_signature(
@@ -206,13 +221,12 @@ impl ExportedApproval {
         signature: &[u8],
     ) -> Result<(), String> {
         let wrong = |error: &dyn std::error::Error| format!("{}: {error}", self.operator);
-        if self.client_data.is_empty() {
+        if self.client_data.is_empty() && self.authenticator_data.is_empty() {
             return verify_approval(key, action, signature).map_err(|e| wrong(&e));
         }
-        let bytes = |text: &str| hex::decode(text).map_err(|e| wrong(&e));
         let assertion = Assertion {
-            authenticator_data: &bytes(&self.authenticator_data)?,
-            client_data: &bytes(&self.client_data)?,
+            authenticator_data: &decode_hex(&self.authenticator_data)?,
+            client_data: &decode_hex(&self.client_data)?,
             signature,
         };
         let verified = assertion.verify(key, action);
