@@ -68,6 +68,13 @@ groups:
           summary: "The servers of {{ $labels.job }} issue nothing, because they do not remember SVIDs that agents have"
           description: "`mintmark help MM-1325` says what to do."
 
+      - alert: MintmarkEmergency
+        expr: max by (job) (mintmark_unconfirmed_emergencies) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Somebody declared an emergency at {{ $labels.job }} and did a critical action without approval"
+          description: "`mintmark request list` shows it. If it was right, somebody else runs `mintmark request approve ID`. If not, run `mintmark operator suspend` for whoever did it."
+
       - alert: MintmarkEmergencyUnconfirmed
         expr: max by (job) (mintmark_unconfirmed_emergencies) > 0
         for: 12h

@@ -83,17 +83,25 @@ tests:
           - {labels: '{alertname="MintmarkIssuingHeld", job="a"}', value: 1}
           - {labels: '{alertname="MintmarkNoBackup", job="a"}', value: 1}
 
-  - name: an emergency that nobody confirms is reported, and one that somebody confirms is not
+  - name: an emergency is reported at once, and again if nobody confirms it
     interval: 5m
     input_series:
       - {series: 'mintmark_unconfirmed_emergencies{job="a", instance="ca1"}', values: '0 1x160'}
       - {series: 'mintmark_unconfirmed_emergencies{job="b", instance="ca1"}', values: '0 1x140 0x20'}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
-        eval_time: 11h
+        eval_time: 0m
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="MintmarkEmergency", job="a"}', value: 1}
+          - {labels: '{alertname="MintmarkEmergency", job="b"}', value: 1}
       - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname="MintmarkEmergencyUnconfirmed"})
+        eval_time: 11h
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~"MintmarkEmergency.*"})
         eval_time: 13h
         exp_samples:
+          - {labels: '{alertname="MintmarkEmergency", job="a"}', value: 1}
           - {labels: '{alertname="MintmarkEmergencyUnconfirmed", job="a"}', value: 1}
 
   - name: a disk with less than a tenth free is reported, and one that does not tell is not
