@@ -455,6 +455,9 @@ pub struct ConfirmRestore {
     pub denials_sha256: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint32, tag = "3")]
     pub denials: u32,
+    /// the only ones that the denials may taint or revoke
+    #[prost(string, repeated, tag = "4")]
+    pub authorities: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Snapshot {
