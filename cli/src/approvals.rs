@@ -126,7 +126,11 @@ pub async fn connect_approvals(context: &Context) -> Result<ApprovalsClient<Chan
 pub async fn get_request(id: &str, context: &Context) -> Result<wire::GetRequestResponse, Failure> {
     let mut client = connect_approvals(context).await?;
     let asked = client.get_request(wire::GetRequestRequest { id: id.to_owned() });
-    send_request("read the request", asked).await
+    let found = send_request("read the request", asked).await;
+    found.map_err(|failure| match failure.exit() {
+        Exit::NotFound => failure.next("see what there is with `mintmark request list --all`"),
+        _ => failure,
+    })
 }
 
 /// Waits until a request is decided, whatever came of it.

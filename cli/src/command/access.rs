@@ -18,7 +18,7 @@ use super::grant::{self, EndTime};
 use crate::approvals::send_critical;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
 /// Commands about reviews.
@@ -142,7 +142,11 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
             review_by_ms: review_by.unix_millis(),
         };
         let call = async |asked| client.confirm_grant(asked).await;
-        let confirmed = send_critical(context, "confirm the grant", asked, call).await?;
+        let confirmed = send_critical(context, "confirm the grant", asked, call).await;
+        let confirmed = confirmed.map_err(|failure| match failure.exit() {
+            Exit::NotFound => failure.next("see what there is with `mintmark access review --all`"),
+            _ => failure,
+        })?;
         documents.push(grant::to_document(confirmed.grant.as_ref(), context)?);
     }
     grant::print_grants(&documents, context)
