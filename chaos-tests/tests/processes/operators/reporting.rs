@@ -1,0 +1,162 @@
+//! What auditors ask for: reviews of access, the deadlines of incidents, and reports that count both.
+
+use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::remote_user::RemoteUser;
+use mintmark_identity::clock::Timestamp;
+use serde_json::{Value, json};
+
+use super::{code, complaint, refused};
+
+/// Each framework, a part of its title, one of its controls about incidents, and one that is somebody else's job.
+const FRAMEWORKS: [[&str; 4]; 5] = [
+    ["iso-27001", "ISO/IEC 27001", "5.26", "6.3"],
+    ["gdpr", "GDPR", "Art. 33", "Art. 37"],
+    ["hipaa", "HIPAA", "308(a)(6)", "310"],
+    ["nist-csf", "NIST", "RS.MA", "GV"],
+    ["law-09-08", "law 09-08", "–", "Art. 12"],
+];
+const HOUR: i64 = 3_600;
+
+/// The seconds from one printed time to another.
+pub(super) fn seconds_between(earlier: &Value, later: &Value) -> i64 {
+    let time = |text: &Value| text.as_str().unwrap().parse::<Timestamp>().unwrap();
+    time(later).unix_secs() - time(earlier).unix_secs()
+}
+
+#[test]
+fn reviews_and_incidents_are_counted_in_reports_that_verify_elsewhere() {
+    let dev = DevCluster::start(&[]);
+    dev.json(&["cluster", "finish-upgrade"]);
+    dev.json(&["governance", "enable", "--who", "oidc:group:admins"]);
+    review_access(&dev);
+    open_incidents(&dev);
+    for [kind, title, about_incidents, not_ours] in FRAMEWORKS {
+        let text = write_report(&dev, kind, "json");
+        let report: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(report["report"], kind);
+        assert!(report["title"].as_str().unwrap().contains(title), "{kind}");
+        assert_eq!(control(&report, not_ours)["answer"], "not this product's");
+        let incidents = control(&report, about_incidents);
+        assert_eq!(
+            incidents["answer"], "gap",
+            "a deadline has passed: {incidents}"
+        );
+        assert_eq!(count(incidents, "incidents-opened"), Some(2), "{kind}");
+        if kind == "iso-27001" {
+            assert_eq!(count(control(&report, "5.18"), "grants-confirmed"), Some(1));
+        }
+
+        let page = write_report(&dev, kind, "html");
+        let (_, body) = page.split_once("<body>").unwrap();
+        let controls = report["controls"].as_array().unwrap();
+        assert_eq!(body.matches("<section ").count(), controls.len(), "{kind}");
+        for content in [text.as_str(), body] {
+            let has_score = content.contains('%') || content.contains("percent");
+            assert!(!has_score, "{kind} gives a percentage: {content}");
+        }
+        for content in [&text, &page] {
+            verify_elsewhere(content, kind, report["vkey"].as_str().unwrap());
+        }
+    }
+}
+
+fn review_access(dev: &DevCluster) {
+    let grant = |who: &str, flag: &str| {
+        let made = dev.json(&[
+            "grant", "create", "--role", "auditor", "--who", who, flag, "10d",
+        ]);
+        made["id"].as_str().unwrap().to_owned()
+    };
+    let due = grant("oidc:group:auditors", "--review-by");
+    let ending = grant("oidc:group:visitors", "--until");
+    let review = |flags: &[&str]| {
+        let listed = dev.json(&[&["access", "review"][..], flags].concat());
+        let grants = listed.as_array().unwrap().iter();
+        grants.map(|one| one["review"].clone()).collect::<Value>()
+    };
+    assert_eq!(review(&[]), json!(["due", "no date"]));
+    assert_eq!(review(&["--within", "5d"]), json!(["no date"]));
+    let before = dev.json(&["access", "review"])[0].clone();
+    assert_eq!(before["id"], due.as_str());
+
+    let confirmed = dev.json(&["access", "confirm", &due, "--review-by", "100d"]);
+    let gained = seconds_between(&before["review_by"], &confirmed["review_by"]);
+    assert_eq!(gained / HOUR, 90 * 24);
+    assert_eq!(review(&[]), json!(["no date"]));
+    let all = review(&["--all"]);
+    assert_eq!(all[0], "confirmed");
+    assert!(all.as_array().unwrap().contains(&json!("ends")), "{all}");
+
+    // Confirming never brings back a grant that somebody has ended.
+    dev.json(&["grant", "delete", &ending]);
+    refused(
+        dev,
+        &["access", "confirm", &ending],
+        3,
+        "access review --all",
+    );
+}
+
+/// Opens two, and the second one is overdue.
+fn open_incidents(dev: &DevCluster) {
+    let open = ["incident", "open", "a key leaked", "--aware"];
+    let flags = [
+        "2h",
+        "--duty",
+        "gdpr",
+        "--duty",
+        "hipaa",
+        "--contract",
+        "24h",
+    ];
+    let recent = dev.json(&[&open[..], &flags].concat());
+    let aware = &recent["aware_at"];
+    // The clock is read twice, so the difference may be a second short.
+    assert_eq!((seconds_between(aware, &recent["opened_at"]) + 1) / HOUR, 2);
+    let duties = recent["duties"].as_array().unwrap().iter().map(|one| {
+        let hours = seconds_between(aware, &one["due_at"]) / HOUR;
+        json!([one["duty"], one["state"], hours])
+    });
+    let expected = json!([
+        ["gdpr", "to do", 72],
+        ["hipaa", "to do", 1_440],
+        ["contract", "to do", 24]
+    ]);
+    assert_eq!(duties.collect::<Value>(), expected);
+
+    let old = dev.json(&[&open[..], &["2025-01-06T09:40:00Z"]].concat());
+    let overdue = json!([{ "duty": "gdpr", "state": "overdue", "due_at": "2025-01-09T09:40:00Z" }]);
+    assert_eq!(old["duties"], overdue);
+    refused(dev, &[&open[..], &["2099-01-01"]].concat(), 2, "MM-3682");
+    refused(dev, &[&open[..], &["24:00"]].concat(), 2, "09:40");
+}
+
+fn write_report(dev: &DevCluster, kind: &str, format: &str) -> String {
+    let output = dev.run(&["report", kind, "--since", "1h", "-o", format]);
+    assert_eq!(code(&output), 0, "{kind}: {}", complaint(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn control<'a>(report: &'a Value, id: &str) -> &'a Value {
+    let mut controls = report["controls"].as_array().unwrap().iter();
+    controls.find(|one| one["control"] == id).unwrap()
+}
+
+fn count(control: &Value, query: &str) -> Option<u64> {
+    let mut figures = control["figures"].as_array()?.iter();
+    figures.find(|one| one["query"] == query)?["count"].as_u64()
+}
+
+/// A report verifies on a machine that knows no cluster, and fails once a figure is changed.
+fn verify_elsewhere(content: &str, kind: &str, vkey: &str) {
+    let elsewhere = RemoteUser::create();
+    let file = elsewhere.home().join("report");
+    let verify = ["report", "verify", file.to_str().unwrap(), "--vkey", vkey];
+    std::fs::write(&file, content).unwrap();
+    let verified = elsewhere.json(&verify);
+    assert_eq!(verified["report"], kind);
+    assert!(verified["samples"].as_u64() > Some(0), "{verified}");
+    let changed = content.replacen("2 incidents opened", "0 incidents opened", 1);
+    std::fs::write(&file, changed).unwrap();
+    elsewhere.run_refused(&verify, 8, &["another text"]);
+}
