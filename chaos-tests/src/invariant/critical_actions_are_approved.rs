@@ -1,15 +1,19 @@
 //! No critical action is accepted from afar without the approvals that its rule demanded, by other people who could give
-//! them before it was asked for; and an approval counts for one action, once.
+//! them before it was asked for; and an approval counts for one action, once. Somebody who is no admin gets only
+//! a role that ends, and only from admins.
 //!
 //! Always: judged by the audit log alone, with signatures and all.
 
 use std::collections::BTreeMap;
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::testing::approval_log::ApprovalLog;
 use mintmark_state::testing::id_from_byte;
 
 use super::{Invariant, InvariantInput};
-use crate::sim::approvers::{APPROVERS, APPROVERS_GRANT, approver_id};
+use crate::sim::approvers::{
+    ADMINS_GRANT, APPROVERS, SECURITY_GRANT, SECURITY_OFFICER, approver_id, is_approved_action,
+};
 
 pub struct CriticalActionsAreApproved;
 
@@ -21,19 +25,67 @@ impl Invariant for CriticalActionsAreApproved {
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         let people = APPROVERS.map(approver_id);
         let is_person = |who: &str| people.iter().any(|one| one == who);
-        let (mut log, mut own_grants) = (ApprovalLog::default(), BTreeMap::new());
+        let mut log = ApprovalLog::default();
+        let mut own_grants = OwnGrants::default();
         for leaf in input.world.oracle.longest_log() {
-            let own = leaf.subject.strip_prefix("grant/");
-            if let Some(id) = own.filter(|_| leaf.action == "grant.create") {
-                own_grants.insert(id.to_owned(), leaf.actor.clone());
-            }
-            let may_approve = |who: &str, grant: &str| {
-                let of_group = grant == id_from_byte(APPROVERS_GRANT) && is_person(who);
-                of_group || own_grants.get(grant).is_some_and(|holder| holder == who)
+            let at_leaf = |error: String| format!("leaf {}: {error}", leaf.index);
+            own_grants.check_requester(&leaf).map_err(at_leaf)?;
+            let needs_admins = !own_grants.is_admin(&leaf.actor);
+            let may_approve = |who: &str, grant: &str| match own_grants.role(who, grant) {
+                Some("admin") => is_person(who),
+                Some("security") => is_person(who) && !needs_admins,
+                _ => false,
             };
-            let judged = log.read(&leaf, may_approve, is_person);
-            judged.map_err(|error| format!("leaf {}: {error}", leaf.index))?;
+            log.read(&leaf, may_approve, is_person).map_err(at_leaf)?;
+            own_grants.note(&leaf);
         }
         Ok(())
+    }
+}
+
+/// The holder and the role of each grant that somebody asked for. They all last longer than a run.
+#[derive(Default)]
+struct OwnGrants(BTreeMap<String, (String, String)>);
+
+impl OwnGrants {
+    fn note(&mut self, leaf: &Leaf) {
+        if let (Some(id), Some(grant)) = (leaf.subject.strip_prefix("grant/"), &leaf.grant)
+            && is_approved_action(leaf)
+        {
+            let held = (leaf.actor.clone(), grant.role.clone());
+            self.0.insert(id.to_owned(), held);
+        }
+    }
+
+    /// The role that one of the people has by this grant, or by the grant of a group.
+    fn role(&self, who: &str, grant: &str) -> Option<&str> {
+        let (of_group, role) = match who == approver_id(SECURITY_OFFICER) {
+            true => (SECURITY_GRANT, "security"),
+            false => (ADMINS_GRANT, "admin"),
+        };
+        if grant == id_from_byte(of_group) {
+            return Some(role);
+        }
+        let (holder, role) = self.0.get(grant)?;
+        (holder == who).then_some(role.as_str())
+    }
+
+    fn is_admin(&self, who: &str) -> bool {
+        let mut grants = self.0.values();
+        who != approver_id(SECURITY_OFFICER)
+            || grants.any(|(holder, role)| holder == who && role == "admin")
+    }
+
+    /// No approval gives somebody who is no admin more than a role that ends.
+    fn check_requester(&self, leaf: &Leaf) -> Result<(), String> {
+        let ends = leaf.grant.as_ref().is_some_and(|grant| grant.until_ms != 0);
+        let is_elevation = leaf.action == "grant.create" && ends;
+        match is_approved_action(leaf) && !is_elevation && !self.is_admin(&leaf.actor) {
+            true => Err(format!(
+                "{} is no admin and did {}",
+                leaf.actor, leaf.action
+            )),
+            false => Ok(()),
+        }
     }
 }

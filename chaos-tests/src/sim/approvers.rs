@@ -1,4 +1,4 @@
-//! People who ask for critical actions, approve them, and are suspended, at random, in runs with people.
+//! People who ask for critical actions and roles, approve them, and are suspended, at random, in runs with people.
 //!
 //! Always: what they ask for changes nothing for agents and workloads. Who they are was verified before: their commands reach
 //! the log through whichever server runs, as the API would send them.
@@ -13,6 +13,7 @@ use mintmark_identity::approval::sign_approval;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey, spki_sha256};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, ApprovalRule};
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, ApproveAction, ChangeApprovalRule, DenyAction, OpenRequest, PutOperator,
@@ -32,9 +33,14 @@ use super::world::SharedWorld;
 
 /// The bytes that their ids consist of.
 pub const APPROVERS: [u8; 4] = [0xa1, 0xa2, 0xa3, 0xa4];
-/// The grant that each of them has who has not asked for another.
-pub const APPROVERS_GRANT: u8 = 0xaf;
-const GROUP: &str = "oidc:group:approvers";
+/// The one of them who is no admin. She approves what others ask for, and can only ask for a role that ends.
+pub const SECURITY_OFFICER: u8 = 0xa4;
+/// The grant that makes the others admins.
+pub const ADMINS_GRANT: u8 = 0xaf;
+/// The grant that gives her the role `security`.
+pub const SECURITY_GRANT: u8 = 0xae;
+const ADMINS_GROUP: &str = "oidc:group:approvers";
+const SECURITY_GROUP: &str = "oidc:group:security";
 /// Between two actions of one server's people.
 const GAP_MS: std::ops::Range<u64> = 100..600;
 /// How much they do in one life of a server: the run has to come to rest.
@@ -48,6 +54,14 @@ pub fn approver_id(who: u8) -> String {
         "spiffe://{TRUST_DOMAIN}/mintmark/operator/{}",
         id_from_byte(who)
     )
+}
+
+/// Whether a leaf tells of an action that was done by a request, and not of the request itself.
+pub fn is_approved_action(leaf: &Leaf) -> bool {
+    let approval = leaf.approval.as_ref();
+    leaf.decision == "accepted"
+        && !leaf.action.starts_with("request.")
+        && approval.is_some_and(|change| !change.request.is_empty())
 }
 
 /// Their keys, for the whole run.
@@ -85,11 +99,7 @@ fn next_command(world: &SharedWorld, consensus: &Consensus, draws: &mut SmallRng
     let actor = Actor::operator(approver_id(*who), Some(&spki_sha256(key.spki_der())));
     consensus.read(|state| {
         if state.approval_rule().is_none() {
-            let first = grant(APPROVERS_GRANT, &[GROUP], Role::Admin, "/");
-            return match state.grant(&id_from_byte(APPROVERS_GRANT).parse().unwrap()) {
-                None => (local_actor(), put_grant(first)),
-                Some(_) => (local_actor(), change_rule(1)),
-            };
+            return (local_actor(), next_setup_command(state));
         }
         let requests = state.action_requests();
         let open = requests.filter(|one| one.state() == RequestState::Open);
@@ -126,11 +136,26 @@ fn next_command(world: &SharedWorld, consensus: &Consensus, draws: &mut SmallRng
     })
 }
 
+/// Everybody gets a role before approvals are turned on.
+fn next_setup_command(state: &State) -> Body {
+    let grants = [
+        grant(ADMINS_GRANT, &[ADMINS_GROUP], Role::Admin, "/"),
+        grant(SECURITY_GRANT, &[SECURITY_GROUP], Role::Security, "/"),
+    ];
+    let mut grants = grants.into_iter();
+    let missing = grants.find(|one| state.grant(&one.id.parse().unwrap()).is_none());
+    missing.map_or_else(|| change_rule(1), put_grant)
+}
+
 /// What a sign-in proposes whose session is for this key.
 pub fn sign_in(who: u8, key: &SigningKey, now_ms: i64) -> Body {
+    let group = match who {
+        SECURITY_OFFICER => SECURITY_GROUP,
+        _ => ADMINS_GROUP,
+    };
     let operator = Some(Operator {
         id: id_from_byte(who),
-        selectors: selectors(&[GROUP, &format!("oidc:sub:{who}")]),
+        selectors: selectors(&[group, &format!("oidc:sub:{who}")]),
         suspended: false,
         signed_in_at_ms: now_ms,
         session_until_ms: now_ms + 12 * ROLE_MS,
@@ -145,7 +170,10 @@ fn critical_action(who: u8, state: &State, draws: &mut SmallRng) -> Body {
         1..=2 => set_suspended(*APPROVERS.choose(draws).expect("there are people"), false),
         _ => {
             let own = format!("spiffe:id:{}", approver_id(who));
-            let role = [Role::Security, Role::Auditor];
+            let role = match who {
+                SECURITY_OFFICER => [Role::Admin, Role::Auditor],
+                _ => [Role::Security, Role::Auditor],
+            };
             let role = *role.choose(draws).expect("there are roles");
             let id: [u8; 16] = draws.r#gen();
             let mut grant = grant(0, &[&own], role, "/");

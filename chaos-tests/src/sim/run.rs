@@ -247,6 +247,7 @@ impl<'p> Simulation<'p> {
         self.check_deletion_and_ban()?;
         self.check_eviction()?;
         self.audit()?;
+        self.situations.count_approved_actions(&self.world.lock());
         let at = self.sim.elapsed();
         self.invariants
             .at_end(at, &self.plan.shape, &self.views, &self.world.lock())

@@ -6,8 +6,10 @@
 //! Not here: faults, which count themselves (`faults`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
+use super::approvers::{SECURITY_OFFICER, approver_id, is_approved_action};
 use super::operator::{OperatorOrder, keyed_entry_number};
 use super::world::WorldState;
 use crate::oracle::{OperatorAnswer, OrderRecord};
@@ -37,6 +39,10 @@ const REPETITION: &str = "a request is repeated under its key";
 const ROLE: &str = "somebody acts by a role";
 /// Somebody was turned away.
 const NO_ROLE: &str = "somebody is refused without a role";
+/// Others approved a request, and its action was done.
+const APPROVAL: &str = "a request is carried out";
+/// Somebody who cannot grant roles asked for one, and admins approved it.
+const ELEVATION: &str = "somebody elevates to another role";
 /// Another server leads.
 const ELECTION: &str = "another server leads";
 /// One more server votes.
@@ -51,7 +57,7 @@ const CATCHING_UP: &str = "a server catches up by a snapshot";
 const CHURN: &str = "a workload ends";
 
 /// All of them.
-pub const SITUATIONS: [&str; 18] = [
+pub const SITUATIONS: [&str; 20] = [
     RACE,
     BAN,
     LONG_ABSENCE,
@@ -64,6 +70,8 @@ pub const SITUATIONS: [&str; 18] = [
     REPETITION,
     ROLE,
     NO_ROLE,
+    APPROVAL,
+    ELEVATION,
     ELECTION,
     GROWTH,
     DEPARTURE,
@@ -98,6 +106,8 @@ pub struct SituationCounts {
     /// Terms of which somebody was seen to lead.
     led: BTreeSet<u64>,
     voters: usize,
+    /// The indexes of the leaves that were written during the chaos.
+    chaos_leaves: Range<u64>,
 }
 
 impl SituationCounts {
@@ -119,12 +129,14 @@ impl SituationCounts {
             self.servers.insert(name.clone(), Last::of(view));
             self.voters = self.voters.max(view.status.voters.len());
             self.led.insert(view.status.term);
+            self.chaos_leaves.start = self.chaos_leaves.start.max(view.audit_size);
         }
     }
 
     /// After each step of the chaos.
     pub fn update(&mut self, views: &ServerViews) {
         for (name, view) in views.changed() {
+            self.chaos_leaves.end = self.chaos_leaves.end.max(view.audit_size);
             if is_leader(view) && self.led.insert(view.status.term) {
                 self.add(ELECTION, 1);
             }
@@ -190,5 +202,21 @@ impl SituationCounts {
         let ended = world.oracle.processes_ended.iter();
         let ended = ended.filter(|at| **at >= began).count();
         self.add(CHURN, ended as u64);
+    }
+
+    /// Only the audit log tells of these, so they are counted once it has been read.
+    pub fn count_approved_actions(&mut self, world: &WorldState) {
+        let officer = approver_id(SECURITY_OFFICER);
+        let mut is_admin = false;
+        let log = world.oracle.longest_log();
+        for leaf in log.filter(is_approved_action) {
+            let is_hers = leaf.actor == officer;
+            if self.chaos_leaves.contains(&leaf.index) {
+                self.add(APPROVAL, 1);
+                // Once she is an admin, her requests are like everybody's.
+                self.add(ELEVATION, u64::from(is_hers && !is_admin));
+            }
+            is_admin |= is_hers && leaf.grant.is_some_and(|grant| grant.role == "admin");
+        }
     }
 }
