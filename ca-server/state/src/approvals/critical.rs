@@ -174,7 +174,7 @@ impl State {
                 let mut intents = body.intents.iter();
                 intents.any(|intent| matches!(intent.subject, Some(Subject::AdminMint(_))))
             }
-            Body::PutGrant(body) => !self.only_shortens(body),
+            Body::PutGrant(body) => !self.only_narrows(body),
             Body::SetOperatorState(body) => !body.suspended,
             _ => true,
         }
@@ -216,8 +216,8 @@ impl State {
         })
     }
 
-    /// Whether a grant only ends sooner than it would have: that takes from its holders.
-    fn only_shortens(&self, body: &PutGrant) -> bool {
+    /// Whether a grant only ends sooner or reaches less far than before: that takes from its holders.
+    fn only_narrows(&self, body: &PutGrant) -> bool {
         let new = body
             .grant
             .as_ref()
@@ -226,7 +226,8 @@ impl State {
         let (Some(new), Some(old)) = (new, old) else {
             return false;
         };
-        (&new.who, new.role, &new.scope) == (&old.who, old.role, &old.scope)
+        (&new.who, new.role) == (&old.who, old.role)
+            && old.scope.contains_scope(&new.scope)
             && new.ends_no_later_than(old)
     }
 

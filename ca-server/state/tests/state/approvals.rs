@@ -701,6 +701,21 @@ fn turning_the_end_of_a_grant_into_a_review_needs_an_approval() {
 }
 
 #[test]
+fn a_narrower_scope_never_waits_and_a_wider_one_does() {
+    let mut place = Place::new(needs(1));
+    let alice = place.actor(ALICE);
+    let with_scope = |scope| put_grant(grant(9, &["group:shop"], Role::Tenant, scope));
+    place.cluster.accept(local_actor(), with_scope("/shop"));
+    place.cluster.accept(alice.clone(), with_scope("/shop/web"));
+    for other in ["/shop", "/bank"] {
+        let refusal = Refusal::ApprovalNeeded;
+        place
+            .cluster
+            .refuse(alice.clone(), with_scope(other), refusal);
+    }
+}
+
+#[test]
 fn a_lapsed_grant_that_is_confirmed_approves_only_later_requests() {
     let mut place = Place::new(needs(2));
     let now = place.cluster.now;
