@@ -17,6 +17,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::workload_secret::SecretName;
 use mintmark_proto::mintmark::audit::v1::{FederationChange, GrantChange};
+use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{
     BanAgent, ChangeSecretAccess, DeleteEntries, DeleteSecret, EndGrant, EraseOperatorName,
     EvictAgent, PutGrant, RemoveFederation, RemoveTokenIssuer, RevokeApiKey, SetOperatorState,
@@ -61,6 +62,32 @@ impl LostDenial {
     #[must_use]
     pub fn kind(&self) -> Option<DenialKind> {
         DenialKind::of_action(&self.action)
+    }
+}
+
+impl From<LostDenial> for wire::LostDenial {
+    fn from(denial: LostDenial) -> Self {
+        Self {
+            action: denial.action,
+            subject: denial.subject,
+            at_ms: denial.at.unix_millis(),
+            grant: denial.grant,
+            federation: denial.federation,
+            selectors: denial.selectors,
+        }
+    }
+}
+
+impl From<wire::LostDenial> for LostDenial {
+    fn from(denial: wire::LostDenial) -> Self {
+        Self {
+            action: denial.action,
+            subject: denial.subject,
+            at: Timestamp::from_unix_millis(denial.at_ms),
+            grant: denial.grant,
+            federation: denial.federation,
+            selectors: denial.selectors,
+        }
     }
 }
 

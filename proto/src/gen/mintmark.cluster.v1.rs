@@ -35,6 +35,9 @@ pub struct LostDenial {
     /// how it stood with another trust domain
     #[prost(message, optional, tag = "180")]
     pub federation: ::core::option::Option<super::super::audit::v1::FederationChange>,
+    /// when it happened: some denials end by themselves
+    #[prost(int64, tag = "181")]
+    pub at_ms: i64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmRestoreResponse {

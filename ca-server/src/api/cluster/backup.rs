@@ -149,47 +149,54 @@ async fn repeat(
 ) -> Result<(u64, Vec<wire::LostDenial>), ApiError> {
     let (mut applied, mut by_hand) = (0_u64, Vec::new());
     for one in lost {
-        let denial = LostDenial {
-            action: one.action.clone(),
-            subject: one.subject.clone(),
-            grant: one.grant.clone(),
-            selectors: one.selectors.clone(),
-            federation: one.federation.clone(),
-            ..LostDenial::default()
-        };
+        let denial = LostDenial::from(one.clone());
         let now = guard.host.clock.now();
         let step = guard
             .consensus
             .read(|state| denied.repeat(&denial, state, now));
-        let is_applied = match step {
-            RepeatStep::Command(body) => applies(guard, actor, body).await?,
-            RepeatStep::Later => true,
-            RepeatStep::Nothing => false,
+        let outcome = match step {
+            RepeatStep::Command(body) => propose_denial(guard, actor, body).await?,
+            RepeatStep::Later => DenialOutcome::Applied,
+            RepeatStep::Nothing => DenialOutcome::NotNeeded,
             RepeatStep::ByHand(body) => {
                 if let Some(body) = body {
-                    applies(guard, actor, body).await?;
+                    propose_denial(guard, actor, body).await?;
                 }
-                by_hand.push(one.clone());
-                false
+                DenialOutcome::LeftToOperator
             }
         };
-        applied = applied.saturating_add(is_applied.into());
+        match outcome {
+            DenialOutcome::Applied => applied = applied.saturating_add(1),
+            DenialOutcome::NotNeeded => {}
+            DenialOutcome::LeftToOperator => by_hand.push(one.clone()),
+        }
     }
     for body in denied.deletions() {
-        applies(guard, actor, body).await?;
+        propose_denial(guard, actor, body).await?;
     }
     Ok((applied, by_hand))
 }
 
-/// Proposes a denial. What the state does not have needs none.
-async fn applies(
+enum DenialOutcome {
+    Applied,
+    /// The state does not have what it would take away.
+    NotNeeded,
+    LeftToOperator,
+}
+
+async fn propose_denial(
     guard: &RequestGuard,
     actor: &Actor,
     body: command::Body,
-) -> Result<bool, ApiError> {
+) -> Result<DenialOutcome, ApiError> {
     match guard.propose(actor.clone(), body, None).await {
-        Ok(_) => Ok(true),
-        Err(ApiError::Refused { .. }) => Ok(false),
+        Ok(_) => Ok(DenialOutcome::Applied),
+        // The denial is still needed, so it must not be dropped silently.
+        Err(ApiError::Refused {
+            refusal: Refusal::ApprovalNeeded | Refusal::OutOfRole | Refusal::NotAuthorized,
+            ..
+        }) => Ok(DenialOutcome::LeftToOperator),
+        Err(ApiError::Refused { .. }) => Ok(DenialOutcome::NotNeeded),
         Err(error) => Err(error),
     }
 }

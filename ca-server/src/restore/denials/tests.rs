@@ -17,7 +17,7 @@ use crate::restore::log_copy;
 use crate::state::testing::*;
 
 /// The actions of the leaves by which a command takes something away from somebody. A new command has to be added
-/// here, and if it takes anything away, to [`DenialKind::of_action`] and [`Denied::take`].
+/// here, and if it takes anything away, to [`DenialKind::of_action`] and [`PendingDenials::repeat`].
 #[expect(clippy::too_many_lines, reason = "a line for each command")]
 fn takes_away(body: &Body) -> &'static [&'static str] {
     match body {
@@ -181,6 +181,8 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
         (old.clone(), PendingDenials::default(), Vec::new());
     cluster.now = now.now;
     for denial in told.denials(|_, _| true).unwrap() {
+        // As `cluster confirm-restore` sends it.
+        let denial = LostDenial::from(wire::LostDenial::from(denial));
         match denied.repeat(&denial, &cluster.state, cluster.timestamp()) {
             RepeatStep::Command(body) => {
                 cluster.accept(local_actor(), body);
@@ -198,6 +200,29 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
         cluster.accept(local_actor(), body);
     }
     (cluster, by_hand)
+}
+
+#[test]
+fn an_operator_whom_a_rule_keeps_out_stays_out_after_a_restore() {
+    let mut old = TestCluster::with_governance();
+    let sign_in = |cluster: &TestCluster| cluster.sign_in(1, &["group:admins"]);
+    let first = sign_in(&old);
+    old.accept(unidentified_actor(), first);
+    let mut now = old.clone();
+    let withhold = WithholdAccess {
+        operator_id: id_from_byte(1),
+        rule: "too-many-refusals".to_owned(),
+    };
+    now.accept(server_actor(1), Body::WithholdAccess(withhold));
+
+    let (mut soon, _) = restored(&old, &now);
+    let again = sign_in(&soon);
+    soon.refuse(unidentified_actor(), again, Refusal::Suspended);
+
+    now.sleep(HOUR);
+    let (mut later, _) = restored(&old, &now);
+    let again = sign_in(&later);
+    later.accept(unidentified_actor(), again);
 }
 
 fn secret(cluster: &TestCluster, text: &str) -> KeyedSecret {

@@ -137,23 +137,13 @@ pub async fn confirm_restore(
     }
     let since = Timestamp::from_unix_millis(since);
     let denials = lost.denials_to_repeat(told.as_ref(), since, keys, context)?;
-    let denials = denials.into_iter().map(|denial| wire::LostDenial {
-        action: denial.action,
-        subject: denial.subject,
-        grant: denial.grant,
-        selectors: denial.selectors,
-        federation: denial.federation,
-    });
+    let denials = denials.into_iter().map(wire::LostDenial::from);
     let asked = wire::ConfirmRestoreRequest {
         denials: denials.collect(),
     };
     let call = async |asked| client.confirm_restore(asked).await;
     let confirmed = send_critical(context, "confirm the restore", asked, call).await?;
-    let left = confirmed.by_hand.into_iter().map(|denial| LostDenial {
-        action: denial.action,
-        subject: denial.subject,
-        ..LostDenial::default()
-    });
+    let left = confirmed.by_hand.into_iter().map(LostDenial::from);
     let left: Vec<_> = left.collect();
     let document = ConfirmedDocument {
         epoch: confirmed.epoch,
