@@ -13,7 +13,12 @@ use std::process::Command;
 
 use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX};
 use chaos_tests::real_processes::{binary, wait};
+use mintmark_proto::spire::localauthority as wire;
+use mintmark_proto::spire::localauthority::local_authority_client::LocalAuthorityClient;
+use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
+use mintmark_runtime::host::Host;
 use serde_json::Value;
+use tonic::Code;
 
 /// Makes a root called `name` in `directory`.
 fn root(directory: &Path, name: &str) {
@@ -202,6 +207,28 @@ fn finding(cluster: &DaemonCluster) -> Option<Value> {
     findings.into_iter().find(|one| one["id"] == "upstream")
 }
 
+/// Does what `spire-server upstreamauthority taint` and `revoke` do with the root that was used before the present one.
+#[tokio::main(flavor = "current_thread")]
+async fn withdraw_old_root(cluster: &DaemonCluster) {
+    let socket = DialTarget::Unix(cluster.directory().join("admin/server-1.sock"));
+    let channel = create_channel(Host::os().network, socket, ChannelOptions::default());
+    let mut client = LocalAuthorityClient::new(channel);
+    let state = client.get_x509_authority_state(wire::GetX509AuthorityStateRequest {});
+    let state = state.await.unwrap().into_inner();
+    let [old, present] =
+        [state.old, state.active].map(|one| one.unwrap().upstream_authority_subject_key_id);
+
+    let taint = |subject_key_id| wire::TaintX509UpstreamAuthorityRequest { subject_key_id };
+    let refused = client.taint_x509_upstream_authority(taint(present)).await;
+    assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
+    let tainted = client.taint_x509_upstream_authority(taint(old.clone()));
+    tainted.await.unwrap();
+    let revoke = wire::RevokeX509UpstreamAuthorityRequest {
+        subject_key_id: old,
+    };
+    client.revoke_x509_upstream_authority(revoke).await.unwrap();
+}
+
 #[test]
 fn svids_lead_to_the_upstream_root_and_follow_when_it_changes() {
     let mut cluster = DaemonCluster::create(binary::mintmark_binary(), &["--x509-ttl", "20s"]);
@@ -221,6 +248,9 @@ fn svids_lead_to_the_upstream_root_and_follow_when_it_changes() {
     cluster.start_workload();
     leads_to(&cluster, "first");
     files("second");
+    leads_to(&cluster, "second");
+    withdraw_old_root(&cluster);
+    assert_eq!(authorities(&cluster, "old"), [""; 0]);
     leads_to(&cluster, "second");
 
     // A key that is of no use is found before it is needed.

@@ -63,6 +63,48 @@ async fn an_authority_is_prepared_activated_tainted_and_revoked() {
     assert_eq!(bundle.unwrap().x509.len(), 1);
 }
 
+/// The same for `spire-server localauthority jwt`.
+#[tokio::test(start_paused = true)]
+async fn a_jwt_key_is_prepared_activated_tainted_and_revoked() {
+    let server = Box::pin(TestServer::issuing(false)).await;
+    let service = LocalAuthorityService::from(&server.context);
+    let keys = async || {
+        let asked = local_request(wire::GetJwtAuthorityStateRequest {});
+        let keys = service.get_jwt_authority_state(asked).await;
+        let keys = keys.unwrap().into_inner();
+        [keys.old, keys.active, keys.prepared].map(id)
+    };
+    let [_, first, _] = keys().await;
+    let certificates = state(&service).await;
+
+    let asked = local_request(wire::PrepareJwtAuthorityRequest {});
+    let prepared = service.prepare_jwt_authority(asked).await.unwrap();
+    let next = id(prepared.into_inner().prepared_authority);
+    assert_eq!(keys().await, ["", &first, &next]);
+
+    let authority_id = next.clone();
+    let asked = local_request(wire::ActivateJwtAuthorityRequest { authority_id });
+    service.activate_jwt_authority(asked).await.unwrap();
+    assert_eq!(keys().await, [&first, &next, ""]);
+
+    let taint = async |id: &str| {
+        let authority_id = id.to_owned();
+        let asked = local_request(wire::TaintJwtAuthorityRequest { authority_id });
+        service.taint_jwt_authority(asked).await
+    };
+    assert_eq!(
+        taint(&next).await.unwrap_err().code(),
+        Code::InvalidArgument
+    );
+    taint(&first).await.unwrap();
+    let authority_id = first.clone();
+    let asked = local_request(wire::RevokeJwtAuthorityRequest { authority_id });
+    service.revoke_jwt_authority(asked).await.unwrap();
+    let bundle = server.context.consensus.read(|state| state.trust_bundle());
+    assert_eq!(bundle.unwrap().jwt.len(), 1);
+    assert_eq!(state(&service).await, certificates);
+}
+
 #[tokio::test(start_paused = true)]
 async fn who_is_nobody_sees_no_authority_and_without_one_above_none_is_withdrawn() {
     let server = Box::pin(TestServer::issuing(false)).await;
