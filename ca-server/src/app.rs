@@ -36,7 +36,7 @@ use tokio::sync::mpsc;
 use self::error::{RunError, StartError};
 use self::identity_files::IdentityFiles;
 pub use self::identity_files::{delete_former_membership, vault_file, was_admitted};
-use self::jobs::OwnRecord;
+use self::jobs::OwnServerRecord;
 use self::peer_tls::PeerTls;
 pub use self::process::{load_file, parse_config, run_with_config_file};
 use self::startup::ServerStartup;
@@ -95,7 +95,7 @@ impl Server {
 
 async fn start(host: Host, config: Config, tasks: Tasks) -> Result<RunningServer, StartError> {
     let mut ground = ServerStartup::prepare(host, config, tasks).await?;
-    let record = OwnRecord {
+    let record = OwnServerRecord {
         name: ground.config.name.clone(),
         peer_address: ground.listeners.peer_address(&ground.config),
         api_address: ground.listeners.api_address(&ground.config),
@@ -173,7 +173,7 @@ impl RunningServer {
 
     /// What it consists of, for what runs in the same process.
     #[must_use]
-    pub fn parts(&self) -> &ServerContext {
+    pub fn context(&self) -> &ServerContext {
         &self.context
     }
 

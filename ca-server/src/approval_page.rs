@@ -122,7 +122,7 @@ impl ApprovalPages {
             ConnectionPeer::Unix(_) => "local".to_owned(),
         };
         let caller = Caller::anonymous(source);
-        self.context.guard.count_report(&caller)?;
+        self.context.guard.rate_limit_report(&caller)?;
         self.context.guard.check_fresh()?;
         let page = self.context.consensus.read(State::approval_page);
         let page = page.ok_or_else(|| {
@@ -145,9 +145,9 @@ fn begin(title: &'static str, page: &ApprovalPage, challenge: &[u8; 32]) -> Html
         .markup(" – Mintmark</title><style>")
         .markup(STYLE)
         .markup("</style></head><body><main data-host=\"")
-        .whole_text(page.host())
+        .untruncated_text(page.host())
         .markup("\" data-challenge=\"")
-        .whole_text(&URL_SAFE_NO_PAD.encode(challenge));
+        .untruncated_text(&URL_SAFE_NO_PAD.encode(challenge));
     html
 }
 
@@ -185,7 +185,7 @@ async fn show_request(
     });
     html.markup("</h1><ul>");
     for line in &words {
-        html.markup("<li>").whole_text(line).markup("</li>");
+        html.markup("<li>").untruncated_text(line).markup("</li>");
     }
     html.markup("</ul><dl>");
     let reason = match request.reason.as_str() {
@@ -201,7 +201,7 @@ async fn show_request(
         ("Code", code.as_str()),
     ] {
         html.markup("<dt>").markup(name).markup("</dt><dd>");
-        html.whole_text(value).markup("</dd>");
+        html.untruncated_text(value).markup("</dd>");
     }
     html.markup(
         "</dl><p>If you opened this page from a terminal, compare the code with the one there.</p>",
@@ -239,7 +239,7 @@ impl ApprovalPages {
         });
         let guard = &self.context.guard;
         let subject = |_: &State| format!("request/{request}");
-        guard.propose_for(caller, body, subject).await?;
+        guard.propose_for_anonymous(caller, body, subject).await?;
         self.context.rotation.run_now();
         let known = |state: &State| state.action_request(&request).cloned();
         let known = self.context.consensus.read(known).unwrap_or_default();
@@ -272,9 +272,9 @@ async fn show_registration(
         &registration_challenge(operator),
     );
     html.markup("\" data-user=\"")
-        .whole_text(&id.to_string())
+        .untruncated_text(&id.to_string())
         .markup("\"><h1>Add an authenticator</h1><p>With a security key, a phone or this computer, you then approve as ")
-        .whole_text(operator)
+        .untruncated_text(operator)
         .markup(". It has to ask for a PIN, a finger or a face.</p>");
     end(&mut html, "Add");
     Ok(pages.respond(html))

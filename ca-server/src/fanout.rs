@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mintmark_consensus::{Consensus, SeenAgents};
+use mintmark_consensus::{AgentSightingSource, Consensus};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
@@ -94,7 +94,7 @@ impl PushStreams {
             clock,
             stream_count: Arc::default(),
         };
-        consensus.share_seen_agents(Arc::new(hub.clone()));
+        consensus.set_sighting_source(Arc::new(hub.clone()));
         tasks.spawn(
             "push hub",
             hub.clone().run(consensus, tasks.cancellation_token()),
@@ -126,7 +126,7 @@ impl PushStreams {
 
     /// How many streams are open.
     #[must_use]
-    pub fn streams(&self) -> usize {
+    pub fn open_stream_count(&self) -> usize {
         let streams = self.lock();
         streams
             .by_agent
@@ -148,9 +148,9 @@ impl PushStreams {
         loop {
             let concerned = consensus.read(|state| {
                 let position = state.position();
-                let concerned = ConcernedAgents::since(state, seen, &mut since_round);
+                let concerned = AffectedAgents::since(state, seen, &mut since_round);
                 seen = position;
-                if matches!(concerned, ConcernedAgents::Everybody) {
+                if matches!(concerned, AffectedAgents::Everybody) {
                     // Everybody is woken rarely, which is often enough to tidy up.
                     self.forget_strangers(state);
                 }
@@ -178,15 +178,15 @@ impl PushStreams {
         streams.left.retain(|agent, _| is_known(agent));
     }
 
-    fn wake(&self, concerned: &ConcernedAgents) {
+    fn wake(&self, concerned: &AffectedAgents) {
         let streams = self.lock();
         match concerned {
-            ConcernedAgents::Everybody => {
+            AffectedAgents::Everybody => {
                 let all = streams.by_agent.values();
                 all.flat_map(|agent| agent.wakes.values())
                     .for_each(LoopWaker::wake);
             }
-            ConcernedAgents::Agents(agents) => {
+            AffectedAgents::Agents(agents) => {
                 let of_agents = agents
                     .iter()
                     .filter_map(|agent| streams.by_agent.get(agent));
@@ -205,7 +205,7 @@ impl PushStreams {
     }
 }
 
-impl SeenAgents for PushStreams {
+impl AgentSightingSource for PushStreams {
     fn sightings(&self, agents: &[String]) -> Vec<AgentSight> {
         let (now, streams) = (self.clock.now(), self.lock());
         let seen = agents.iter().filter_map(|name| {
@@ -228,12 +228,12 @@ impl SeenAgents for PushStreams {
 }
 
 /// Whom the latest events concern.
-enum ConcernedAgents {
+enum AffectedAgents {
     Everybody,
     Agents(BTreeSet<SpiffeId>),
 }
 
-impl ConcernedAgents {
+impl AffectedAgents {
     fn since(state: &State, seen: StatePosition, since_round: &mut usize) -> Self {
         // Some events are no longer remembered, and they may have concerned anybody.
         let Ok(events) = state.events_since(seen) else {

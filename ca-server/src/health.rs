@@ -14,15 +14,18 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use crate::server_context::ServerContext;
 
 /// How often it is told.
-const PERIOD: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A sink that does not take the audit log, among the troubles.
 const AUDIT_SINK: &str = "audit-sink";
 
 /// Tells it until the server ends; `data_dir` is where the server writes.
 pub async fn report_health(context: ServerContext, data_dir: PathBuf) {
-    let mut schedule =
-        PeriodicSchedule::new(PERIOD, LoopWaker::new(), context.tasks.cancellation_token());
+    let mut schedule = PeriodicSchedule::new(
+        REPORT_INTERVAL,
+        LoopWaker::new(),
+        context.tasks.cancellation_token(),
+    );
     while schedule.next().await {
         let space = context.host.disk.space(&data_dir).unwrap_or_default();
         let health = Health {

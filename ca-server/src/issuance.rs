@@ -357,7 +357,7 @@ impl SvidIssuer {
             .include_jti
             .then(|| draw_uuid(self.host.entropy.as_ref()));
         let validity = resolved.validity.ending_by(active.not_after);
-        let (subject, actor) = resolved.token_parties();
+        let (subject, actor) = resolved.token_subject_and_actor();
         // A token has no backdate: `iat` is when it is made.
         let claims = JwtClaims {
             spiffe_id: subject,
@@ -389,7 +389,7 @@ impl SvidIssuer {
             let resolved = subject.resolve(state, form, now)?;
             Ok::<_, IssueError>((
                 resolved,
-                FoundAuthority::in_state(state, kind, node_id, now)?,
+                StoredAuthority::in_state(state, kind, node_id, now)?,
             ))
         })?;
         Ok((resolved, found.open(&self.keyring)?))
@@ -415,7 +415,7 @@ impl SvidIssuer {
 }
 
 /// The active authority as it stands in the state.
-struct FoundAuthority {
+struct StoredAuthority {
     id: String,
     certificate: Vec<u8>,
     between: Vec<Vec<u8>>,
@@ -432,7 +432,7 @@ struct ActiveAuthority {
     jwt_issuer: Option<String>,
 }
 
-impl FoundAuthority {
+impl StoredAuthority {
     fn in_state(
         state: &State,
         kind: AuthorityKind,

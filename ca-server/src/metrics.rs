@@ -149,14 +149,14 @@ impl PublicationMetrics {
     }
 
     /// Notes that this publisher has the bundle.
-    pub fn published(&self, publisher: &'static str, now: Timestamp) {
+    pub fn record_success(&self, publisher: &'static str, now: Timestamp) {
         let published = self
             .published
             .get_or_create_owned(&PublisherLabel { publisher });
         published.set(now.unix_secs());
     }
 
-    pub fn failed(&self, publisher: &'static str) {
+    pub fn record_failure(&self, publisher: &'static str) {
         self.failures
             .get_or_create(&PublisherLabel { publisher })
             .inc();
@@ -206,7 +206,7 @@ pub struct GaugeReadings {
     /// When the next secret should get another value, in Unix seconds; 0: none has a period.
     pub secret_rotation_due: i64,
     /// Whether issuing waits for somebody to confirm a restore.
-    pub is_held: bool,
+    pub is_issuance_held: bool,
     /// Critical actions without approval that nobody has confirmed yet.
     pub unconfirmed_emergencies: usize,
     /// How long no quorum of witnesses has cosigned the audit log; 0 while none is asked.
@@ -473,7 +473,7 @@ impl Metrics {
     }
 
     /// Notes whether a quorum answers.
-    pub fn set_quorum_answers(&self, answers: bool) {
+    pub fn set_quorum_reachable(&self, answers: bool) {
         self.quorum_answers.set(i64::from(answers));
     }
 
@@ -521,7 +521,7 @@ impl Metrics {
         }
         self.grant_review_due.set(readings.grant_review_due);
         self.secret_rotation_due.set(readings.secret_rotation_due);
-        self.held.set(readings.is_held.into());
+        self.held.set(readings.is_issuance_held.into());
         let unconfirmed = i64::try_from(readings.unconfirmed_emergencies);
         self.unconfirmed_emergencies
             .set(unconfirmed.unwrap_or(i64::MAX));

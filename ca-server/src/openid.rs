@@ -28,9 +28,9 @@ use crate::state::State;
 use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 
 /// How long readers keep a document, and how long a server shows it that has lost touch with the others.
-const KEPT_FOR: Duration = Duration::from_secs(5 * 60);
+const CACHE_MAX_AGE: Duration = Duration::from_secs(5 * 60);
 /// The same as a header.
-const BRIEF: &str = "public, max-age=300";
+const CACHE_CONTROL_VALUE: &str = "public, max-age=300";
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -102,7 +102,7 @@ async fn show(Shared(consensus): Shared<Consensus>, method: Method, uri: Uri) ->
     let Some((resource, issuer, keys)) = found else {
         return answer(StatusCode::NOT_FOUND, TEXT, "Not found.\n".into());
     };
-    let is_old = consensus.quorum_age().is_none_or(|age| age > KEPT_FOR);
+    let is_old = consensus.quorum_age().is_none_or(|age| age > CACHE_MAX_AGE);
     if is_old || keys.is_empty() {
         let text = "Not available now. Try again in a moment.\n";
         return answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, text.into());
@@ -122,7 +122,7 @@ fn document(content: &impl Serialize) -> Response {
 
 fn answer(status: StatusCode, kind: &'static str, body: String) -> Response {
     let caching = if status == StatusCode::OK {
-        BRIEF
+        CACHE_CONTROL_VALUE
     } else {
         "no-store"
     };

@@ -102,11 +102,11 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
     if let Some(role) = action.roles().iter().find(|role| roles.contains(role)) {
         return Ok(Permit::grant(caller, action, *role));
     }
-    if let Some(holder) = action.act().and_then(|act| caller.role_holder(act)) {
+    if let Some(holder) = action.permission().and_then(|act| caller.role_holder(act)) {
         return Ok(Permit::grant_by_role(action, holder));
     }
     // What is for the private socket otherwise, admins can ask for once others approve such things.
-    if action.can_be_requested()
+    if action.can_run_by_approval()
         && caller.can_request_actions()
         && let Some(holder) = caller.role_holder(Permission::GrantPower)
     {
@@ -146,7 +146,7 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
             id,
             powers: Some(Ok(_)),
             ..
-        } if action.act().is_some() => AccessDenied::OutOfRole {
+        } if action.permission().is_some() => AccessDenied::OutOfRole {
             action,
             caller: id.clone(),
         },

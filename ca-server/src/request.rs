@@ -22,7 +22,7 @@ pub mod stream_caller;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_consensus::{Consensus, Proposed};
+use mintmark_consensus::{AppliedProposal, Consensus};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -42,7 +42,7 @@ use crate::metrics::Metrics;
 use crate::policy::{self, AccessDenied, Action, AgentCaller, Caller, CallerIdentity, Permit};
 use crate::request::denials::DenialRecorder;
 use crate::site_policy::PolicyEvaluator;
-use crate::state::{State, newer_format_needed};
+use crate::state::{State, newer_format_needed_message};
 
 /// Metadata that carries the idempotency key of a mutating request, 32 hexadecimal digits.
 pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
@@ -186,7 +186,7 @@ impl RequestGuard {
     fn note_socket_use(&self, caller: &Caller, action: Action) {
         let is_local = matches!(caller.identity(), CallerIdentity::Local);
         let is_reading = matches!(
-            action.act(),
+            action.permission(),
             Some(Permission::Read | Permission::ReadGlobal)
         );
         let has_roles = |state: &State| state.governance_enabled_at().is_some();
@@ -200,7 +200,11 @@ impl RequestGuard {
     ///
     /// # Errors
     /// When there were too many.
-    pub fn count_attempt(&self, caller: &Caller, known: Option<&str>) -> Result<(), ApiError> {
+    pub fn rate_limit_anonymous_attempt(
+        &self,
+        caller: &Caller,
+        known: Option<&str>,
+    ) -> Result<(), ApiError> {
         let source = caller.rate_limit_address();
         let key = known.map_or_else(|| source.clone(), |known| format!("{source} {known}"));
         take(&self.attempts, &key)
@@ -210,7 +214,7 @@ impl RequestGuard {
     ///
     /// # Errors
     /// When there were too many.
-    pub fn count_expensive_query(&self, caller: &Caller) -> Result<(), ApiError> {
+    pub fn rate_limit_expensive_query(&self, caller: &Caller) -> Result<(), ApiError> {
         take(&self.attempts, &caller.rate_limit_key())
     }
 
@@ -218,7 +222,7 @@ impl RequestGuard {
     ///
     /// # Errors
     /// When there were too many.
-    pub fn count_report(&self, caller: &Caller) -> Result<(), ApiError> {
+    pub fn rate_limit_report(&self, caller: &Caller) -> Result<(), ApiError> {
         take(&self.reports, &caller.rate_limit_key())
     }
 
@@ -287,12 +291,12 @@ impl RequestGuard {
     ///
     /// # Errors
     /// As for [`Self::propose`].
-    pub async fn propose_for(
+    pub async fn propose_for_anonymous(
         &self,
         caller: &Caller,
         body: command::Body,
         subject: impl Fn(&State) -> String,
-    ) -> Result<Proposed, ApiError> {
+    ) -> Result<AppliedProposal, ApiError> {
         let actor = Actor {
             kind: ActorKind::Nobody.into(),
             ..Actor::default()
@@ -325,7 +329,7 @@ impl RequestGuard {
         if let Some(skew) = self.consensus.check_clock().skew() {
             return Err(IssueError::ClockSkew(skew).into());
         }
-        self.count_expensive_query(caller)?;
+        self.rate_limit_expensive_query(caller)?;
         let read = self.consensus.read_index().await;
         read.map_err(|_| ApiError::Stale)
     }
@@ -367,14 +371,14 @@ impl RequestGuard {
         actor: Actor,
         body: command::Body,
         idempotency: Option<[u8; 16]>,
-    ) -> Result<Proposed, ApiError> {
-        let actor = Box::pin(self.ask_policy(actor, &body, idempotency)).await?;
+    ) -> Result<AppliedProposal, ApiError> {
+        let actor = Box::pin(self.evaluate_site_policy(actor, &body, idempotency)).await?;
         let needs_approval = |state: &State| state.needs_approval(&actor, &body);
         // Most commands come from agents, which need none: they do not wait for the state.
         let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
             && actor.approved_request.is_empty();
         if may_need_approval && self.consensus.read(needs_approval) {
-            return Box::pin(self.propose_by_request(actor, body, idempotency)).await;
+            return Box::pin(self.propose_with_approval(actor, body, idempotency)).await;
         }
         let proposed = self
             .consensus
@@ -397,7 +401,7 @@ impl RequestGuard {
         }
         Err(ApiError::Refused {
             refusal: Refusal::Format,
-            detail: newer_format_needed(present, least),
+            detail: newer_format_needed_message(present, least),
         })
     }
 
@@ -405,7 +409,11 @@ impl RequestGuard {
     ///
     /// # Errors
     /// When it is none.
-    pub fn check_own_agent(&self, field: &'static str, id: SpiffeId) -> Result<SpiffeId, ApiError> {
+    pub fn check_agent_in_trust_domain(
+        &self,
+        field: &'static str,
+        id: SpiffeId,
+    ) -> Result<SpiffeId, ApiError> {
         let is_ours = self.consensus.read(|state| {
             state
                 .trust_domain()

@@ -58,7 +58,7 @@ pub enum RestoreError {
     NoCluster(PathBuf),
     /// The place cannot be used.
     #[error(transparent)]
-    Place(#[from] StartError),
+    DataDirectory(#[from] StartError),
     /// The data of the server that is left cannot be used.
     #[error("the server's data cannot be used")]
     Data(#[from] OpenError),
@@ -178,11 +178,12 @@ pub async fn restore_from_backup<R: Read>(
         return Err(RestoreError::HasCluster(config.data_dir.clone()));
     }
     let head = &verified.head;
-    let reborn = NewEpoch::begin(host, config, &place, verified.state, lost)?.with_keys(
-        head.data_keys
-            .iter()
-            .map(|key| (key.version, key.key.as_slice())),
-    )?;
+    let reborn = NewEpoch::begin(host, config, &place, verified.state, lost)?
+        .with_backup_data_keys(
+            head.data_keys
+                .iter()
+                .map(|key| (key.version, key.key.as_slice())),
+        )?;
     let paths = fresh(host, &place, reborn.node_id())?;
     let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves())?;
     // The second reading of the same file; the first one has verified all of it.
@@ -209,7 +210,7 @@ pub async fn restore_from_survivor(
     let old = salvaged.node_id;
     let wrapped: Vec<_> = salvaged.state.wrapped_data_keys(old).cloned().collect();
     let reborn = NewEpoch::begin(host, config, &place, salvaged.state, lost)?;
-    let reborn = reborn.with_own_keys(&wrapped)?;
+    let reborn = reborn.with_vault_data_keys(&wrapped)?;
     let paths = fresh(host, &place, reborn.node_id())?;
     let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves())?;
     salvage::copy_leaves(&salvaged.leaves, &leaves).await?;

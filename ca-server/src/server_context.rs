@@ -73,7 +73,7 @@ pub struct ServerContext {
 }
 
 /// What a server has before its services start.
-pub struct Resources<'a> {
+pub struct ServerResources<'a> {
     pub host: Host,
     pub consensus: Consensus,
     /// The keys on disk.
@@ -95,8 +95,8 @@ pub struct Resources<'a> {
 
 impl ServerContext {
     /// Starts what the API works with. `tasks` owns the jobs, `serving` the streams, which end first.
-    pub fn start(resources: Resources<'_>, tasks: &Tasks, serving: &Tasks) -> Self {
-        let Resources {
+    pub fn start(resources: ServerResources<'_>, tasks: &Tasks, serving: &Tasks) -> Self {
+        let ServerResources {
             host,
             consensus,
             vault,

@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 /// The program that runs now, also after an upgrade has replaced its file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How long an answer may take on a machine that has other work. The child bounds the time of the processor.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Evaluations at the same time.
 const EVALUATIONS_MAX: usize = 4;
 const SECONDS_OF_DAY: i64 = 24 * 60 * 60;
@@ -210,7 +210,7 @@ impl PolicyEvaluator {
         let _turn = self.turns.acquire().await;
         let input = serde_json::to_vec(question).map_err(|error| error.to_string())?;
         let arguments = ["policy", "evaluate"];
-        let answer = run_with_input(self.program, &arguments, &input, ANSWER_LIMIT).await;
+        let answer = run_with_input(self.program, &arguments, &input, EVALUATION_TIMEOUT).await;
         let answer = answer.map_err(|error| {
             format!("it cannot be evaluated within its limits of time and memory: {error}")
         })?;

@@ -32,7 +32,7 @@ use crate::job_failures::ServerJob;
 use crate::server_context::ServerContext;
 
 /// How often the files are read.
-const PERIOD: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The certificate that is shown now. A clone shows the same.
 #[derive(Clone)]
@@ -229,7 +229,7 @@ pub fn spawn_web_certificate(
 
 async fn follow_files(context: ServerContext, certificate: WebCertificate, job: ServerJob) {
     let token = context.tasks.cancellation_token();
-    let mut schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), token);
+    let mut schedule = PeriodicSchedule::new(RELOAD_INTERVAL, LoopWaker::new(), token);
     let mut told = String::new();
     while schedule.next().await {
         let now = context.host.clock.now();

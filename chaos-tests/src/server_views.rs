@@ -149,7 +149,8 @@ impl ServerViews {
                     view.status.leader
                 ));
             }
-            if view.status.voters.len() != members.min(VOTERS_MAX) || view.status.joint {
+            if view.status.voters.len() != members.min(VOTERS_MAX) || view.status.is_joint_consensus
+            {
                 return Err(format!("{name} knows voters {:?}", view.status.voters));
             }
             if view.servers.values().any(|is_leaving| *is_leaving) {

@@ -342,7 +342,7 @@ async fn spires_agents_attest_to_our_server_with_certificates() {
         });
         let id = format!("spiffe://example.org/spire/agent/x509pop/{name}");
         let id = id.parse().unwrap();
-        let consensus = &server.parts().consensus;
+        let consensus = &server.context().consensus;
         assert!(
             consensus.read(|state| state.agent_record(&id).is_some()),
             "{id}"

@@ -42,33 +42,37 @@ pub fn format_last_seen(sight: &AgentSight) -> String {
 }
 
 /// The permanent names without the trust domain, which is the same for all.
-pub fn short_names(sight: &AgentSight) -> String {
-    let names: Vec<&str> = sight.names.iter().map(|name| short_name(name)).collect();
+pub fn format_node_names(sight: &AgentSight) -> String {
+    let names: Vec<&str> = sight
+        .names
+        .iter()
+        .map(|name| strip_trust_domain(name))
+        .collect();
     names.join(",")
 }
 
 /// A SPIFFE ID without its trust domain, as tables show it.
-pub fn short_name(name: &str) -> &str {
+pub fn strip_trust_domain(name: &str) -> &str {
     let rest = name.trim_start_matches("spiffe://");
     rest.split_once('/').map_or(name, |(_, path)| path)
 }
 
 /// Machines that joined with one name, which was meant for one of them.
 #[derive(Debug, PartialEq, Eq)]
-pub struct SharedName {
+pub struct DuplicateNodeName {
     /// The name, without the trust domain.
     pub name: String,
     /// Their agents, and what these say that their machines are called.
     pub hosts: BTreeMap<String, String>,
 }
 
-impl SharedName {
+impl DuplicateNodeName {
     /// Those among these agents.
-    pub fn among<'a>(sights: impl IntoIterator<Item = &'a AgentSight>) -> Vec<Self> {
+    pub fn find_among<'a>(sights: impl IntoIterator<Item = &'a AgentSight>) -> Vec<Self> {
         let mut shared: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
         for sight in sights {
             for other in &sight.namesakes {
-                let hosts = shared.entry(short_name(&other.name)).or_default();
+                let hosts = shared.entry(strip_trust_domain(&other.name)).or_default();
                 hosts.insert(sight.agent_id.clone(), sight.host.clone());
                 hosts.entry(other.agent_id.clone()).or_default();
             }
@@ -115,7 +119,7 @@ mod tests {
             last_seen_ms: 1_800_000_000_123,
             ..AgentSight::default()
         };
-        assert_eq!(short_names(&sight), "node/agent-1");
+        assert_eq!(format_node_names(&sight), "node/agent-1");
         assert_eq!(format_last_seen(&sight), "2027-01-15T08:00:00Z");
         sight.connected = true;
         assert_eq!(format_last_seen(&sight), "now");
@@ -134,7 +138,7 @@ mod tests {
             ..AgentSight::default()
         };
         let alone = AgentSight::default();
-        let found = SharedName::among(&[sight("a", "b"), alone, sight("b", "a")]);
+        let found = DuplicateNodeName::find_among(&[sight("a", "b"), alone, sight("b", "a")]);
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].what(), "2 machines joined as node/web");
         let evicts = "`mintmark agent evict a` (on a-host) or `mintmark agent evict b` (on b-host)";

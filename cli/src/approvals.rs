@@ -28,7 +28,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
 /// Between two looks at a request.
-pub const LOOK_EVERY: Duration = Duration::from_secs(2);
+pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many of them may fail in a row: a cluster that has lost its leader recovers sooner.
 const FAILURES_MAX: u32 = 60;
 
@@ -63,20 +63,20 @@ impl ApprovalArgs {
 }
 
 /// Sends a request that may need an approval, and waits for that.
-pub async fn send_critical<Q: Clone, A>(
+pub async fn send_with_approval<Q: Clone, A>(
     context: &Context,
-    doing: &str,
+    operation: &str,
     message: Q,
     call: impl AsyncFnMut(Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<A, Failure> {
-    let sent = send_approved(context, doing, message, call).await;
+    let sent = send_and_report_approval(context, operation, message, call).await;
     sent.map(|(answer, _)| answer)
 }
 
 /// The same. Tells whether it was approved: then everything was done before the answer was made.
-pub async fn send_approved<Q: Clone, A>(
+pub async fn send_and_report_approval<Q: Clone, A>(
     context: &Context,
-    doing: &str,
+    operation: &str,
     message: Q,
     mut call: impl AsyncFnMut(Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<(A, bool), Failure> {
@@ -93,7 +93,7 @@ pub async fn send_approved<Q: Clone, A>(
             needed = answer.as_ref().err().and_then(needed_approval);
             answer
         };
-        let answer = send_request(doing, answer).await;
+        let answer = send_request(operation, answer).await;
         match needed {
             Some(id) if approved.is_none() => {
                 wait_for_approval(&id, context).await?;
@@ -163,7 +163,7 @@ pub async fn wait_for_approval(id: &str, context: &Context) -> Result<ActionRequ
             }
             Err(_) => failures += 1,
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
     }
 }
 

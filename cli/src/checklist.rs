@@ -174,7 +174,7 @@ impl TableRow for Finding {
 }
 
 /// Where a key-encryption key belongs that is missing on another machine.
-pub const KEY_ELSEWHERE: &str =
+pub const KEK_LOCATION_HINT: &str =
     "run `mintmark doctor` on that machine: it says where the key belongs";
 
 /// The subject of a finding that is the same on every server.
@@ -187,7 +187,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         Err(error) => return vec![unusable(path, &error)],
     };
     let disk = &context.host.disk;
-    let start = DaemonRole::Server.start_line(path);
+    let start = DaemonRole::Server.start_command(path);
     // First, because a server without room does not start, whatever else is wrong.
     let mut findings = machine::check_disk(&config.data_dir, disk, &start).await;
     let is_full = findings
@@ -230,9 +230,9 @@ pub async fn check_cluster(
     context: &Context,
 ) -> Vec<Finding> {
     let now = context.now();
-    let (path, key) = here.unwrap_or((Path::new(""), KEY_ELSEWHERE));
+    let (path, key) = here.unwrap_or((Path::new(""), KEK_LOCATION_HINT));
     let restart = match here {
-        Some(_) => DaemonRole::Server.restart_line(path),
+        Some(_) => DaemonRole::Server.restart_command(path),
         None => "restart the server".to_owned(),
     };
     let mut client = ClusterClient::new(channel.clone());
@@ -255,7 +255,11 @@ pub async fn check_cluster(
         Err(failure) => findings.push(silent(&failure, &restart)),
     }
     findings.extend(federation::findings(channel, now).await);
-    notices::add_notices(&mut findings, &status, &DaemonRole::Server.stop_line(path));
+    notices::add_notices(
+        &mut findings,
+        &status,
+        &DaemonRole::Server.stop_command(path),
+    );
     if here.is_some() {
         return findings;
     }
@@ -287,7 +291,7 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
         let denied = denied_agent::finding(path, &context.host);
         findings.push(denied.unwrap_or_else(|| down(DaemonRole::Agent, path, &error)));
     } else {
-        let restart = DaemonRole::Agent.restart_line(path);
+        let restart = DaemonRole::Agent.restart_command(path);
         let mut client = AgentAdminClient::new(socket_channel(&context.host, socket));
         let asked = client.get_status(admin::GetStatusRequest {});
         match send_request("ask the agent", asked).await {
@@ -323,7 +327,7 @@ fn down(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
     let what = format!("the {} does not run", role.word());
     Finding::new("running", Severity::Critical, what)
         .why("it is configured, but nobody answers at its private socket")
-        .fix(role.start_line(path))
+        .fix(role.start_command(path))
 }
 
 /// Whether a daemon runs the release that is installed.

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use crate::approvals::ApprovalArgs;
 use crate::command::dev::endpoints::Endpoints;
-use crate::command::dev::presence::DevSite;
+use crate::command::dev::presence::ExistingDevCluster;
 use crate::failure::{Exit, Failure};
 use crate::installation::{
     DEFAULT_AGENT_SOCKET, DEFAULT_SERVER_SOCKET, DEFAULT_WORKLOAD_SOCKET, Installation,
@@ -112,7 +112,7 @@ pub struct ConnectArgs {
     pub identity: Option<PathBuf>,
     /// Whether the command line names the identity. The environment may name one for some commands only.
     #[arg(skip)]
-    pub is_identity_flagged: bool,
+    pub is_identity_from_flag: bool,
     /// What is said to those who approve the command.
     #[command(flatten)]
     pub approval: ApprovalArgs,
@@ -138,7 +138,7 @@ impl ConnectArgs {
     }
 
     /// Whether a cluster of this machine was named, so that no other is meant.
-    pub fn names_this_machine(&self) -> bool {
+    pub fn targets_local_cluster(&self) -> bool {
         let named = [&self.directory, &self.server_socket];
         named.iter().any(|path| given(path.as_ref()).is_some())
     }
@@ -168,7 +168,7 @@ impl ConnectArgs {
     /// take all that there is for the answer.
     fn check_no_id_for_this_machine(&self) -> Result<(), Failure> {
         let id = self.identity.as_ref().and_then(|given| given.to_str());
-        match id.filter(|id| self.is_identity_flagged && id.starts_with("spiffe://")) {
+        match id.filter(|id| self.is_identity_from_flag && id.starts_with("spiffe://")) {
             None => Ok(()),
             Some(id) => {
                 let what = format!("--identity {id} has no effect on this machine's server");
@@ -296,12 +296,12 @@ fn not_described(
     host: &Host,
 ) -> Failure {
     let failed = |what| Failure::new("MM-3020", Exit::Unavailable, what);
-    if let Some(site) = DevSite::find(directory, host) {
+    if let Some(site) = ExistingDevCluster::find(directory, host) {
         let what = format!(
             "the development cluster in {} does not run",
             directory.display()
         );
-        return failed(what).next(format!("start it: {}", site.start_line()));
+        return failed(what).next(format!("start it: {}", site.start_command()));
     }
     let what = format!("{} does not describe a development cluster", path.display());
     let failure = match stray_line_end(directory) {
@@ -327,11 +327,11 @@ fn stray_line_end(path: &Path) -> Option<&'static str> {
 pub fn address(flag: &str, text: &str, port: u16) -> Result<Address, Failure> {
     let text = text.trim();
     let with_port = Address::parse(text).or_else(|_| Address::parse(&format!("{text}:{port}")));
-    with_port.map_err(|e| wrong_value(flag, text, &e))
+    with_port.map_err(|e| invalid_flag_error(flag, text, &e))
 }
 
 /// A flag whose value cannot be used.
-pub fn wrong_value(flag: &str, given: &str, error: &dyn std::error::Error) -> Failure {
+pub fn invalid_flag_error(flag: &str, given: &str, error: &dyn std::error::Error) -> Failure {
     Failure::new(
         "MM-3516",
         Exit::Usage,
@@ -367,7 +367,7 @@ pub fn channel_options() -> ChannelOptions {
 }
 
 /// Waits for an answer, and says so if that takes long.
-pub async fn awaited<T>(call: impl Future<Output = T>) -> T {
+pub async fn with_waiting_notice<T>(call: impl Future<Output = T>) -> T {
     let mut call = std::pin::pin!(call);
     if let Ok(answer) = tokio::time::timeout(SILENCE_MAX, call.as_mut()).await {
         return answer;
@@ -381,14 +381,14 @@ pub async fn awaited<T>(call: impl Future<Output = T>) -> T {
 
 /// Runs one request with the deadline of the command line.
 pub async fn send_request<T>(
-    doing: &str,
+    operation: &str,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, Failure> {
-    match tokio::time::timeout(REQUEST_TIMEOUT, awaited(call)).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(call)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(Failure::from_status(doing, &status)),
+        Ok(Err(status)) => Err(Failure::from_status(operation, &status)),
         Err(_) => Err(Failure::from_status(
-            doing,
+            operation,
             &tonic::Status::deadline_exceeded(format!(
                 "no answer within {} s",
                 REQUEST_TIMEOUT.as_secs()
@@ -412,10 +412,10 @@ mod tests {
 
     #[test]
     fn an_id_that_would_be_ignored_is_refused_with_the_flag_that_was_meant() {
-        let check = |identity: &str, is_identity_flagged| {
+        let check = |identity: &str, is_identity_from_flag| {
             let args = ConnectArgs {
                 identity: Some(identity.into()),
-                is_identity_flagged,
+                is_identity_from_flag,
                 ..ConnectArgs::default()
             };
             args.check_no_id_for_this_machine()

@@ -47,15 +47,15 @@ impl Consistency {
     /// As [`request`]; where no quorum confirms the answer, with what to do.
     pub async fn send_request<Q, A, F>(
         self,
-        doing: &str,
+        operation: &str,
         message: Q,
         call: impl FnOnce(Request<Q>) -> F,
     ) -> Result<A, Failure>
     where
         F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
     {
-        let answer = send_request(doing, call(self.to_request(message))).await;
-        answer.map_err(|failure| self.with_advice(failure))
+        let answer = send_request(operation, call(self.to_request(message))).await;
+        answer.map_err(|failure| self.add_no_quorum_hint(failure))
     }
 
     /// The message as a request that has to be answered so freshly.
@@ -67,7 +67,7 @@ impl Consistency {
     }
 
     /// Adds what to do where no quorum confirms the answer.
-    pub fn with_advice(self, failure: Failure) -> Failure {
+    pub fn add_no_quorum_hint(self, failure: Failure) -> Failure {
         let stale = failure.exit() == Exit::Unavailable
             && failure.to_string().contains(&code::STALE.to_string())
             && self == Self::Linearizable;
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn who_cannot_get_a_fresh_answer_is_told_how_to_get_another() {
         let told = |consistency: Consistency, failure| {
-            let told = consistency.with_advice(failure).to_string();
+            let told = consistency.add_no_quorum_hint(failure).to_string();
             told.contains("--consistency local")
         };
         assert!(told(Consistency::Linearizable, out_of_touch()));

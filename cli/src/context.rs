@@ -11,7 +11,7 @@ use mintmark_runtime::disk::{FileOwner, MODE_SECRET};
 use mintmark_runtime::host::Host;
 
 use crate::connect::ConnectArgs;
-use crate::failure::{Exit, Failure, unwritable};
+use crate::failure::{Exit, Failure, write_error};
 use crate::output::Output;
 
 /// Handed to every command.
@@ -69,7 +69,7 @@ impl Context {
             return Ok(());
         }
         let made = disk.create_dir_all(path, mode);
-        made.map_err(|e| unwritable(path, &e))
+        made.map_err(|e| write_error(path, &e))
     }
 
     /// Removes a file; tells whether there was one.
@@ -77,7 +77,7 @@ impl Context {
         match self.host.disk.remove_file(path) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
-            Err(e) => Err(unwritable(path, &e)),
+            Err(e) => Err(write_error(path, &e)),
         }
     }
 
@@ -92,16 +92,16 @@ impl Context {
     /// Makes a path a link, in one step also where something lies there.
     pub fn link(&self, path: &Path, target: &Path) -> Result<(), Failure> {
         let made = self.host.disk.replace_with_link(path, target);
-        made.map_err(|e| unwritable(path, &e))
+        made.map_err(|e| write_error(path, &e))
     }
 
     /// Writes one file as a whole.
     pub fn write(&self, path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-        self.write_for(None, path, text.as_bytes(), mode)
+        self.write_with_owner(None, path, text.as_bytes(), mode)
     }
 
     /// The same for a file that may belong to another user.
-    pub fn write_for(
+    pub fn write_with_owner(
         &self,
         owner: Option<FileOwner>,
         path: &Path,
@@ -113,7 +113,7 @@ impl Context {
             Some(owner) => disk.write_atomic_for(owner, path, content, mode),
             None => disk.write_atomic(path, content, mode),
         };
-        written.map_err(|e| unwritable(path, &e))
+        written.map_err(|e| write_error(path, &e))
     }
 
     /// Writes a secret for the daemon that keeps its files in this folder, whichever user it runs as.
@@ -123,7 +123,7 @@ impl Context {
             user: found.uid(),
             group: found.gid(),
         };
-        self.write_for(Some(owner), path, secret.as_bytes(), MODE_SECRET)
+        self.write_with_owner(Some(owner), path, secret.as_bytes(), MODE_SECRET)
     }
 }
 

@@ -61,7 +61,7 @@ impl Failure {
 
     /// The reader of the output has seen enough (`| head`). The command ends, and that is all: nothing
     /// went wrong, and there is nobody to tell.
-    pub fn reader_left() -> Self {
+    pub fn output_closed() -> Self {
         Self {
             output_closed: true,
             ..Self::new("MM-3001", Exit::Failure, "the reader went away")
@@ -70,11 +70,11 @@ impl Failure {
 
     /// Whether the logs of daemons may say more: something failed while they ran, and it was not the
     /// command line, nor a reader that left.
-    pub fn is_about_daemons(&self) -> bool {
+    pub fn daemon_logs_may_help(&self) -> bool {
         self.exit != Exit::Usage && !self.output_closed
     }
 
-    /// Whether this is [`Self::reader_left`].
+    /// Whether this is [`Self::output_closed`].
     pub fn is_output_closed(&self) -> bool {
         self.output_closed
     }
@@ -182,7 +182,7 @@ impl Failure {
 
     /// A failed call to a daemon: the exit code follows the gRPC code, the text is the daemon's own,
     /// which carries its own stable code.
-    pub fn from_status(doing: &str, status: &tonic::Status) -> Self {
+    pub fn from_status(operation: &str, status: &tonic::Status) -> Self {
         use tonic::Code;
         let (code, exit) = match status.code() {
             Code::NotFound => ("MM-3010", Exit::NotFound),
@@ -196,7 +196,7 @@ impl Failure {
             Code::InvalidArgument | Code::OutOfRange => ("MM-3015", Exit::Usage),
             _ => ("MM-3016", Exit::Failure),
         };
-        let mut failure = Self::new(code, exit, format!("cannot {doing}"));
+        let mut failure = Self::new(code, exit, format!("cannot {operation}"));
         failure.with_reason = Some(if status.message().is_empty() {
             status.code().description().to_owned()
         } else {
@@ -228,12 +228,12 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// An answer of a server that lacks something, or has it in a form that cannot be read.
-pub fn unreadable_answer(what: impl Into<String>) -> Failure {
+pub fn invalid_response_error(what: impl Into<String>) -> Failure {
     Failure::from_status("read the server's answer", &tonic::Status::internal(what))
 }
 
 /// A file that cannot be written or removed.
-pub fn unwritable(path: &Path, cause: &dyn std::error::Error) -> Failure {
+pub fn write_error(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let what = format!("cannot write {}", path.display());
     Failure::new("MM-3416", Exit::Failure, what)
         .with_cause(cause)

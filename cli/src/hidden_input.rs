@@ -10,12 +10,12 @@ use zeroize::Zeroizing;
 use crate::output::print_note;
 
 /// What a terminal sends for Ctrl-C and Ctrl-D.
-const LEAVE: [u8; 2] = [3, 4];
+const CANCEL_KEYS: [u8; 2] = [3, 4];
 /// What it sends for the key that takes the last character back.
 const BACKSPACE: [u8; 2] = [8, 127];
 
 /// Asks for a line of at most so many bytes.
-pub fn ask_hidden(what: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
+pub fn prompt_hidden(what: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
     print_note(&format!("{what}, which is not shown:"));
     HiddenInput::begin()?.line(length_max)
 }
@@ -39,7 +39,9 @@ impl HiddenInput {
         for byte in io::stdin().lock().bytes() {
             match byte? {
                 b'\n' | b'\r' => break,
-                byte if LEAVE.contains(&byte) => return Err(io::ErrorKind::Interrupted.into()),
+                byte if CANCEL_KEYS.contains(&byte) => {
+                    return Err(io::ErrorKind::Interrupted.into());
+                }
                 byte if BACKSPACE.contains(&byte) => {
                     // A character may have several bytes; all but the first begin with 10.
                     while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}

@@ -32,7 +32,7 @@ pub struct JoinCommand {
 
 impl JoinCommand {
     /// What a person pastes: the command, and the token that it asks for.
-    pub fn to_paste(&self) -> String {
+    pub fn paste_text(&self) -> String {
         format!("{}\n{}", self.prompting_command, self.token)
     }
 }
@@ -54,7 +54,7 @@ impl Invitation {
     }
 
     /// API address of the server that was asked.
-    pub fn own(&self) -> &str {
+    pub fn local_server_address(&self) -> &str {
         &self.server_address
     }
 

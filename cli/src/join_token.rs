@@ -14,7 +14,7 @@ use crate::output::print_note;
 
 /// Reads more than a token has, so that a file with something else is noticed.
 const LENGTH_MAX: usize = 1_024;
-const NEXT: &str = "give the token with `--token-file FILE`. `mintmark token server` and `mintmark token generate` on a \
+const MISSING_TOKEN_HINT: &str = "give the token with `--token-file FILE`. `mintmark token server` and `mintmark token generate` on a \
                     server of the cluster make one";
 
 /// The token that was given by one of two flags. Without either, a terminal is asked if it `is_needed`.
@@ -55,7 +55,7 @@ fn only_word(text: &str) -> Result<String, Failure> {
 }
 
 fn missing(what: &str) -> Failure {
-    Failure::new("MM-3657", Exit::Usage, what).next(NEXT)
+    Failure::new("MM-3657", Exit::Usage, what).next(MISSING_TOKEN_HINT)
 }
 
 #[cfg(test)]

@@ -190,7 +190,7 @@ async fn check(
             .into_iter()
             .map(|finding| advise_for_chart(finding, server)),
     );
-    command::doctor::conclude(findings, args.fail_on, context)
+    command::doctor::report_findings(findings, args.fail_on, context)
 }
 
 fn not_ready(pod: &DaemonPod) -> Finding {

@@ -83,7 +83,7 @@ fn parse() -> Result<Cli, clap::Error> {
     let mut formats = matches.get_raw("output").into_iter().flatten();
     if let Some(format) = formats.find(|format| *format == "html" || *format == "cyclonedx") {
         let is_written =
-            |report: &ReportCommand| format.to_str().is_some_and(|it| report.writes(it));
+            |report: &ReportCommand| format.to_str().is_some_and(|it| report.supports_format(it));
         if !matches!(&cli.command, Command::Report(report) if is_written(report)) {
             let what = "only reports such as `mintmark report soc2` write html, and only `mintmark report crypto` cyclonedx";
             return Err(command.error(ErrorKind::InvalidValue, what));
@@ -96,8 +96,8 @@ fn parse() -> Result<Cli, clap::Error> {
         return Err(command.error(ErrorKind::UnknownArgument, what));
     }
     let connect = &mut cli.global.args;
-    connect.is_identity_flagged = is_asked_for("identity");
-    if connect.names_this_machine() && !is_asked_for("server") && !is_asked_for("context") {
+    connect.is_identity_from_flag = is_asked_for("identity");
+    if connect.targets_local_cluster() && !is_asked_for("server") && !is_asked_for("context") {
         connect.servers.clear();
         connect.context = None;
     }

@@ -16,7 +16,7 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use crate::failure::{Exit, Failure};
-use crate::short_ids::shortened;
+use crate::short_ids::shorten_ids;
 
 /// How errors begin, as in messages about the command line.
 const ERROR: Style = AnsiColor::Red.on_default().bold();
@@ -141,7 +141,7 @@ impl Output {
                 .cells(wide)
                 .into_iter()
                 .map(|cell| match has_short_ids {
-                    true => visible(&shortened(&cell)).into_owned(),
+                    true => visible(&shorten_ids(&cell)).into_owned(),
                     false => visible(&cell).into_owned(),
                 });
             table.add_row(cells);
@@ -152,7 +152,7 @@ impl Output {
     /// Text for people, in which a terminal gets the end of long identifiers only.
     pub fn short(self, text: &str) -> Cow<'_, str> {
         match self.format == OutputFormat::Table && terminal_width().is_some() {
-            true => Cow::Owned(shortened(text)),
+            true => Cow::Owned(shorten_ids(text)),
             false => Cow::Borrowed(text),
         }
     }
@@ -199,7 +199,7 @@ impl Output {
     }
 
     /// Whether a program reads the output: JSON or YAML was asked for.
-    pub fn is_for_programs(self) -> bool {
+    pub fn is_machine_readable(self) -> bool {
         matches!(self.format, OutputFormat::Json | OutputFormat::Yaml)
     }
 
@@ -277,11 +277,11 @@ pub fn print_note(text: &str) {
 
 /// Complaints about something that is tried again. Each is made once, until it has worked.
 #[derive(Debug, Default)]
-pub struct Complaints(String);
+pub struct RetryWarnings(String);
 
-impl Complaints {
+impl RetryWarnings {
     /// Says what failed, and what happens then.
-    pub fn make(&mut self, failure: &Failure, then: &str) {
+    pub fn warn_once(&mut self, failure: &Failure, then: &str) {
         let complaint = format!("{failure}\n{then}");
         if complaint != self.0 {
             print_note(&complaint);
@@ -353,7 +353,7 @@ pub async fn wait_until_output_closed() -> Failure {
     if watched.await.is_err() {
         std::future::pending::<()>().await;
     }
-    Failure::reader_left()
+    Failure::output_closed()
 }
 
 fn print(text: &str) -> Result<(), Failure> {
@@ -394,7 +394,7 @@ fn unprintable(error: &dyn std::error::Error) -> Failure {
 
 fn unwritable(error: &std::io::Error) -> Failure {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
-        return Failure::reader_left();
+        return Failure::output_closed();
     }
     Failure::new("MM-3001", Exit::Failure, "cannot write to the output")
         .with_cause(error)

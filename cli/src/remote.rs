@@ -43,7 +43,7 @@ use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
 
 /// How long a server may take to say whether it takes work, before the next one is asked.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster with a name.
 pub struct NamedCluster {
@@ -93,7 +93,7 @@ impl RemoteCluster {
         let name = match context {
             Some(LOCAL_CONTEXT) => None,
             Some(name) => Some(ContextName::parse(name)?),
-            None if addressed.is_some() || args.names_this_machine() => None,
+            None if addressed.is_some() || args.targets_local_cluster() => None,
             None => Contexts::for_user(host).and_then(|contexts| contexts.current()),
         };
         let Some(name) = name else {
@@ -122,7 +122,7 @@ impl RemoteCluster {
         host: &Host,
     ) -> Result<IdentityWithBundle, Failure> {
         let source = match &self.identity {
-            Some(given) => IdentitySource::parse_svid_files(given)?,
+            Some(given) => IdentitySource::parse(given)?,
             None => IdentitySource::Workload(IdentityChoice::First),
         };
         source.load(args, host).await
@@ -153,14 +153,16 @@ impl RemoteCluster {
         own: Option<&ClientIdentity>,
         host: &Host,
     ) -> Result<Channel, Failure> {
-        let named = self.cluster.as_ref().ok_or_else(missing_context)?;
-        let mut is_doubted = false;
+        let named = self.cluster.as_ref().ok_or_else(no_context_error)?;
+        let mut force_refresh = false;
         loop {
-            let known = trust::load_or_fetch_trust(named, &self.servers, is_doubted, host);
+            let known = trust::load_or_fetch_trust(named, &self.servers, force_refresh, host);
             let known = known.await?;
             match self.connect_trusted(own, &known.trust, host).await {
                 // Authorities may have turned since that was remembered.
-                Err(unreached) if unreached.is_unverified && !known.is_fresh => is_doubted = true,
+                Err(unreached) if unreached.is_unverified && !known.is_fresh => {
+                    force_refresh = true
+                }
                 reached => return reached.map_err(|unreached| unreached.failure),
             }
         }
@@ -198,7 +200,7 @@ impl RemoteCluster {
             match takes_work(&channel).await {
                 Ok(true) => return Ok(channel),
                 Ok(false) => idle = idle.or(Some(channel)),
-                Err(status) => problems.push(Problem {
+                Err(status) => problems.push(ServerFailure {
                     server,
                     status,
                     was_connected: connected.load(Ordering::Relaxed),
@@ -234,27 +236,27 @@ impl From<NoServerReached> for Failure {
 async fn takes_work(channel: &Channel) -> Result<bool, Status> {
     let mut client = HealthClient::new(channel.clone());
     let asked = client.check(HealthCheckRequest::default());
-    let answer = tokio::time::timeout(ANSWER_LIMIT, asked).await;
+    let answer = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, asked).await;
     let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))?;
     Ok(answer.into_inner().status() == ServingStatus::Serving)
 }
 
 /// Signing in needs a context, where what it gives is kept.
-pub fn missing_context() -> Failure {
+pub fn no_context_error() -> Failure {
     let what = "no context says which cluster is meant";
     Failure::new("MM-3620", Exit::NotFound, what)
         .next("name one with --context; `mintmark context invite` on a server prints the line that adds it")
 }
 
 /// A server that could not be used.
-struct Problem<'a> {
+struct ServerFailure<'a> {
     server: &'a Address,
     status: Status,
     /// It had shown who it is, before it looked at the certificate that it was shown.
     was_connected: bool,
 }
 
-impl Problem<'_> {
+impl ServerFailure<'_> {
     /// Whether the server hung up when it saw the certificate.
     fn is_turned_away(&self) -> bool {
         let is_late = self.status.code() == Code::DeadlineExceeded;
@@ -262,11 +264,11 @@ impl Problem<'_> {
     }
 }
 
-fn unreached(problems: &[Problem<'_>], own: Option<&ClientIdentity>) -> NoServerReached {
+fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> NoServerReached {
     let unverified = problems
         .iter()
         .find(|one| is_server_unverified(&one.status));
-    if let Some(Problem { server, status, .. }) = unverified {
+    if let Some(ServerFailure { server, status, .. }) = unverified {
         let what = format!("{server} does not show that it is a server of this trust domain");
         let failure =
             Failure::new("MM-3623", Exit::Unhealthy, what).why(describe_with_causes(status));
@@ -276,7 +278,7 @@ fn unreached(problems: &[Problem<'_>], own: Option<&ClientIdentity>) -> NoServer
         };
     }
     let turned_away = problems.iter().find(|one| one.is_turned_away());
-    if let (Some(Problem { server, status, .. }), Some(own)) = (turned_away, own) {
+    if let (Some(ServerFailure { server, status, .. }), Some(own)) = (turned_away, own) {
         let (id, source) = (own.svid.spiffe_id(), &own.source);
         let what = format!("{server} does not accept {id} from {source}");
         return Failure::new("MM-3625", Exit::Denied, what)

@@ -28,13 +28,14 @@ use crate::shell::quote_path;
 /// Where units of packages are. Those of an administrator come first.
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 /// Where an administrator's units are.
-const OWN_UNITS: &str = "/etc/systemd/system";
+const ADMIN_UNIT_DIR: &str = "/etc/systemd/system";
 /// Where systemd looks for a command without a path.
-const PROGRAMS: [&str; 4] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
+const SYSTEMD_SEARCH_PATH: [&str; 4] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
 /// How often a daemon that starts is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long one answer about its health may take.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of the commands that set up a daemon.
 #[derive(Debug, Clone, Args)]
@@ -80,7 +81,7 @@ impl SetupArgs {
     }
 
     /// The places of the machine belong to root.
-    pub fn check_rights(&self) -> Result<(), Failure> {
+    pub fn check_root_privileges(&self) -> Result<(), Failure> {
         if self.dir.is_some() || nix::unistd::geteuid().is_root() {
             return Ok(());
         }
@@ -123,8 +124,8 @@ impl DaemonRole {
     }
 
     /// The command that starts it.
-    pub fn start_line(self, config: &Path) -> String {
-        if is_service(config) {
+    pub fn start_command(self, config: &Path) -> String {
+        if is_systemd_service(config) {
             format!("systemctl restart {}", self.unit())
         } else {
             let config = quote_path(config);
@@ -144,8 +145,8 @@ impl DaemonRole {
     }
 
     /// How one starts others like it, on their own machines.
-    pub fn start_hint_for_others(self, config: &Path) -> String {
-        if is_service(config) {
+    pub fn remote_start_hint(self, config: &Path) -> String {
+        if is_systemd_service(config) {
             let unit = self.unit();
             return format!(
                 "run `systemctl restart {unit}` there; if that does not help, `mintmark doctor`"
@@ -156,8 +157,8 @@ impl DaemonRole {
     }
 
     /// The command that stops it, or what to do.
-    pub fn stop_line(self, config: &Path) -> String {
-        if is_service(config) {
+    pub fn stop_command(self, config: &Path) -> String {
+        if is_systemd_service(config) {
             format!("systemctl stop {}", self.unit())
         } else {
             format!("stop the {}", self.word())
@@ -165,9 +166,9 @@ impl DaemonRole {
     }
 
     /// How one starts it again while it runs.
-    pub fn restart_line(self, config: &Path) -> String {
-        let start = self.start_line(config);
-        if is_service(config) {
+    pub fn restart_command(self, config: &Path) -> String {
+        let start = self.start_command(config);
+        if is_systemd_service(config) {
             start
         } else {
             format!("stop the {}, then: {start}", self.word())
@@ -176,7 +177,7 @@ impl DaemonRole {
 }
 
 /// Whether systemd runs the daemon with this configuration.
-pub fn is_service(config: &Path) -> bool {
+pub fn is_systemd_service(config: &Path) -> bool {
     runs_systemd() && config.starts_with("/etc/mintmark")
 }
 
@@ -208,7 +209,7 @@ pub fn print_start_instructions(
     }
     let written = Written {
         configuration: config.display().to_string(),
-        start: role.start_line(config),
+        start: role.start_command(config),
     };
     let fields = [
         ("configuration", written.configuration.clone()),
@@ -270,7 +271,7 @@ impl<'a> DaemonStart<'a> {
         let (disk, unit) = (&*self.context.host.disk, self.role.unit());
         let mut folders = PACKAGED_UNITS.iter().map(Path::new);
         if !folders.any(|folder| disk.exists(&folder.join(unit)).unwrap_or(false)) {
-            let own = Path::new(OWN_UNITS).join(unit);
+            let own = Path::new(ADMIN_UNIT_DIR).join(unit);
             self.context.write(&own, self.role.unit_text(), 0o644)?;
         }
         systemctl(&["daemon-reload"])?;
@@ -322,7 +323,7 @@ impl<'a> DaemonStart<'a> {
                     .why("it goes on trying")
                     .next(format!("see what it waits for: {}", self.log_line())));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -361,7 +362,7 @@ impl<'a> DaemonStart<'a> {
 pub async fn is_ready(host: &Host, socket: &Path) -> bool {
     let mut client = HealthClient::new(socket_channel(host, socket));
     let asked = client.check(HealthCheckRequest::default());
-    match tokio::time::timeout(ANSWER_LIMIT, asked).await {
+    match tokio::time::timeout(HEALTH_CHECK_TIMEOUT, asked).await {
         Ok(Ok(answer)) => answer.into_inner().status() == ServingStatus::Serving,
         _ => false,
     }
@@ -370,7 +371,10 @@ pub async fn is_ready(host: &Host, socket: &Path) -> bool {
 /// The unit names the program without its folder.
 fn check_program() -> Result<(), Failure> {
     let own = std::env::current_exe().unwrap_or_default();
-    if PROGRAMS.iter().any(|folder| own.starts_with(folder)) {
+    if SYSTEMD_SEARCH_PATH
+        .iter()
+        .any(|folder| own.starts_with(folder))
+    {
         return Ok(());
     }
     let own = own.display();
@@ -412,7 +416,7 @@ mod tests {
             (DaemonRole::Server, installation.server()),
             (DaemonRole::Agent, installation.agent()),
         ] {
-            let start = format!("ExecStart={}", role.start_line(&places.config));
+            let start = format!("ExecStart={}", role.start_command(&places.config));
             let unit = role.unit_text();
             assert!(unit.lines().any(|line| line == start), "{start}");
             let state = places.state.strip_prefix("/var/lib").unwrap().display();

@@ -7,24 +7,24 @@
 use crate::failure::{Exit, Failure};
 
 /// Digits that are shown.
-const SHOWN: usize = 8;
+const SHORT_ID_DIGITS: usize = 8;
 /// Fewer digits are not taken for a part.
-const PART_MIN: usize = 4;
+const PARTIAL_ID_MIN_DIGITS: usize = 4;
 /// Hexadecimal digits of a UUID, and of the shortest other identifier that is made.
-const LONG: usize = 32;
+const LONG_ID_DIGITS: usize = 32;
 /// Stands for what is left out.
-const LEFT_OUT: char = '…';
+const ELLIPSIS: char = '…';
 /// Begins the identifiers of entries that come from files.
-const FROM_FILE: &str = "file-";
+const FILE_ENTRY_PREFIX: &str = "file-";
 
 /// A text in which each long identifier is replaced by its end.
-pub fn shortened(text: &str) -> String {
+pub fn shorten_ids(text: &str) -> String {
     let is_boundary = |c| matches!(c, ' ' | ',' | '/' | ':' | '\n');
     let parts = text.split_inclusive(is_boundary).map(|part| {
         let word = part.trim_end_matches(is_boundary);
-        let start = word.len().saturating_sub(SHOWN);
+        let start = word.len().saturating_sub(SHORT_ID_DIGITS);
         match part.get(start..) {
-            Some(end) if is_long(word) => format!("{LEFT_OUT}{end}"),
+            Some(end) if is_long(word) => format!("{ELLIPSIS}{end}"),
             _ => part.to_owned(),
         }
     });
@@ -34,7 +34,7 @@ pub fn shortened(text: &str) -> String {
 /// Whether it was drawn, and not chosen by somebody.
 fn is_long(id: &str) -> bool {
     let end = id.bytes().rev().take_while(|byte| is_digit(*byte));
-    end.filter(|byte| *byte != b'-').count() >= LONG
+    end.filter(|byte| *byte != b'-').count() >= LONG_ID_DIGITS
 }
 
 fn is_digit(byte: u8) -> bool {
@@ -42,18 +42,18 @@ fn is_digit(byte: u8) -> bool {
 }
 
 /// Whether this may be a part of an identifier, so that it is worth while to look for the whole.
-pub fn is_part(given: &str) -> bool {
-    if given.contains(LEFT_OUT) {
-        return given.chars().any(|c| c != LEFT_OUT);
+pub fn is_partial_id(given: &str) -> bool {
+    if given.contains(ELLIPSIS) {
+        return given.chars().any(|c| c != ELLIPSIS);
     }
-    let digits = given.strip_prefix(FROM_FILE).unwrap_or(given);
+    let digits = given.strip_prefix(FILE_ENTRY_PREFIX).unwrap_or(given);
     let count = digits.bytes().filter(|byte| *byte != b'-').count();
-    digits.bytes().all(is_digit) && (PART_MIN..LONG).contains(&count)
+    digits.bytes().all(is_digit) && (PARTIAL_ID_MIN_DIGITS..LONG_ID_DIGITS).contains(&count)
 }
 
 /// Whether an identifier is one of which this is the end or the beginning. The beginning of an agent's is that of its name.
-pub fn has_part(id: &str, part: &str) -> bool {
-    if let Some((start, end)) = part.split_once(LEFT_OUT) {
+pub fn matches_partial_id(id: &str, part: &str) -> bool {
+    if let Some((start, end)) = part.split_once(ELLIPSIS) {
         return id.len() >= start.len() + end.len() && id.starts_with(start) && id.ends_with(end);
     }
     let name = id.rsplit('/').next().unwrap_or(id);
@@ -61,7 +61,7 @@ pub fn has_part(id: &str, part: &str) -> bool {
 }
 
 /// The only one of these identifiers. Without any, what was given is left to the server to refuse.
-pub fn only(given: &str, found: &[&str]) -> Result<String, Failure> {
+pub fn resolve_unique_id(given: &str, found: &[&str]) -> Result<String, Failure> {
     match found {
         [] => Ok(given.to_owned()),
         [one] => Ok((*one).to_owned()),
@@ -98,7 +98,7 @@ mod tests {
             ),
             ("größe/ünü", "größe/ünü"),
         ] {
-            assert_eq!(shortened(text), expected);
+            assert_eq!(shorten_ids(text), expected);
         }
     }
 
@@ -129,22 +129,33 @@ mod tests {
             ),
         ] {
             for part in parts {
-                assert!(is_part(part) && has_part(id, part), "{part} of {id}");
+                assert!(
+                    is_partial_id(part) && matches_partial_id(id, part),
+                    "{part} of {id}"
+                );
             }
-            assert!(!has_part(id, "01a3") && !has_part(id, "01a3…"), "{id}");
+            assert!(
+                !matches_partial_id(id, "01a3") && !matches_partial_id(id, "01a3…"),
+                "{id}"
+            );
         }
         for whole in [entry, &file, "web", "abc", "…", "development-user"] {
-            assert!(!is_part(whole), "{whole}");
+            assert!(!is_partial_id(whole), "{whole}");
         }
-        assert!(!has_part("cafe-2", "cafe"), "somebody chose both");
+        assert!(!matches_partial_id("cafe-2", "cafe"), "somebody chose both");
     }
 
     #[test]
     fn a_part_that_several_identifiers_have_is_refused_with_all_of_them() {
-        assert_eq!(only("x", &["one"]).unwrap(), "one");
-        assert_eq!(only("x", &[]).unwrap(), "x");
-        assert_eq!(only("cafe", &["cafe", "cafe1"]).unwrap(), "cafe");
-        let several = only("x", &["one", "two"]).unwrap_err().to_string();
+        assert_eq!(resolve_unique_id("x", &["one"]).unwrap(), "one");
+        assert_eq!(resolve_unique_id("x", &[]).unwrap(), "x");
+        assert_eq!(
+            resolve_unique_id("cafe", &["cafe", "cafe1"]).unwrap(),
+            "cafe"
+        );
+        let several = resolve_unique_id("x", &["one", "two"])
+            .unwrap_err()
+            .to_string();
         assert!(several.contains("MM-3210"), "{several}");
         assert!(
             several.contains("one\n") && several.contains("two"),

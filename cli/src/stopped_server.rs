@@ -16,12 +16,12 @@ use mintmark_vault::kek::{KekError, KekSource, PassphraseSource, SealedKeyPair, 
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::service::{DaemonRole, is_service};
+use crate::service::{DaemonRole, is_systemd_service};
 
 /// Where systemd looks for a credential whose unit names no file.
-const STORES: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
+const CREDENTIAL_STORE_DIRS: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
 /// End of the names of the same folders with encrypted credentials.
-const ENCRYPTED: &str = ".encrypted";
+const ENCRYPTED_SUFFIX: &str = ".encrypted";
 
 /// Gives the configuration of a server the key that systemd would hand over.
 pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Config, Failure> {
@@ -63,7 +63,10 @@ pub fn give_files_to_service_user(
     let disk = &*context.host.disk;
     let own = nix::unistd::geteuid().as_raw();
     // Before the first start there is no such user. systemd then gives everything to the one that it makes.
-    let state = config.data_dir.parent().filter(|_| is_service(path));
+    let state = config
+        .data_dir
+        .parent()
+        .filter(|_| is_systemd_service(path));
     let folders = state.into_iter().chain([&*config.data_dir]);
     let mut owners = folders.filter_map(|folder| disk.owner(folder).ok());
     let Some(owner) = owners.find(|owner| owner.user != own) else {
@@ -129,12 +132,12 @@ impl Credential {
             }
         }
         named.reverse();
-        let plain = STORES.map(|store| Self {
+        let plain = CREDENTIAL_STORE_DIRS.map(|store| Self {
             file: Path::new(store).join(name),
             is_encrypted: false,
         });
-        let encrypted = STORES.map(|store| Self {
-            file: Path::new(&format!("{store}{ENCRYPTED}")).join(name),
+        let encrypted = CREDENTIAL_STORE_DIRS.map(|store| Self {
+            file: Path::new(&format!("{store}{ENCRYPTED_SUFFIX}")).join(name),
             is_encrypted: true,
         });
         named.extend(plain.into_iter().chain(encrypted));

@@ -25,7 +25,7 @@ pub enum IdentityChoice {
 
 impl IdentityChoice {
     /// The identity that was chosen, if the agent gives it.
-    pub fn of<'a>(&self, update: &'a X509Update) -> Option<&'a X509Identity> {
+    pub fn select<'a>(&self, update: &'a X509Update) -> Option<&'a X509Identity> {
         update.identities.iter().find(|identity| match self {
             Self::First => true,
             Self::Id(id) => identity.spiffe_id == *id,
@@ -34,7 +34,7 @@ impl IdentityChoice {
     }
 
     /// What to say when the agent gives other identities only.
-    pub fn missing(&self, update: &X509Update) -> Failure {
+    pub fn not_found_error(&self, update: &X509Update) -> Failure {
         let wanted = match self {
             Self::First => "an identity".to_owned(),
             Self::Id(id) => id.to_string(),
@@ -77,7 +77,7 @@ fn is_agent_denied(reason: &str) -> bool {
 }
 
 /// What a failed call to the Workload API means for the exit code, and what to do.
-pub fn workload_api_failure(doing: &str, error: &ClientError) -> Failure {
+pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
     // Not by a process number: this process is over when somebody reads it, and the shell is another one.
     let uid = Uid::effective();
     let mut ask = format!("see what this user gets, and why: mintmark explain --uid {uid}");
@@ -114,7 +114,7 @@ pub fn workload_api_failure(doing: &str, error: &ClientError) -> Failure {
         ),
         _ => ("MM-3415", Exit::Failure, "see the agent's log"),
     };
-    let failure = Failure::new(code, exit, format!("cannot {doing}")).with_cause(error);
+    let failure = Failure::new(code, exit, format!("cannot {operation}")).with_cause(error);
     if next.is_empty() {
         return failure;
     }

@@ -2,7 +2,10 @@
 #![no_main]
 
 #[path = "../src/agent.rs"]
-#[allow(dead_code, reason = "the other targets' properties are in the same file")]
+#[allow(
+    dead_code,
+    reason = "the other targets' properties are in the same file"
+)]
 mod agent;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| agent::statement(data));

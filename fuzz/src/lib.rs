@@ -130,7 +130,7 @@ pub fn id_token(data: &[u8]) {
     };
     let claimed = claimed_issuer(text);
     let of_person = IdToken::verify(text, &keys, expected, now);
-    let of_program = IdToken::verify_of_program(text, &keys, ISSUER, "a", now);
+    let of_program = IdToken::verify_machine_token(text, &keys, ISSUER, "a", now);
     assert_eq!(of_person.is_ok(), of_program.is_ok());
     for token in [of_person, of_program].into_iter().flatten() {
         assert_eq!(token, good);

@@ -16,7 +16,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem::parse_certificates;
 use mintmark_identity::svid::x509::Certificate;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_identity::x509pop::{PossessedKey, read_payload};
+use mintmark_identity::x509pop::{X509PopPublicKey, read_payload};
 use mintmark_runtime::config::{ConfigFormat, parse};
 
 const CLUSTER: &str = r#"
@@ -67,7 +67,7 @@ pub fn node_certificate(data: &[u8]) {
     );
     let leaf = chain.first().and_then(|der| Certificate::parse(der).ok());
     let leaf = leaf.unwrap_or_else(|| panic!("it was read before"));
-    let key = PossessedKey::from_spki(leaf.parts.tbs.spki);
+    let key = X509PopPublicKey::from_spki(leaf.parts.tbs.spki);
     assert!(key.is_ok_and(|key| key.verify_answer(&[7; 32], data).is_err()));
 }
 

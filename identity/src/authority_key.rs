@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use crate::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 
 /// The form of [`AuthorityKey::to_bytes`] that this version writes.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// A P-256 key and, with hybrid signatures, the ML-DSA-65 key that belongs to it. That of a JWT authority may be an RSA
 /// key instead.
@@ -99,7 +99,7 @@ impl AuthorityKey {
         // A buffer that grows leaves what it held in memory that nobody wipes.
         let length = keys.iter().map(|key| key.len().saturating_add(2)).sum();
         let mut bytes = Zeroizing::new(Vec::with_capacity(1_usize.saturating_add(length)));
-        bytes.push(FORM);
+        bytes.push(FORMAT_VERSION);
         for pkcs8 in keys {
             let length = u16::try_from(pkcs8.len());
             let length = length.map_err(|_| KeyError::Failed("key is too long".to_owned()))?;
@@ -114,7 +114,7 @@ impl AuthorityKey {
     /// # Errors
     /// [`KeyError::Malformed`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, KeyError> {
-        let Some((&FORM, mut rest)) = bytes.split_first() else {
+        let Some((&FORMAT_VERSION, mut rest)) = bytes.split_first() else {
             return Err(KeyError::Malformed);
         };
         let native = take(&mut rest)?;
@@ -188,7 +188,7 @@ mod tests {
         longer.push(0);
         assert!(AuthorityKey::from_bytes(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = FORM + 1;
+        newer[0] = FORMAT_VERSION + 1;
         assert!(AuthorityKey::from_bytes(&newer).is_err());
     }
 

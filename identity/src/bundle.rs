@@ -283,7 +283,7 @@ impl BundleSet {
     /// adds such a bundle. Our own verifiers refuse intermediates that name another trust domain; one
     /// that names none cannot be told apart.
     #[must_use]
-    pub fn sharing_authority_with(&self, bundle: &Bundle) -> Option<&TrustDomain> {
+    pub fn domain_sharing_authority_with(&self, bundle: &Bundle) -> Option<&TrustDomain> {
         let others = self
             .iter()
             .filter(|other| other.trust_domain != bundle.trust_domain);

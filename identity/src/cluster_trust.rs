@@ -13,7 +13,9 @@ use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use crate::bundle::document::{DocumentError, SkippedKey, WrittenDocument, parse_object, to_json};
+use crate::bundle::document::{
+    BundleDocumentJson, DocumentError, SkippedKey, parse_object, to_json,
+};
 use crate::bundle::{Bundle, BundleSet};
 use crate::clock::Timestamp;
 use crate::json::JsonNode;
@@ -22,7 +24,7 @@ use crate::svid::x509::{Usage, VerificationPolicy, VerifiedX509Svid, X509SvidErr
 use crate::trust_domain::TrustDomain;
 
 /// The member of a document that lists the authorities. Whoever does not know it reads an ordinary bundle document.
-const MEMBER: &str = "mintmark_authorities";
+const AUTHORITIES_MEMBER: &str = "mintmark_authorities";
 
 /// SHA-256 of a whole certificate in DER. Key identifiers will not do: whoever makes a certificate chooses them.
 pub(crate) type CertificateHash = [u8; 32];
@@ -41,9 +43,9 @@ pub struct ClusterTrust {
 }
 
 #[derive(Serialize)]
-struct ListingDocument {
+struct DocumentWithAuthorities {
     #[serde(flatten)]
-    bundle: WrittenDocument,
+    bundle: BundleDocumentJson,
     #[serde(skip_serializing_if = "Option::is_none")]
     mintmark_authorities: Option<Vec<String>>,
 }
@@ -85,7 +87,7 @@ impl ClusterTrust {
 
     /// Whether the other one accepts the same authorities, whatever the bundles are.
     #[must_use]
-    pub fn has_authorities_of(&self, other: &Self) -> bool {
+    pub fn has_same_authorities(&self, other: &Self) -> bool {
         self.authorities == other.authorities
     }
 
@@ -146,7 +148,7 @@ impl ClusterTrust {
         let (bundle, skipped) = Bundle::from_document(trust_domain, document)?;
         let object = parse_object(document)?;
         let read = |node: &JsonNode| <CertificateHash as hex::FromHex>::from_hex(node.text()?).ok();
-        let authorities = object.get(MEMBER).map(|listed| match listed {
+        let authorities = object.get(AUTHORITIES_MEMBER).map(|listed| match listed {
             JsonNode::Array(hashes) => Arc::new(hashes.iter().filter_map(read).collect()),
             // Something that cannot be read names nobody.
             _ => Arc::default(),
@@ -163,7 +165,7 @@ impl ClusterTrust {
     #[must_use]
     pub fn to_document(&self) -> Vec<u8> {
         let listed = self.authorities.as_ref();
-        to_json(&ListingDocument {
+        to_json(&DocumentWithAuthorities {
             bundle: (&*self.bundle).into(),
             mintmark_authorities: listed.map(|all| all.iter().map(hex::encode).collect()),
         })
@@ -193,7 +195,7 @@ mod tests {
             assert_eq!(plain, *bundle);
         }
         assert_eq!(silent.to_document(), bundle.to_document());
-        assert!(!listing.has_authorities_of(&silent));
+        assert!(!listing.has_same_authorities(&silent));
         let overlapping = ClusterTrust::new(Arc::clone(&bundle), [&b"two"[..], b"three"]);
         let foreign = ClusterTrust::new(Arc::clone(&bundle), [&b"four"[..]]);
         assert!(listing.shares_authority_with(&overlapping));

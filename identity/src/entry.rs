@@ -41,7 +41,7 @@ pub struct EntryIdError;
 
 /// The entry that gives the user of a development cluster an identity. It matches each of the user's programs, so
 /// agents show it after all others.
-pub const DEVELOPMENT_USER: &str = "development-user";
+pub const DEVELOPMENT_USER_ENTRY_ID: &str = "development-user";
 
 impl EntryId {
     /// Checks `text` and takes it as an id.
@@ -291,14 +291,17 @@ impl RegistrationEntry {
     /// Whether a workload with the selectors `have` gets this identity: all of the entry's are
     /// among them.
     #[must_use]
-    pub fn matches(&self, have: &Selectors) -> bool {
-        !self.selectors.is_empty() && self.selectors.is_subset(have)
+    pub fn matches(&self, workload_selectors: &Selectors) -> bool {
+        !self.selectors.is_empty() && self.selectors.is_subset(workload_selectors)
     }
 
     /// The entry's selectors that `have` lacks: why a workload did not match.
     #[must_use]
-    pub fn missing(&self, have: &Selectors) -> Vec<Selector> {
-        self.selectors.difference(have).cloned().collect()
+    pub fn missing(&self, workload_selectors: &Selectors) -> Vec<Selector> {
+        self.selectors
+            .difference(workload_selectors)
+            .cloned()
+            .collect()
     }
 }
 
@@ -551,15 +554,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matching_is_having_nothing_missing(have in proptest::collection::btree_set("[a-d]", 0..4),
+        fn matching_is_having_nothing_missing(workload_selectors in proptest::collection::btree_set("[a-d]", 0..4),
                                               want in proptest::collection::btree_set("[a-d]", 1..4)) {
             let selectors = |values: BTreeSet<String>| -> Selectors {
                 values.into_iter().map(|v| Selector::new("k", v).unwrap()).collect()
             };
             let mut entry = entry();
             entry.selectors = selectors(want);
-            let have = selectors(have);
-            prop_assert_eq!(entry.matches(&have), entry.missing(&have).is_empty());
+            let workload_selectors = selectors(workload_selectors);
+            prop_assert_eq!(entry.matches(&workload_selectors), entry.missing(&workload_selectors).is_empty());
         }
     }
 }

@@ -21,7 +21,7 @@ pub const FETCH_PERIOD_MAX: Duration = Duration::from_hours(24);
 /// After failures, this many periods may pass at most.
 const PERIODS_AFTER_FAILURES_MAX: u32 = 4;
 /// The part of a period by which fetches are spread.
-const SPREAD_PART: u32 = 10;
+const JITTER_DIVISOR: u32 = 10;
 
 /// Where a bundle is fetched: `https://host:port/path`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,7 +169,7 @@ impl EndpointProfile {
     pub fn parse(name: &str, endpoint_id: Option<&str>) -> Result<Self, EndpointProfileError> {
         match (name, endpoint_id) {
             ("https_web", None) => Ok(Self::HttpsWeb),
-            ("https_web", Some(_)) => Err(EndpointProfileError::NeedlessId),
+            ("https_web", Some(_)) => Err(EndpointProfileError::UnexpectedId),
             ("https_spiffe", Some(id)) => {
                 let id = SpiffeId::parse(id)?;
                 match id.has_path() {
@@ -195,7 +195,7 @@ pub enum EndpointProfileError {
     MissingId,
     /// The server has no SVID in this profile.
     #[error("profile https_web has no SPIFFE ID of the endpoint")]
-    NeedlessId,
+    UnexpectedId,
     /// The ID is malformed.
     #[error("the SPIFFE ID of the endpoint is malformed")]
     Id(#[from] SpiffeIdError),
@@ -248,10 +248,10 @@ impl BundleFreshness {
 /// How long to wait before an endpoint is asked again, after so many failures in a row. `draw` spreads the servers of many
 /// trust domains. A success is followed by the next fetch when the bundle asks for it, a failure never before that.
 #[must_use]
-pub fn next_fetch_delay(known: Option<&Bundle>, failures: u32, draw: u64) -> Duration {
+pub fn next_fetch_delay(known: Option<&Bundle>, failures: u32, jitter_seed: u64) -> Duration {
     let period = known.map_or(DEFAULT_REFRESH_PERIOD, Bundle::refresh_period);
     let period = period.clamp(FETCH_PERIOD_MIN, FETCH_PERIOD_MAX);
-    let spread = part(period / SPREAD_PART, draw);
+    let spread = part(period / JITTER_DIVISOR, jitter_seed);
     match failures {
         0 => period.saturating_sub(spread),
         failures => {
@@ -266,9 +266,9 @@ pub fn next_fetch_delay(known: Option<&Bundle>, failures: u32, draw: u64) -> Dur
 }
 
 /// `whole · draw / 2⁶⁴`.
-fn part(whole: Duration, draw: u64) -> Duration {
+fn part(whole: Duration, jitter_seed: u64) -> Duration {
     let millis = whole.as_millis().min(u128::from(u32::MAX));
-    let millis = millis.saturating_mul(u128::from(draw)) >> 64;
+    let millis = millis.saturating_mul(u128::from(jitter_seed)) >> 64;
     Duration::from_millis(u64::try_from(millis).unwrap_or_default())
 }
 
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn fed_05_a_bundle_says_when_it_is_fetched_again() {
-        let delay = |hint, draw| next_fetch_delay(Some(&bundle(None, hint)), 0, draw);
+        let delay = |hint, jitter_seed| next_fetch_delay(Some(&bundle(None, hint)), 0, jitter_seed);
         assert_eq!(delay(60, 0), 60 * SECOND);
         assert!((54 * SECOND..60 * SECOND).contains(&delay(60, u64::MAX)));
         assert_eq!(
@@ -403,7 +403,8 @@ mod tests {
     #[test]
     fn fed_55_after_a_failure_at_least_one_period_passes() {
         let known = bundle(None, 60);
-        let delay = |failures, draw| next_fetch_delay(Some(&known), failures, draw).as_secs();
+        let delay =
+            |failures, jitter_seed| next_fetch_delay(Some(&known), failures, jitter_seed).as_secs();
         for (failures, seconds) in [(1, 60), (2, 120), (3, 240), (4, 240), (99, 240)] {
             assert_eq!(delay(failures, 0), seconds);
             assert!(delay(failures, u64::MAX) < seconds + 6);

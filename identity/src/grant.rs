@@ -20,7 +20,7 @@ pub const GRANT_SELECTORS_MAX: usize = 16;
 pub const GRANT_BASIS_MAX: usize = 256;
 /// The kind of the selector that an SVID shows: `spiffe:id:spiffe://example.org/ci`.
 pub const SPIFFE_SELECTOR_KIND: &str = "spiffe";
-const SPIFFE_VALUE: &str = "id:";
+const SPIFFE_VALUE_PREFIX: &str = "id:";
 
 random_id! {
     /// The id of a grant: 128 random bits, written as 32 hexadecimal digits.
@@ -139,8 +139,8 @@ impl Grant {
 
     /// Whether somebody who shows this has it.
     #[must_use]
-    pub fn is_held_by(&self, shown: &Selectors) -> bool {
-        !self.who.is_empty() && self.who.is_subset(shown)
+    pub fn is_held_by(&self, caller_selectors: &Selectors) -> bool {
+        !self.who.is_empty() && self.who.is_subset(caller_selectors)
     }
 
     /// The SPIFFE IDs that it names.
@@ -152,7 +152,7 @@ impl Grant {
 /// The selector that the holder of an SVID with this ID shows. None if the ID is too long for one.
 #[must_use]
 pub fn spiffe_id_selector(id: &SpiffeId) -> Option<Selector> {
-    Selector::new(SPIFFE_SELECTOR_KIND, format!("{SPIFFE_VALUE}{id}")).ok()
+    Selector::new(SPIFFE_SELECTOR_KIND, format!("{SPIFFE_VALUE_PREFIX}{id}")).ok()
 }
 
 /// The SPIFFE ID that a selector names.
@@ -160,7 +160,7 @@ fn named(selector: &Selector) -> Option<SpiffeId> {
     if selector.kind() != SPIFFE_SELECTOR_KIND {
         return None;
     }
-    let id = selector.value().strip_prefix(SPIFFE_VALUE)?;
+    let id = selector.value().strip_prefix(SPIFFE_VALUE_PREFIX)?;
     SpiffeId::from_str(id).ok()
 }
 
@@ -221,10 +221,15 @@ mod tests {
             OperatorRole::Tenant,
             "/acme",
         );
-        let shown = |texts: &[&str]| texts.iter().map(|one| one.parse().unwrap()).collect();
-        assert!(both.is_held_by(&shown(&["factor:webauthn", "oidc:group:a", "x:y"])));
-        assert!(!both.is_held_by(&shown(&["oidc:group:a"])));
-        assert!(!grant(&[], OperatorRole::Admin, "/").is_held_by(&shown(&["x:y"])));
+        let caller_selectors =
+            |texts: &[&str]| texts.iter().map(|one| one.parse().unwrap()).collect();
+        assert!(both.is_held_by(&caller_selectors(&[
+            "factor:webauthn",
+            "oidc:group:a",
+            "x:y"
+        ])));
+        assert!(!both.is_held_by(&caller_selectors(&["oidc:group:a"])));
+        assert!(!grant(&[], OperatorRole::Admin, "/").is_held_by(&caller_selectors(&["x:y"])));
     }
 
     #[test]

@@ -100,7 +100,7 @@ impl AlternativeAlgorithm {
 }
 
 /// An extension that is not critical.
-pub(crate) fn plain_extension(oid: ObjectIdentifier, value: &[u8]) -> der::Result<Vec<u8>> {
+pub(crate) fn non_critical_extension(oid: ObjectIdentifier, value: &[u8]) -> der::Result<Vec<u8>> {
     encode_sequence(&[
         &oid.to_der()?,
         &der::asn1::OctetStringRef::new(value)?.to_der()?,

@@ -246,7 +246,7 @@ impl IdToken {
     ///
     /// # Errors
     /// As [`Self::verify`].
-    pub fn verify_of_program(
+    pub fn verify_machine_token(
         token: &str,
         keys: &ProviderKeys,
         issuer: &str,

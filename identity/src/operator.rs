@@ -18,9 +18,9 @@ pub const PERSON_SELECTOR_KIND: &str = "oidc";
 /// How its value begins.
 pub const PERSON_SELECTOR_PREFIX: &str = "sub:";
 /// What a sign-in shows for which the provider did not ask who sits there, because it remembered.
-pub const REMEMBERED_SELECTOR: (&str, &str) = ("flow", "remembered");
+pub const SILENT_SIGN_IN_SELECTOR: (&str, &str) = ("flow", "remembered");
 /// So long after a sign-in its key approves critical actions.
-pub const FRESH_SIGN_IN: Duration = Duration::from_mins(10);
+pub const FRESH_SIGN_IN_AGE_MAX: Duration = Duration::from_mins(10);
 /// The longest time between a sign-in and the next.
 pub const SESSION_LENGTH_MAX: Duration = Duration::from_hours(12);
 
@@ -103,8 +103,9 @@ impl Operator {
     /// Whether the person showed the provider a moment ago who they are.
     #[must_use]
     pub fn is_sign_in_fresh(&self, now: Timestamp) -> bool {
-        let was_remembered = |one: &Selector| (one.kind(), one.value()) == REMEMBERED_SELECTOR;
-        now.since(self.signed_in_at) <= FRESH_SIGN_IN && !self.selectors.iter().any(was_remembered)
+        let was_remembered = |one: &Selector| (one.kind(), one.value()) == SILENT_SIGN_IN_SELECTOR;
+        now.since(self.signed_in_at) <= FRESH_SIGN_IN_AGE_MAX
+            && !self.selectors.iter().any(was_remembered)
     }
 
     /// Whether the operator may do anything at `now`.

@@ -22,7 +22,7 @@ pub const CERTIFICATE_LABEL: &str = "CERTIFICATE";
 pub const PRIVATE_KEY_LABEL: &str = "PRIVATE KEY";
 
 /// Characters per line (RFC 7468 section 2).
-const LINE: usize = 64;
+const LINE_LENGTH: usize = 64;
 
 /// What begins and ends the first and the last line of a block.
 const DASHES: &str = "-----";
@@ -30,7 +30,7 @@ const DASHES: &str = "-----";
 const DASH: [char; 3] = ['-', '–', '—'];
 
 /// How base64 is read: also where the padding was lost.
-const LENIENT: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
@@ -59,7 +59,7 @@ pub fn encode(label: &str, der: &[u8]) -> String {
     let mut text = format!("-----BEGIN {label}-----\n");
     let mut rest = body.as_str();
     while !rest.is_empty() {
-        let (line, after) = rest.split_at_checked(LINE).unwrap_or((rest, ""));
+        let (line, after) = rest.split_at_checked(LINE_LENGTH).unwrap_or((rest, ""));
         text.push_str(line);
         text.push('\n');
         rest = after;
@@ -114,7 +114,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         if !is_trusted && !["CERTIFICATE", "X509 CERTIFICATE"].contains(&label) {
             continue;
         }
-        let der = LENIENT
+        let der = LENIENT_BASE64
             .decode(bare(body).as_bytes())
             .map_err(|_| damaged("is not base64"))?;
         // OpenSSL puts what it trusts the certificate for behind it.
@@ -265,7 +265,7 @@ mod tests {
             chain in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..4)
         ) {
             let text = encode_certificates(&chain);
-            prop_assert!(text.lines().all(|line| line.len() <= LINE));
+            prop_assert!(text.lines().all(|line| line.len() <= LINE_LENGTH));
             let read = parse_certificates(text.as_bytes()).unwrap();
             let read: Vec<Vec<u8>> = read.iter().map(|der| der.to_vec()).collect();
             prop_assert_eq!(read, chain);

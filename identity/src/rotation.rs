@@ -11,36 +11,41 @@ use crate::clock::Timestamp;
 use crate::validity::{MIN_CA_TO_SVID_TTL_RATIO, Validity};
 
 /// How often an SVID is renewed at most in its life, whatever the clock says.
-const RENEWALS_PER_LIFE: u32 = 20;
+const RENEWALS_PER_LIFETIME_MAX: u32 = 20;
 /// Renewal falls due at this part of an SVID's life, in thousandths …
-const RENEWAL_EARLIEST: u64 = 400;
+const RENEWAL_EARLIEST_PERMILLE: u64 = 400;
 /// … up to this one: early enough that more than half of the life remains to ride out an outage
 /// of every server, late enough that a fleet does not renew twice as often as it must.
-const RENEWAL_SPREAD: u64 = 80;
+const RENEWAL_SPREAD_PERMILLE: u64 = 80;
 
 /// When an X.509-SVID should be renewed: at 40 to 48 % of its life, counted from its issue (the
 /// backdate is not part of its life). `draw` spreads the fleet; draw it once per SVID.
 #[must_use]
-pub fn renewal_time(validity: Validity, draw: u64) -> Timestamp {
-    renewal_time_between(validity.issue_time(), validity.not_after, draw)
+pub fn renewal_time(validity: Validity, jitter_seed: u64) -> Timestamp {
+    renewal_time_between(validity.issue_time(), validity.not_after, jitter_seed)
 }
 
 /// The same for whoever received the SVID at `received`, by a clock of its own: never sooner than a
 /// twentieth of its life after that. To a clock that runs ahead every new SVID looks half spent; it
 /// asks for the next one a bounded number of times, not in a loop.
 #[must_use]
-pub fn renewal_time_after_receipt(validity: Validity, received: Timestamp, draw: u64) -> Timestamp {
+pub fn renewal_time_after_receipt(
+    validity: Validity,
+    received: Timestamp,
+    jitter_seed: u64,
+) -> Timestamp {
     let life = validity.not_after.since(validity.issue_time());
-    renewal_time(validity, draw).max(received.saturating_add(life / RENEWALS_PER_LIFE))
+    renewal_time(validity, jitter_seed)
+        .max(received.saturating_add(life / RENEWALS_PER_LIFETIME_MAX))
 }
 
 /// When something without a backdate, such as a JWT-SVID, should be renewed.
 #[must_use]
-pub fn renewal_time_between(issued: Timestamp, expires: Timestamp, draw: u64) -> Timestamp {
+pub fn renewal_time_between(issued: Timestamp, expires: Timestamp, jitter_seed: u64) -> Timestamp {
     let life = expires.since(issued).as_millis();
     // draw / 2^64 is uniform over [0, 1).
-    let spread = u128::from(RENEWAL_SPREAD).saturating_mul(u128::from(draw));
-    let part = (u128::from(RENEWAL_EARLIEST) << 64).saturating_add(spread);
+    let spread = u128::from(RENEWAL_SPREAD_PERMILLE).saturating_mul(u128::from(jitter_seed));
+    let part = (u128::from(RENEWAL_EARLIEST_PERMILLE) << 64).saturating_add(spread);
     // Milliseconds of an i64 take 63 bits, and part less than 73: scale down before multiplying.
     let millis = (life.saturating_mul(part >> 32) >> 32) / 1_000;
     issued.saturating_add(Duration::from_millis(
@@ -104,7 +109,7 @@ pub struct SuccessorStatus {
 
 /// Decides what is due for the authority that is `active` and its `successor`.
 #[must_use]
-pub fn authority_due(
+pub fn due_authority_step(
     active: Option<Validity>,
     successor: Option<SuccessorStatus>,
     now: Timestamp,
@@ -194,7 +199,8 @@ mod tests {
 
     #[test]
     fn rotation_goes_from_prepare_over_acknowledgement_to_activation() {
-        let due = |successor, seconds| authority_due(Some(authority()), successor, at(seconds));
+        let due =
+            |successor, seconds| due_authority_step(Some(authority()), successor, at(seconds));
         let hours = |n: i64| n * 3_600;
         assert_eq!(
             due(None, 0),
@@ -234,13 +240,16 @@ mod tests {
     #[test]
     fn when_every_authority_is_over_a_cold_start_is_due() {
         let dead = at(48 * 3_600);
-        assert_eq!(authority_due(None, None, dead), DueAuthorityStep::ColdStart);
         assert_eq!(
-            authority_due(Some(authority()), None, dead),
+            due_authority_step(None, None, dead),
             DueAuthorityStep::ColdStart
         );
         assert_eq!(
-            authority_due(Some(authority()), successor(true), dead),
+            due_authority_step(Some(authority()), None, dead),
+            DueAuthorityStep::ColdStart
+        );
+        assert_eq!(
+            due_authority_step(Some(authority()), successor(true), dead),
             DueAuthorityStep::ColdStart
         );
     }
@@ -248,10 +257,11 @@ mod tests {
     #[test]
     fn a_successor_steps_in_when_the_active_one_is_over() {
         let over = at(25 * 3_600);
-        let due = |acknowledged| authority_due(Some(authority()), successor(acknowledged), over);
+        let due =
+            |acknowledged| due_authority_step(Some(authority()), successor(acknowledged), over);
         assert_eq!(due(true), DueAuthorityStep::Activate { forced: false });
         assert_eq!(due(false), DueAuthorityStep::Activate { forced: true });
-        let first = authority_due(None, successor(true), at(13 * 3_600));
+        let first = due_authority_step(None, successor(true), at(13 * 3_600));
         assert_eq!(first, DueAuthorityStep::Activate { forced: false });
     }
 
@@ -261,7 +271,7 @@ mod tests {
             validity: Validity::issued_at(Timestamp::UNIX_EPOCH, HOUR),
             acknowledged: true,
         };
-        let due = authority_due(Some(authority()), Some(stale), at(13 * 3_600));
+        let due = due_authority_step(Some(authority()), Some(stale), at(13 * 3_600));
         assert_eq!(due, DueAuthorityStep::Prepare);
     }
 
@@ -285,10 +295,10 @@ mod tests {
         fn renewal_leaves_more_than_half_of_the_life(
             issued in -1_000_000_i64..10_000_000_000,
             ttl in 1_u64..4_000_000_000,
-            draw in any::<u64>(),
+            jitter_seed in any::<u64>(),
         ) {
             let validity = Validity::issued_at(at(issued), Duration::from_secs(ttl));
-            let due = renewal_time(validity, draw);
+            let due = renewal_time(validity, jitter_seed);
             let life = Duration::from_secs(ttl);
             prop_assert!(due.since(at(issued)) >= life * 39 / 100);
             prop_assert!(due.since(at(issued)) <= life * 48 / 100);
@@ -297,11 +307,11 @@ mod tests {
 
         #[test]
         fn renewal_arithmetic_has_no_edge(
-            issued in any::<i64>(), expires in any::<i64>(), draw in any::<u64>(),
+            issued in any::<i64>(), expires in any::<i64>(), jitter_seed in any::<u64>(),
         ) {
             let (issued, expires) =
                 (Timestamp::from_unix_millis(issued), Timestamp::from_unix_millis(expires));
-            let due = renewal_time_between(issued, expires, draw);
+            let due = renewal_time_between(issued, expires, jitter_seed);
             prop_assert!(due >= issued && due <= expires.max(issued));
         }
 

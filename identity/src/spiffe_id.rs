@@ -243,7 +243,7 @@ impl SpiffeId {
 
     /// The same ID. If it belongs to this trust domain, it shares the memory of the name.
     #[must_use]
-    pub fn within(self, trust_domain: &TrustDomain) -> Self {
+    pub fn with_shared_trust_domain(self, trust_domain: &TrustDomain) -> Self {
         if self.trust_domain != *trust_domain {
             return self;
         }

@@ -22,7 +22,7 @@ const CLAIMS_MAX: usize = 32;
 const VALUES_MAX: usize = 64;
 
 /// What Kubernetes accepts by itself: every pod has a token for it.
-const OWN_AUDIENCES: &str = "https://kubernetes.default.svc";
+const KUBERNETES_API_AUDIENCE: &str = "https://kubernetes.default.svc";
 
 /// Selectors of a platform whose claims are known.
 #[derive(Debug)]
@@ -253,7 +253,7 @@ impl TokenPlatform {
 
     /// How the selectors begin that say whose a token is, for people.
     #[must_use]
-    pub fn owner_selectors(&self) -> String {
+    pub fn describe_owner_selectors(&self) -> String {
         self.list(&self.owners())
     }
 
@@ -303,24 +303,25 @@ impl TokenPlatform {
         match selectors.iter().any(|one| is_of(one, &owners)) {
             true => Ok(()),
             false => Err(TokenEntryError::Unbound {
-                needed: self.owner_selectors(),
+                needed: self.describe_owner_selectors(),
             }),
         }
     }
 
     /// Whether an entry with the selectors `wanted` gives its identity for a token that shows these.
     #[must_use]
-    pub fn admits(&self, wanted: &Selectors, shown: &Selectors) -> bool {
-        let has_all = self.check_entry(wanted).is_ok() && wanted.is_subset(shown);
+    pub fn admits(&self, entry_selectors: &Selectors, token_selectors: &Selectors) -> bool {
+        let has_all =
+            self.check_entry(entry_selectors).is_ok() && entry_selectors.is_subset(token_selectors);
         has_all
-            && shown
+            && token_selectors
                 .iter()
-                .all(|one| !self.must_be_named(one) || wanted.contains(one))
+                .all(|one| !self.requires_explicit_match(one) || entry_selectors.contains(one))
     }
 
     /// Whether a selector tells of something that outsiders can cause, such as a pull request.
     #[must_use]
-    pub fn must_be_named(&self, selector: &Selector) -> bool {
+    pub fn requires_explicit_match(&self, selector: &Selector) -> bool {
         let Some((claim, values)) = self.known_claims().and_then(|known| known.named) else {
             return false;
         };
@@ -347,8 +348,8 @@ impl TokenIssuer {
         if !is_text(&self.audience, ISSUER_TEXT_MAX) {
             return Err(TokenIssuerError::Audience);
         }
-        let is_own =
-            self.platform == TokenPlatform::Kubernetes && self.audience.starts_with(OWN_AUDIENCES);
+        let is_own = self.platform == TokenPlatform::Kubernetes
+            && self.audience.starts_with(KUBERNETES_API_AUDIENCE);
         if is_own || self.audience == self.url {
             let audience = self.audience.clone();
             return Err(TokenIssuerError::SharedAudience { audience });
@@ -394,7 +395,7 @@ mod tests {
     use crate::id_token::ProviderKeys;
     use crate::testing::TokenSigner;
 
-    fn shown(platform: &TokenPlatform, claims: Value) -> Selectors {
+    fn token_selectors(platform: &TokenPlatform, claims: Value) -> Selectors {
         let signer = TokenSigner::new("k");
         let mut all =
             json!({ "iss": "https://ci", "aud": "us", "sub": "s", "iat": 1_000, "exp": 2_000 });
@@ -402,7 +403,8 @@ mod tests {
         all.as_object_mut().unwrap().extend(more);
         let keys = ProviderKeys::parse(&signer.key_set()).unwrap();
         let now = Timestamp::from_unix_secs(1_000);
-        let token = IdToken::verify_of_program(&signer.sign(&all), &keys, "https://ci", "us", now);
+        let token =
+            IdToken::verify_machine_token(&signer.sign(&all), &keys, "https://ci", "us", now);
         platform.selectors(&token.unwrap())
     }
 
@@ -471,7 +473,7 @@ mod tests {
     fn what_a_pull_request_caused_counts_only_for_entries_that_name_it() {
         let platform = TokenPlatform::GitHub;
         let token = |event: &str| {
-            shown(
+            token_selectors(
                 &platform,
                 json!({ "repository_id": "7", "event_name": event, "actor": "eve", "sha": "c0ffee" }),
             )
@@ -492,7 +494,10 @@ mod tests {
         }
         let gitlab = TokenPlatform::GitLab;
         let merge = json!({ "project_id": "7", "pipeline_source": "merge_request_event" });
-        assert!(!gitlab.admits(&selectors(&["gitlab:project_id:7"]), &shown(&gitlab, merge)));
+        assert!(!gitlab.admits(
+            &selectors(&["gitlab:project_id:7"]),
+            &token_selectors(&gitlab, merge)
+        ));
         // One that was stored before the rules.
         assert!(!platform.admits(
             &selectors(&["github:ref:main"]),
@@ -506,7 +511,7 @@ mod tests {
         let token = |event: &str| {
             let claims =
                 json!({ "repository_id": "7", "ref": "refs/heads/main", "event_name": event });
-            shown(&platform, claims)
+            token_selectors(&platform, claims)
         };
         let (repository, branch) = ("github:repository_id:7", "github:ref:refs/heads/main");
         let plain = selectors(&[repository, branch]);
@@ -537,7 +542,10 @@ mod tests {
     fn nested_claims_numbers_and_lists_become_selectors() {
         let account = json!({ "kubernetes.io": { "namespace": "ci", "serviceaccount": { "name": "deploy", "uid": "1-2" } } });
         let expected = selectors(&["k8s_sa:ns:ci", "k8s_sa:name:deploy", "k8s_sa:uid:1-2"]);
-        assert_eq!(shown(&TokenPlatform::Kubernetes, account), expected);
+        assert_eq!(
+            token_selectors(&TokenPlatform::Kubernetes, account),
+            expected
+        );
         let platform = other(&["org"], &["https://example.org/roles"]);
         let token = json!({ "org": 7, "https://example.org/roles": ["a", "", "b"], "other": "x" });
         let expected = [
@@ -545,7 +553,7 @@ mod tests {
             "jwt:https://example.org/roles:a",
             "jwt:https://example.org/roles:b",
         ];
-        assert_eq!(shown(&platform, token), selectors(&expected));
+        assert_eq!(token_selectors(&platform, token), selectors(&expected));
     }
 
     #[test]

@@ -190,7 +190,7 @@ impl TtlError {
     /// What is wrong, with the keys of a server's file. The text of the error itself never changes: up to format 4
     /// it is part of the replicated state, which has to be the same on servers of all releases.
     #[must_use]
-    pub fn with_config_keys(&self) -> String {
+    pub fn message_with_config_keys(&self) -> String {
         let mut text = self.to_string();
         for (name, key) in [
             ("ca_ttl", "ttl.ca"),
@@ -236,15 +236,18 @@ impl TtlPolicy {
 
     /// The lifetime for one X.509-SVID: the entry's wish, at most what never gets cut short.
     #[must_use]
-    pub fn x509_svid_for(&self, wish: Option<Duration>) -> Duration {
-        wish.unwrap_or(self.x509_svid)
+    pub fn x509_svid_for(&self, requested: Option<Duration>) -> Duration {
+        requested
+            .unwrap_or(self.x509_svid)
             .min(longest_svid_ttl(self.ca))
     }
 
     /// The lifetime for one JWT-SVID: the entry's wish, at most what never gets cut short.
     #[must_use]
-    pub fn jwt_svid_for(&self, wish: Option<Duration>) -> Duration {
-        wish.unwrap_or(self.jwt_svid).min(longest_svid_ttl(self.ca))
+    pub fn jwt_svid_for(&self, requested: Option<Duration>) -> Duration {
+        requested
+            .unwrap_or(self.jwt_svid)
+            .min(longest_svid_ttl(self.ca))
     }
 }
 

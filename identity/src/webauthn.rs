@@ -26,7 +26,7 @@ const SHA256_LENGTH: usize = 32;
 /// Length of each half of a signature.
 const SCALAR_LENGTH: usize = 32;
 /// Begins what an authenticator signs to show whose it is, so that it stands for no action.
-const OWNER_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
+const REGISTRATION_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
 
 /// Where people approve with an authenticator: `https://HOST[:PORT]`, or `http://localhost[:PORT]` to try it. Its name is in
 /// all signatures, and authenticators know only this one.
@@ -120,7 +120,7 @@ pub enum AssertionError {
     Page,
     /// The authenticator did not ask who was there.
     #[error("the authenticator did not ask for a PIN, a finger or a face")]
-    NobodyKnown,
+    UserNotVerified,
     /// It is not one of this key.
     #[error("the signature is not one of this authenticator")]
     Signature,
@@ -165,7 +165,7 @@ impl Assertion<'_> {
         }
         let flags = rest.first().copied().unwrap_or_default();
         if flags & FLAGS_NEEDED != FLAGS_NEEDED {
-            return Err(AssertionError::NobodyKnown);
+            return Err(AssertionError::UserNotVerified);
         }
         let client_sha256 = Sha256::digest(self.client_data);
         let message = [self.authenticator_data, client_sha256.as_slice()].concat();
@@ -179,7 +179,7 @@ impl Assertion<'_> {
 #[must_use]
 pub fn registration_challenge(operator: &str) -> [u8; 32] {
     let mut hasher = Sha256::new();
-    hasher.update(OWNER_CONTEXT);
+    hasher.update(REGISTRATION_CONTEXT);
     hasher.update(operator);
     hasher.finalize().into()
 }
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(verified, Err(AssertionError::Challenge));
         assert_eq!(
             refused(&|one| one.knows_user = false),
-            AssertionError::NobodyKnown
+            AssertionError::UserNotVerified
         );
         let framed = |one: &mut SoftwareAuthenticator| one.is_framed = true;
         assert_eq!(refused(&framed), AssertionError::Page);

@@ -29,7 +29,7 @@ pub const METHOD: &str = "x509pop";
 pub const NONCE_LENGTH: usize = 32;
 
 /// What the value of a [`certificate_selector`] begins with.
-const CERTIFICATE: &str = "certificate:";
+const CERTIFICATE_SELECTOR_PREFIX: &str = "certificate:";
 
 /// SPIRE's agents sign with the longest salt that fits.
 const RSA_PSS_LONGEST_SALT: RsaParameters =
@@ -117,13 +117,13 @@ struct EcdsaAnswer {
 /// Never in practice.
 pub fn certificate_selector(signed_part: &[u8]) -> Result<Selector, SelectorError> {
     let hash = hex::encode(Sha256::digest(signed_part));
-    Selector::new(METHOD, format!("{CERTIFICATE}{hash}"))
+    Selector::new(METHOD, format!("{CERTIFICATE_SELECTOR_PREFIX}{hash}"))
 }
 
 /// Whether this is a [`certificate_selector`].
 #[must_use]
 pub fn is_certificate_selector(selector: &Selector) -> bool {
-    selector.kind() == METHOD && selector.value().starts_with(CERTIFICATE)
+    selector.kind() == METHOD && selector.value().starts_with(CERTIFICATE_SELECTOR_PREFIX)
 }
 
 /// Writes the payload that shows these certificates, leaf first.
@@ -149,7 +149,7 @@ pub fn read_payload(payload: &[u8]) -> Result<Vec<CertificateDer<'static>>, Poss
 
 /// A certificate's key, as far as `x509pop` can use it.
 #[derive(Debug, Clone, Copy)]
-pub struct PossessedKey<'a> {
+pub struct X509PopPublicKey<'a> {
     kind: KeyKind,
     key: &'a [u8],
 }
@@ -174,7 +174,7 @@ impl KeyKind {
     }
 }
 
-impl<'a> PossessedKey<'a> {
+impl<'a> X509PopPublicKey<'a> {
     /// The key in a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
@@ -347,7 +347,7 @@ mod tests {
 
     fn answer(pair: &KeyPair, nonce: &[u8; NONCE_LENGTH]) -> Vec<u8> {
         let spki = pair.subject_public_key_info();
-        let challenge = PossessedKey::from_spki(&spki).unwrap().challenge(nonce);
+        let challenge = X509PopPublicKey::from_spki(&spki).unwrap().challenge(nonce);
         answer_challenge(&*signing_key(pair), &[9; NONCE_LENGTH], &challenge.unwrap()).unwrap()
     }
 
@@ -365,7 +365,7 @@ mod tests {
                 KeyPair::generate_for(kind).unwrap(),
             );
             let spki = pair.subject_public_key_info();
-            let key = PossessedKey::from_spki(&spki).unwrap();
+            let key = X509PopPublicKey::from_spki(&spki).unwrap();
             assert!(key.verify_answer(&NONCE, &answer(&pair, &NONCE)).is_ok());
             for wrong in [answer(&other, &NONCE), answer(&pair, &[8; NONCE_LENGTH])] {
                 let refused = key.verify_answer(&NONCE, &wrong);
@@ -396,7 +396,7 @@ mod tests {
             }),
             ecdsa_signature: None,
         };
-        let key = PossessedKey::from_spki(spki.as_ref()).unwrap();
+        let key = X509PopPublicKey::from_spki(spki.as_ref()).unwrap();
         assert!(
             key.verify_answer(&NONCE, &to_json(&answer).unwrap())
                 .is_ok()
@@ -407,7 +407,9 @@ mod tests {
     fn messages_look_like_spires() {
         let pair = KeyPair::generate().unwrap();
         let spki = pair.subject_public_key_info();
-        let asked = PossessedKey::from_spki(&spki).unwrap().challenge(&NONCE);
+        let asked = X509PopPublicKey::from_spki(&spki)
+            .unwrap()
+            .challenge(&NONCE);
         let asked = String::from_utf8(asked.unwrap()).unwrap();
         let nonce = STANDARD.encode(NONCE);
         let expected =
@@ -422,7 +424,7 @@ mod tests {
     fn answers_that_lack_something_are_malformed() {
         let pair = KeyPair::generate().unwrap();
         let spki = pair.subject_public_key_info();
-        let key = PossessedKey::from_spki(&spki).unwrap();
+        let key = X509PopPublicKey::from_spki(&spki).unwrap();
         let short = r#"{"ecdsa_signature":{"nonce":"AAAA","r":"AQ==","s":"AQ=="}}"#;
         for text in ["", "null", "{}", r#"{"rsa_signature":{}}"#, short] {
             let refused = key.verify_answer(&NONCE, text.as_bytes());
@@ -430,6 +432,6 @@ mod tests {
         }
         let ed25519 = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let spki = ed25519.subject_public_key_info();
-        assert!(PossessedKey::from_spki(&spki).is_err());
+        assert!(X509PopPublicKey::from_spki(&spki).is_err());
     }
 }

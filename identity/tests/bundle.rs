@@ -720,13 +720,13 @@ fn tdb_n4_a_key_shared_by_two_domains_is_reported_and_keeps_them_apart() {
     };
     let mut set: BundleSet = [shared].into_iter().collect();
     assert_eq!(
-        set.sharing_authority_with(&other),
+        set.domain_sharing_authority_with(&other),
         Some(&domain("example.org"))
     );
-    assert_eq!(set.sharing_authority_with(&bundle()), None);
+    assert_eq!(set.domain_sharing_authority_with(&bundle()), None);
     let mut stranger = Bundle::empty(domain("other.test"));
     stranger.x509.push(anchor());
-    assert_eq!(set.sharing_authority_with(&stranger), None);
+    assert_eq!(set.domain_sharing_authority_with(&stranger), None);
     // A token of example.org is no good where only the other domain is trusted.
     set.remove(&domain("example.org"));
     set.insert(other);

@@ -35,7 +35,7 @@ use crate::{
 use mintmark_identity::tls::SvidSource;
 
 /// Entries that nearly match and are shown.
-const NEAR_MAX: usize = 10;
+const NEAR_MATCHES_MAX: usize = 10;
 /// The largest request.
 const REQUEST_MAX: usize = 16 << 10;
 
@@ -82,7 +82,7 @@ impl AgentAdminService {
         let matches = state.entries.matching(&process.selectors, now);
         let near = state
             .entries
-            .near_matches(&process.selectors, now, NEAR_MAX);
+            .near_matches(&process.selectors, now, NEAR_MATCHES_MAX);
         let missing = near.iter().flat_map(|near| &near.missing);
         let off = self.local_api.workloads.disabled_selectors(missing);
         let unreadable = process.unreadable.iter().chain(&off);

@@ -49,7 +49,7 @@ pub mod superseded;
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Pause before an SVID that could not be kept is written again.
-const KEEP_RETRY: Duration = Duration::from_secs(5);
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Why an agent ends until somebody does something about it.
 #[derive(Debug, thiserror::Error)]
@@ -116,7 +116,7 @@ pub struct AgentSvidManager {
     /// Whether servers say that another of its SVIDs is in use.
     pub superseded: SupersededSvid,
     /// The serial of the SVID whose own key was certified again, because the disk took no other.
-    pub recertified: Option<String>,
+    pub recertified_serial: Option<String>,
     /// Looks some of them up in the audit log.
     pub log_checks: LogCheckQueue,
     pub metrics: Arc<Metrics>,
@@ -199,7 +199,7 @@ impl AgentSvidManager {
     ) -> Result<(), FatalAgentError> {
         let mut attempts = AttemptHistory::new();
         let mut states = self.cache.watch();
-        let mut trust = self.trust.replaced();
+        let mut trust = self.trust.watch_replacements();
         let mut kept = true;
         loop {
             let now = self.host.clock.now();
@@ -222,7 +222,7 @@ impl AgentSvidManager {
             );
             // Banned or evicted: that ends the agent, unless it can attest as if it were new.
             if let Some(denial) = denied {
-                self.begin_again(denial, identity.take().as_ref())?;
+                self.reset_after_denial(denial, identity.take().as_ref())?;
                 continue;
             }
             let step = self.sooner_if_superseded(next_step(identity.as_ref(), standing, now), now);
@@ -232,7 +232,7 @@ impl AgentSvidManager {
                 IdentityStep::Wait(at) => at.since(now).min(look_again(identity.as_ref())),
                 step => match self.perform(step, identity.as_ref(), recheck, &stop).await {
                     Some(Ok(fresh)) => {
-                        attempts.succeeded();
+                        attempts.record_success();
                         kept = self.keep(&fresh);
                         self.adopt(&fresh, identity.as_ref());
                         identity = Some(fresh);
@@ -246,7 +246,8 @@ impl AgentSvidManager {
                         let (reason, is_unverified_server) = failure.into_retry_reason()?;
                         attempts.log_failure(step, &reason);
                         let draw = draw_u64(self.host.entropy.as_ref());
-                        let Some(pause) = attempts.failed(is_unverified_server, draw) else {
+                        let Some(pause) = attempts.record_failure(is_unverified_server, draw)
+                        else {
                             // The servers may be unknown only because the bundle is old: ask for it at once.
                             continue;
                         };
@@ -257,7 +258,11 @@ impl AgentSvidManager {
                 },
             };
             let wait = self.bounded(wait, identity.as_ref());
-            let wait = if kept { wait } else { wait.min(KEEP_RETRY) };
+            let wait = if kept {
+                wait
+            } else {
+                wait.min(SAVE_RETRY_DELAY)
+            };
             // The cache changes all the time. Only a denial or a taint concerns the agent's own SVID.
             let news = |state: &AgentState| {
                 state.denied.is_some() || !Arc::ptr_eq(&state.tainted, &tainted)
@@ -438,8 +443,10 @@ impl AgentSvidManager {
         else {
             return Ok(None);
         };
-        let joined = own.filter(|_| error.is_by_other_key() && !self.can_reattest());
-        match joined.map(|own| RefusalReason::by_strangers(&state, own.svid.spiffe_id())) {
+        let joined = own.filter(|_| error.is_signed_by_other_key() && !self.can_reattest());
+        match joined
+            .map(|own| RefusalReason::for_other_trust_domain_key(&state, own.svid.spiffe_id()))
+        {
             Some(refused) if !is_usable => Err(AttemptFailure::RefusedByUnverifiedServer(refused)),
             None if !is_usable => Err(AttemptFailure::Retryable(error.to_string())),
             refused => Ok(refused),

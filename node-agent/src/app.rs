@@ -150,7 +150,7 @@ impl Agent {
     /// # Errors
     /// See [`StartError`]; nothing runs then.
     pub async fn start(host: Host, config: Config) -> Result<RunningAgent, StartError> {
-        let workloads = WorkloadAttestors::configured(&host, &config.workload);
+        let workloads = WorkloadAttestors::from_options(&host, &config.workload);
         Self::start_with_attestors(host, config, workloads).await
     }
 

@@ -127,7 +127,7 @@ impl BrokerApi {
         let broker = self.local_api.attest_caller(request.extensions).await?;
         let caller = self
             .local_api
-            .represent(broker, permission, reference)
+            .attest_for_broker(broker, permission, reference)
             .await?;
         let state = self.local_api.cache.current();
         let identities = self.local_api.identities_for(&state, &caller)?;

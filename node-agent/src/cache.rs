@@ -58,7 +58,7 @@ impl AgentCache {
 
     /// Follows which entries are wanted.
     #[must_use]
-    pub fn watch_wanted(&self) -> watch::Receiver<BTreeMap<EntryId, usize>> {
+    pub fn watch_wanted_entries(&self) -> watch::Receiver<BTreeMap<EntryId, usize>> {
         self.wanted_entries.subscribe()
     }
 
@@ -96,7 +96,7 @@ impl AgentCache {
 
     /// The entries that streams want now.
     #[must_use]
-    pub fn wanted(&self) -> BTreeSet<EntryId> {
+    pub fn wanted_entries(&self) -> BTreeSet<EntryId> {
         self.wanted_entries.borrow().keys().cloned().collect()
     }
 
@@ -119,7 +119,7 @@ impl AgentCache {
     }
 
     /// Reads or changes what is known of attempts to issue.
-    pub fn progress<R>(&self, look: impl FnOnce(&mut IssueProgress) -> R) -> R {
+    pub fn with_progress<R>(&self, look: impl FnOnce(&mut IssueProgress) -> R) -> R {
         look(
             &mut self
                 .with_issue_progress
@@ -131,12 +131,12 @@ impl AgentCache {
     /// The last problem with issuing for an entry, if it is still unsolved.
     #[must_use]
     pub fn last_problem(&self, id: &EntryId) -> Option<IssueAttempt> {
-        self.progress(|progress| progress.attempts.get(id).cloned())
+        self.with_progress(|progress| progress.attempts.get(id).cloned())
     }
 
     /// Notes that streams have heard of all entries that ended by `now`.
-    pub fn set_notified_until(&self, now: Timestamp) {
-        self.update(|state| state.notified_until = now);
+    pub fn set_expiry_notified_until(&self, now: Timestamp) {
+        self.update(|state| state.expiry_notified_until = now);
     }
 }
 

@@ -17,11 +17,11 @@ use tonic::{Code, Status};
 use crate::{cache::state::AgentDenial, code};
 
 /// What a server says to an agent of which it has seen a newer SVID.
-pub const NOT_ACTIVE: &str = "MM-1106";
+pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
 /// What a server says to an agent whose SVID does not verify there.
-const LAPSED: &str = "MM-1104";
+const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
 /// Domain of our error details.
-const DOMAIN: &str = "mintmark";
+const ERROR_DOMAIN: &str = "mintmark";
 /// Domain of the reasons that the Broker API names.
 const SPIFFE_DOMAIN: &str = "spiffe.io";
 
@@ -33,7 +33,7 @@ pub fn status_with_code(grpc: Code, code: code::Code, text: &str) -> Status {
 }
 
 fn with_details(grpc: Code, code: code::Code, message: String) -> Status {
-    with_error_infos(grpc, message, &[(DOMAIN, code.to_string())])
+    with_error_infos(grpc, message, &[(ERROR_DOMAIN, code.to_string())])
 }
 
 /// A status with a reason for programs in each of these domains.
@@ -70,13 +70,16 @@ pub fn is_unknown_authority(status: &Status) -> bool {
 /// it is the same agent.
 #[must_use]
 pub fn is_svid_rejected(status: &Status) -> bool {
-    matches!(stable_code(status).as_deref(), Some(NOT_ACTIVE | LAPSED))
+    matches!(
+        stable_code(status).as_deref(),
+        Some(SVID_SUPERSEDED_CODE | SVID_UNVERIFIABLE_CODE)
+    )
 }
 
 /// Whether the agent's SVID does not verify at a server, which may know other authorities than the agent does.
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
-    stable_code(status).as_deref() == Some(LAPSED)
+    stable_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
 }
 
 /// Whether a call failed because the server did not show that it is one, for whatever reason.
@@ -112,7 +115,7 @@ pub fn stable_code(status: &Status) -> Option<String> {
         .iter()
         .filter(|any| any.type_url == ErrorInfo::type_url())
         .filter_map(|any| ErrorInfo::decode(any.value.as_slice()).ok())
-        .find(|info| info.domain == DOMAIN)
+        .find(|info| info.domain == ERROR_DOMAIN)
         .map(|info| info.reason)
 }
 
@@ -149,7 +152,7 @@ fn about_workload(grpc: Code, code: code::Code, reason: &str, text: &str) -> Sta
     // Clients may look at the first one only.
     let reasons = [
         (SPIFFE_DOMAIN, reason.to_owned()),
-        (DOMAIN, code.to_string()),
+        (ERROR_DOMAIN, code.to_string()),
     ];
     with_error_infos(grpc, format!("{text} ({code})"), &reasons)
 }

@@ -1,7 +1,7 @@
 //! Reports whether the agent can serve its workloads.
 //!
 //! Responsible for: looking for each cause why they are not, and holding readiness back while it lasts. Always holds: a
-//! cause is told within [`PERIOD`], under a name of its own. Not here: sockets that are gone and the first update, which
+//! cause is told within [`CHECK_INTERVAL`], under a name of its own. Not here: sockets that are gone and the first update, which
 //! hold readiness back themselves; telling probes (`listeners`).
 
 use std::{
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// How often it looks. Time alone makes an SVID expire, and a clock that is set wakes nobody.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches one agent.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl HealthMonitor {
         let mut changes = true;
         loop {
             tokio::select! {
-                () = tokio::time::sleep(PERIOD) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 // An agent that is denied has no identity any more, and goes on being denied.
                 changed = identity.changed(), if changes => changes = changed.is_ok(),
                 () = stop.cancelled() => return,
@@ -101,9 +101,9 @@ impl HealthMonitor {
     }
 
     fn present(&mut self) -> BTreeSet<&'static str> {
-        let (state, wanted) = (self.cache.current(), self.cache.wanted());
+        let (state, wanted) = (self.cache.current(), self.cache.wanted_entries());
         let now = self.clock.now();
-        self.lacks_svids = self.cache.progress(|progress| {
+        self.lacks_svids = self.cache.with_progress(|progress| {
             let inputs = PlanInputs {
                 state: &state,
                 wanted: &wanted,

@@ -70,7 +70,7 @@ pub struct IssueError {
 impl IssueError {
     /// A caller asks for new tokens too often; no server was asked.
     #[must_use]
-    pub fn too_many(caller: &str, wait: Duration) -> Self {
+    pub fn rate_limited(caller: &str, wait: Duration) -> Self {
         let wait = wait.as_secs_f64();
         Self {
             code: Code::ResourceExhausted,

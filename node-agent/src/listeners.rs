@@ -22,7 +22,7 @@ use mintmark_runtime::{
         ConnectionLimits, GrpcLimits, GrpcServer, ListenerMetrics, ServiceHealth, with_health,
         with_reflection,
     },
-    hardening::limit_to_open_files,
+    hardening::cap_connections_to_fd_limit,
     http::{HttpServer, probes},
     metrics::Metrics as Registry,
     network::{Listener, UnixMode},
@@ -263,7 +263,7 @@ const WINDOW: u32 = 64 * 1024;
 /// from how many connections and streams it may have.
 fn limits(config: &Config) -> GrpcLimits {
     let limits = &config.limits;
-    let places = limit_to_open_files(limits.connections);
+    let places = cap_connections_to_fd_limit(limits.connections);
     let of_user = limits.connections_per_uid.max(limits.streams_per_uid);
     let bytes = |streams: usize| streams.saturating_mul(STREAM_BYTES);
     // Not everybody is Envoy.

@@ -11,8 +11,8 @@ use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 use futures_util::Stream;
 use mintmark_identity::{clock::Timestamp, entropy::draw_u64, entry::EntryId, selector::Selectors};
 use mintmark_runtime::{
-    Host, backoff::fraction, caller_log::CallerLogLimiter, drain::DrainWatch, grpc::ConnectionInfo,
-    rate::RateLimiter, sleep::sleep_until_or_forever, unix::UnixPeer,
+    Host, backoff::random_fraction, caller_log::CallerLogLimiter, drain::DrainWatch,
+    grpc::ConnectionInfo, rate::RateLimiter, sleep::sleep_until_or_forever, unix::UnixPeer,
 };
 use tonic::{Code, Extensions, Status};
 
@@ -38,7 +38,7 @@ mod stream_limiter;
 const PENDING_GRACE: Duration = Duration::from_secs(2);
 
 /// For how long a look at a process is good enough to give it something.
-const LOOK_AGE_MAX: Duration = Duration::from_secs(1);
+const ATTESTATION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A stream of messages of one kind.
 pub type MessageStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
@@ -52,7 +52,7 @@ pub struct LocalApi {
     /// Whom to ask for more.
     pub issuer: Arc<dyn SvidIssuer>,
     /// How many new tokens each user may have.
-    pub new_tokens: Arc<RateLimiter>,
+    pub token_rate_limiter: Arc<RateLimiter>,
     /// How often the log says something of a user's processes.
     pub caller_log: CallerLogLimiter,
     /// Attests the processes that connect.
@@ -118,7 +118,7 @@ impl AttestedCaller {
     /// Whether the process may be another program, or gone, since it was looked at.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        self.looked_at.elapsed() >= LOOK_AGE_MAX
+        self.looked_at.elapsed() >= ATTESTATION_AGE_MAX
     }
 }
 
@@ -155,7 +155,7 @@ impl LocalApi {
         let looked_at = tokio::time::Instant::now();
         caller.selectors = self.attest(&caller.peer).await?;
         if let Some(represented) = &mut caller.represents {
-            represented.attest_again(&self.workloads).await?;
+            represented.reattest(&self.workloads).await?;
         }
         caller.looked_at = looked_at;
         Ok(())
@@ -247,7 +247,7 @@ impl LocalApi {
     ) -> MessageStream<R::Message> {
         let surface = self.clone();
         Box::pin(async_stream::try_stream! {
-            let mut follower = Follower::new(surface, caller, slot, render);
+            let mut follower = StateFollower::new(surface, caller, slot, render);
             loop {
                 let message = follower.next().await?;
                 yield message;
@@ -273,7 +273,7 @@ pub trait MessageRenderer: Send + Sync + 'static {
     fn needs_svids(&self) -> bool;
 }
 
-struct Follower<R: MessageRenderer> {
+struct StateFollower<R: MessageRenderer> {
     local_api: LocalApi,
     caller: AttestedCaller,
     render: R,
@@ -285,17 +285,17 @@ struct Follower<R: MessageRenderer> {
     _slot: StreamSlot,
 }
 
-enum Look<M> {
+enum RenderOutcome<M> {
     Nothing,
     Waiting,
     Message(M, Vec<String>),
 }
 
-impl<R: MessageRenderer> Follower<R> {
+impl<R: MessageRenderer> StateFollower<R> {
     fn new(local_api: LocalApi, caller: AttestedCaller, slot: StreamSlot, render: R) -> Self {
         let mut changes = local_api.cache.watch();
         changes.mark_changed();
-        let splay = fraction(
+        let splay = random_fraction(
             local_api.push_splay,
             draw_u64(local_api.host.entropy.as_ref()),
         );
@@ -316,9 +316,9 @@ impl<R: MessageRenderer> Follower<R> {
     async fn next(&mut self) -> Result<R::Message, Status> {
         loop {
             match self.look()? {
-                Look::Nothing => self.changed(None).await?,
-                Look::Waiting => self.changed(Some(self.give_up_waiting)).await?,
-                Look::Message(message, serials) => {
+                RenderOutcome::Nothing => self.changed(None).await?,
+                RenderOutcome::Waiting => self.changed(Some(self.give_up_waiting)).await?,
+                RenderOutcome::Message(message, serials) => {
                     // The first message may have waited for long as well.
                     let same = self.last.as_ref().map(|(_, before)| *before == serials);
                     if (same.is_some() || self.caller.is_stale())
@@ -335,7 +335,7 @@ impl<R: MessageRenderer> Follower<R> {
     }
 
     /// Looks at the present state.
-    fn look(&mut self) -> Result<Look<R::Message>, Status> {
+    fn look(&mut self) -> Result<RenderOutcome<R::Message>, Status> {
         let state = Arc::clone(&self.changes.borrow_and_update());
         let identities = self.local_api.identities_for(&state, &self.caller)?;
         if self.render.needs_svids() {
@@ -343,16 +343,16 @@ impl<R: MessageRenderer> Follower<R> {
             let pending = identities.iter().any(|identity| identity.svid.is_none());
             let patient = tokio::time::Instant::now() < self.give_up_waiting;
             if self.last.is_none() && pending && patient {
-                return Ok(Look::Waiting);
+                return Ok(RenderOutcome::Waiting);
             }
         }
         let Some(message) = self.render.render(&state, &identities)? else {
-            return Ok(Look::Nothing);
+            return Ok(RenderOutcome::Nothing);
         };
         if self.last.as_ref().is_some_and(|(last, _)| *last == message) {
-            return Ok(Look::Nothing);
+            return Ok(RenderOutcome::Nothing);
         }
-        Ok(Look::Message(message, serials(&identities)))
+        Ok(RenderOutcome::Message(message, serials(&identities)))
     }
 
     /// Before a push the process is looked at again: it may be gone, or be another program by

@@ -35,17 +35,17 @@ use crate::{
 };
 
 /// One SVID in this many is looked up, and the first of each kind.
-const ONE_IN: u64 = 16;
+const SAMPLE_ONE_IN: u64 = 16;
 /// The epoch of a cluster that was never restored.
 const FIRST_EPOCH: u64 = 1;
 /// The log signs a checkpoint each second.
-const SIGNING: Duration = Duration::from_secs(5);
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
 /// How often an SVID is asked for that no server could say anything of, and the pause in between.
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_secs(30);
+const ATTEMPTS_MAX: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Why nobody can say whether the log of an earlier epoch had an SVID.
-const RESTORED: &str = "the log is another one since a restore";
+const LOG_RESTORED_REASON: &str = "the log is another one since a restore";
 
 /// An SVID that is to be looked up.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ struct ExpectedLeaf {
 
 /// The kinds of which one was looked up already.
 #[derive(Debug, Default)]
-struct Begun {
+struct SampledKinds {
     own: AtomicBool,
     x509: AtomicBool,
     jwt: AtomicBool,
@@ -69,7 +69,7 @@ pub struct LogCheckQueue {
     cache: AgentCache,
     metrics: Arc<Metrics>,
     wanted: mpsc::Sender<ExpectedLeaf>,
-    begun: Arc<Begun>,
+    begun: Arc<SampledKinds>,
     /// The latest epoch that any server was in when an SVID was looked up.
     epoch: Arc<AtomicU64>,
 }
@@ -134,7 +134,7 @@ impl LogCheckQueue {
             let problem = "the server says that it is in the log from before a restore";
             return self.report(Some(leaf), problem);
         }
-        let is_due = !begun.load(Relaxed) || draw_u64(&*self.entropy).is_multiple_of(ONE_IN);
+        let is_due = !begun.load(Relaxed) || draw_u64(&*self.entropy).is_multiple_of(SAMPLE_ONE_IN);
         if is_due && self.wanted.try_send(ExpectedLeaf { hash, leaf }).is_ok() {
             begun.store(true, Relaxed);
         }
@@ -205,7 +205,7 @@ impl LogChecker {
     pub async fn run(self, mut pending_log_checks: PendingLogChecks, stop: CancellationToken) {
         let looking = async {
             while let Some(wanted) = pending_log_checks.0.recv().await {
-                tokio::time::sleep(SIGNING).await;
+                tokio::time::sleep(CHECKPOINT_WAIT).await;
                 self.look_up(&wanted).await;
             }
         };
@@ -214,11 +214,11 @@ impl LogChecker {
 
     async fn look_up(&self, expected: &ExpectedLeaf) {
         let mut answer = self.ask_all(expected).await;
-        for _ in 1..TRIES {
+        for _ in 1..ATTEMPTS_MAX {
             if matches!(answer, CheckResult::Proved | CheckResult::Missing(_)) {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             answer = self.ask_all(expected).await;
         }
         if matches!(answer, CheckResult::Missing(_) | CheckResult::Beyond(_)) {
@@ -267,7 +267,7 @@ impl LogChecker {
         match (answer, before, now) {
             (CheckResult::Proved, ..) => CheckResult::Proved,
             (_, Some((epoch, before)), Some((same, now))) if epoch == same && before != now => {
-                CheckResult::Unknown(RESTORED.to_owned())
+                CheckResult::Unknown(LOG_RESTORED_REASON.to_owned())
             }
             (answer, ..) => answer,
         }
@@ -329,7 +329,7 @@ impl LogChecker {
         if now == epoch {
             return Ok(key);
         }
-        Err(RESTORED.to_owned())
+        Err(LOG_RESTORED_REASON.to_owned())
     }
 
     /// A server's epoch, and the public key of its log.
@@ -350,7 +350,7 @@ fn absent(epoch: u64, expected: &ExpectedLeaf, problem: String) -> CheckResult {
         Ordering::Less => CheckResult::Beyond(problem),
         Ordering::Equal => CheckResult::Missing(problem),
         // Whatever is issued from now on has to be in the new log.
-        Ordering::Greater => CheckResult::Unknown(RESTORED.to_owned()),
+        Ordering::Greater => CheckResult::Unknown(LOG_RESTORED_REASON.to_owned()),
     }
 }
 

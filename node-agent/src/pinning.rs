@@ -27,7 +27,7 @@ use mintmark_runtime::{
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
-use self::kept_statement::KeptStatement;
+use self::kept_statement::SavedStatement;
 use crate::{
     code,
     server_client::{CallFailure, ServerClient},
@@ -39,13 +39,13 @@ use crate::{
 mod kept_statement;
 
 /// After this many failures in a row an agent asks again what to trust, and then after each further multiple of it.
-const DOUBT_AFTER: u32 = 5;
+const RECHECK_AFTER_FAILURES: u32 = 5;
 /// After a pause of this length it asks in any case: authorities may have turned since it asked last, and one
 /// more question costs little.
-const DOUBT_PAUSE: Duration = Duration::from_secs(2);
+const RECHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a server that denies the agent may take to show that it is up to date. A denial does not wait for longer.
-const PROOF_PATIENCE: Duration = Duration::from_secs(1);
+const FRESHNESS_PROOF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether to ask what to trust, although the bundle at hand is valid: an agent that was away while
 /// authorities were rotated or revoked has one that verifies no server any more. It asks as soon as it meets
@@ -76,8 +76,8 @@ impl BundleRecheck {
         // A server that was verified meanwhile, whatever it answered, is not a stranger.
         self.in_vain = is_unverified_server && (self.in_vain || self.is_due);
         let at_once = is_unverified_server && !self.in_vain;
-        let often = failures > 0 && failures.is_multiple_of(DOUBT_AFTER);
-        self.is_due = at_once || often || is_unverified_server && pause >= DOUBT_PAUSE;
+        let often = failures > 0 && failures.is_multiple_of(RECHECK_AFTER_FAILURES);
+        self.is_due = at_once || often || is_unverified_server && pause >= RECHECK_AFTER_PAUSE;
         at_once
     }
 
@@ -102,9 +102,9 @@ pub struct PinnedTrustDomainKey {
     trust_domain: TrustDomain,
     file: PathBuf,
     configured_pin: Option<TrustDomainKeyPin>,
-    anybody: ClientTls,
+    unverified_tls: ClientTls,
     known: Arc<Mutex<StoredPin>>,
-    kept: KeptStatement,
+    kept: SavedStatement,
 }
 
 impl PinnedTrustDomainKey {
@@ -115,16 +115,16 @@ impl PinnedTrustDomainKey {
         trust_domain: TrustDomain,
         file: PathBuf,
         configured: Option<TrustDomainKeyPin>,
-        anybody: ClientTls,
+        unverified_tls: ClientTls,
     ) -> Self {
         let known = Arc::new(Mutex::new(read(&host, &file)));
-        let kept = KeptStatement::open(host.clone(), file.with_file_name("last-statement.pb"));
+        let kept = SavedStatement::open(host.clone(), file.with_file_name("last-statement.pb"));
         Self {
             host,
             trust_domain,
             file,
             configured_pin: configured,
-            anybody,
+            unverified_tls,
             known,
             kept,
         }
@@ -157,7 +157,7 @@ impl PinnedTrustDomainKey {
         &self,
         servers: &ServerClient,
         trust: &ServerTrust,
-        seen: (u64, u64),
+        min_position: (u64, u64),
     ) -> Result<(), StatementError> {
         let Some(pin) = self.pin() else {
             return Err(match trust.expired_at(self.host.clock.now()) {
@@ -165,12 +165,12 @@ impl PinnedTrustDomainKey {
                 None => StatementError::refused("no pin of the trust-domain key is known"),
             });
         };
-        let mut replaced = trust.replaced();
+        let mut replaced = trust.watch_replacements();
         replaced.mark_unchanged();
         let ask = async |address| {
-            let (channel, kept) = (self.unverified(address), self.kept.for_servers());
-            let question = statement::question(&*self.host.entropy, kept);
-            let asked = self.signed_statement(channel, question, Some(pin), seen);
+            let (channel, kept) = (self.unverified(address), self.kept.to_response());
+            let question = statement::statement_request(&*self.host.entropy, kept);
+            let asked = self.signed_statement(channel, question, Some(pin), min_position);
             let (statement, _) = asked.await?;
             if trust.update(Arc::clone(&statement.trust)) == BundleOutcome::Older {
                 return Err(StatementError::refused(
@@ -185,7 +185,7 @@ impl PinnedTrustDomainKey {
         // new, no other is waited for.
         let by_other_key = Mutex::new(None);
         let judge = |server: &Address, error: &StatementError| {
-            if let Some(error) = error.clone_if_by_other_key() {
+            if let Some(error) = error.clone_if_signed_by_other_key() {
                 *by_other_key.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
             }
             if matches!(error, StatementError::NothingNew) {
@@ -210,7 +210,7 @@ impl PinnedTrustDomainKey {
 
     /// A connection to whoever is there; only a signed statement is taken from it.
     fn unverified(&self, address: Address) -> Channel {
-        let tls = Some(Arc::clone(&self.anybody.0));
+        let tls = Some(Arc::clone(&self.unverified_tls.0));
         let target = DialTarget::Tcp { address, tls };
         let network = Arc::clone(&self.host.network);
         create_channel(network, target, ChannelOptions::default())
@@ -218,8 +218,8 @@ impl PinnedTrustDomainKey {
 
     /// What servers can learn from that have lost a part of their past.
     #[must_use]
-    pub fn kept_statement(&self) -> Option<GetStatementResponse> {
-        self.kept.for_servers()
+    pub fn saved_statement(&self) -> Option<GetStatementResponse> {
+        self.kept.to_response()
     }
 
     /// The public key of the audit log in an epoch, if it is known.
@@ -230,28 +230,29 @@ impl PinnedTrustDomainKey {
 
     /// The pin in the configuration.
     #[must_use]
-    pub const fn configured(&self) -> Option<TrustDomainKeyPin> {
+    pub const fn configured_pin(&self) -> Option<TrustDomainKeyPin> {
         self.configured_pin
     }
 
     /// Whether the pin is to be learned: none is known, or the cluster has another trust-domain key than the one that
     /// was learned. `told` is the pin that servers tell, if they do.
     #[must_use]
-    pub fn should_learn(&self, told: &[u8]) -> bool {
-        let is_outdated = |pin: TrustDomainKeyPin| !told.is_empty() && pin != told;
+    pub fn should_learn_pin(&self, announced_pin: &[u8]) -> bool {
+        let is_outdated =
+            |pin: TrustDomainKeyPin| !announced_pin.is_empty() && pin != announced_pin;
         self.configured_pin.is_none() && self.pin().is_none_or(is_outdated)
     }
 
     /// Whether the configuration pins another key than the cluster has; `told` is as above.
     #[must_use]
-    pub fn is_outdated(&self, told: &[u8]) -> bool {
-        !told.is_empty() && self.configured_pin.is_some_and(|pin| pin != told)
+    pub fn is_outdated(&self, announced_pin: &[u8]) -> bool {
+        !announced_pin.is_empty() && self.configured_pin.is_some_and(|pin| pin != announced_pin)
     }
 
     /// Learns the pin over a connection that verified the server: then an outage longer than every bundle needs no
     /// person.
-    pub async fn learn_pin(&self, verified: Channel, seen: (u64, u64)) {
-        match self.statement(verified, None, seen).await {
+    pub async fn learn_pin(&self, verified: Channel, min_position: (u64, u64)) {
+        match self.statement(verified, None, min_position).await {
             Ok(statement) => {
                 tracing::info!(
                     pin = hex::encode(statement.pin),
@@ -276,7 +277,7 @@ impl PinnedTrustDomainKey {
         let (channel, entropy) = (servers.channel(&server), self.host.entropy.as_ref());
         let pin = self.configured_pin;
         let asked = statement::fetch_statement(channel, entropy, &self.trust_domain, pin, (0, 0));
-        let Ok(Ok(statement)) = tokio::time::timeout(PROOF_PATIENCE, asked).await else {
+        let Ok(Ok(statement)) = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await else {
             return false;
         };
         let has_known_key = self.known().trust_domain_key == Some(hex::encode(statement.pin));
@@ -291,12 +292,12 @@ impl PinnedTrustDomainKey {
 
     /// Whether the server that is asked first knows less than this agent, which has `seen` this epoch and sequence: an old
     /// copy of its data may have taken the place of the newer ones.
-    pub async fn is_server_behind(&self, servers: &ServerClient, seen: (u64, u64)) -> bool {
+    pub async fn is_server_behind(&self, servers: &ServerClient, min_position: (u64, u64)) -> bool {
         let Some(server) = servers.current() else {
             return false;
         };
-        let asked = self.statement(servers.channel(&server), self.pin(), seen);
-        let answer = tokio::time::timeout(PROOF_PATIENCE, asked).await;
+        let asked = self.statement(servers.channel(&server), self.pin(), min_position);
+        let answer = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await;
         matches!(answer, Ok(Err(StatementError::Older)))
     }
 
@@ -320,10 +321,10 @@ impl PinnedTrustDomainKey {
         &self,
         channel: Channel,
         pin: Option<TrustDomainKeyPin>,
-        seen: (u64, u64),
+        min_position: (u64, u64),
     ) -> Result<VerifiedStatement, StatementError> {
-        let question = statement::question(&*self.host.entropy, None);
-        let asked = self.signed_statement(channel, question, pin, seen);
+        let question = statement::statement_request(&*self.host.entropy, None);
+        let asked = self.signed_statement(channel, question, pin, min_position);
         asked.await.map(|(statement, _)| statement)
     }
 
@@ -333,11 +334,12 @@ impl PinnedTrustDomainKey {
         channel: Channel,
         question: GetStatementRequest,
         pin: Option<TrustDomainKeyPin>,
-        seen: (u64, u64),
+        min_position: (u64, u64),
     ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
         let known = self.known();
-        let seen = seen.max((known.epoch, known.sequence));
-        statement::fetch_signed_statement(channel, question, &self.trust_domain, pin, seen).await
+        let min_position = min_position.max((known.epoch, known.sequence));
+        statement::fetch_signed_statement(channel, question, &self.trust_domain, pin, min_position)
+            .await
     }
 
     async fn remember(&self, statement: &VerifiedStatement) {
@@ -403,9 +405,9 @@ mod tests {
     #[test]
     fn after_a_long_pause_it_is_asked_again_and_never_without_one() {
         let mut doubt = BundleRecheck::default();
-        assert!(doubt.record_failure(true, 1, DOUBT_PAUSE));
+        assert!(doubt.record_failure(true, 1, RECHECK_AFTER_PAUSE));
         for failures in 2..10 {
-            assert!(!doubt.record_failure(true, failures, DOUBT_PAUSE));
+            assert!(!doubt.record_failure(true, failures, RECHECK_AFTER_PAUSE));
             assert!(doubt.is_due());
         }
     }
@@ -415,7 +417,7 @@ mod tests {
         let mut doubt = BundleRecheck::default();
         let asked: Vec<u32> = (1..=12)
             .filter(|failures| {
-                doubt.record_failure(false, *failures, DOUBT_PAUSE);
+                doubt.record_failure(false, *failures, RECHECK_AFTER_PAUSE);
                 doubt.is_due()
             })
             .collect();

@@ -42,7 +42,7 @@ const BATCH_MIN: usize = 10;
 /// Batches on their way at one time.
 const BATCHES_MAX: usize = 4;
 /// The plan is looked at this often even when nothing wakes it.
-const PERIOD: Duration = Duration::from_secs(30);
+const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What keeps SVIDs fresh.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ impl SvidRotation {
     /// Runs until the token is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut states = self.cache.watch();
-        let mut wanted = self.cache.watch_wanted();
+        let mut wanted = self.cache.watch_wanted_entries();
         let mut batches = FuturesUnordered::new();
         let mut batch_size = BATCH_MAX;
         let mut own_bundle: Option<Arc<Bundle>> = None;
@@ -107,7 +107,7 @@ impl SvidRotation {
 
     fn plan(&self) -> RotationPlan {
         let state = self.cache.current();
-        let wanted = self.cache.wanted();
+        let wanted = self.cache.wanted_entries();
         let now = self.host.clock.now();
         let inputs = |progress: &mut _| {
             plan_rotation(&PlanInputs {
@@ -118,12 +118,12 @@ impl SvidRotation {
                 now,
             })
         };
-        self.cache.progress(|progress| inputs(progress))
+        self.cache.with_progress(|progress| inputs(progress))
     }
 
     async fn sleep(&self, until: Option<Timestamp>) {
         let now = self.host.clock.now();
-        let wait = until.map_or(PERIOD, |at| at.since(now).min(PERIOD));
+        let wait = until.map_or(REPLAN_INTERVAL, |at| at.since(now).min(REPLAN_INTERVAL));
         tokio::time::sleep(wait).await;
     }
 
@@ -149,10 +149,10 @@ impl SvidRotation {
             });
         }
         if plan.actions.contains(&RotationAction::Notify) {
-            self.cache.set_notified_until(now);
+            self.cache.set_expiry_notified_until(now);
         }
         let state = self.cache.current();
-        self.cache.progress(|progress| {
+        self.cache.with_progress(|progress| {
             progress.attempts.retain(|id, attempt| {
                 state
                     .entries
@@ -259,7 +259,7 @@ impl SvidRotation {
         if made.is_empty() {
             return None;
         }
-        self.cache.progress(|progress| {
+        self.cache.with_progress(|progress| {
             progress
                 .in_flight
                 // Marked before the call, or the next plan would ask for them again.
@@ -369,14 +369,14 @@ impl SvidRotation {
         let svids: Vec<(u64, Arc<CachedSvid>)> = accepted
             .into_iter()
             .map(|(asked, accepted)| {
-                let draw = draw_u64(self.host.entropy.as_ref());
+                let jitter_seed = draw_u64(self.host.entropy.as_ref());
                 (
                     asked.entry.arrival,
-                    Arc::new(cached(asked, accepted, draw, now)),
+                    Arc::new(cached(asked, accepted, jitter_seed, now)),
                 )
             })
             .collect();
-        self.cache.progress(|progress| {
+        self.cache.with_progress(|progress| {
             for id in &done {
                 progress.in_flight.remove(id);
                 progress.attempts.remove(id);
@@ -411,7 +411,7 @@ impl SvidRotation {
         self.metrics
             .issue_failures
             .inc_by(u64::try_from(failed.len()).unwrap_or(u64::MAX));
-        self.cache.progress(|progress| {
+        self.cache.with_progress(|progress| {
             for FailedSvid {
                 entry,
                 not_after,
@@ -429,15 +429,15 @@ impl SvidRotation {
                     .filter(|attempt| attempt.arrival == entry.arrival)
                     .filter(|attempt| attempt.is_renewal == renewing)
                     .map_or(1, |attempt| attempt.failures.saturating_add(1));
-                let draw = draw_u64(self.host.entropy.as_ref());
+                let jitter_seed = draw_u64(self.host.entropy.as_ref());
                 let problem = error.to_string();
                 let count = problems.entry(problem.clone()).or_insert(0);
                 *count = count.saturating_add(1);
                 let attempt = IssueAttempt {
                     failures,
                     is_renewal: renewing,
-                    noted_at: now,
-                    retry_at: retry_at(now, failures, draw, not_after),
+                    failed_at: now,
+                    retry_at: retry_at(now, failures, jitter_seed, not_after),
                     problem,
                     is_temporary: passing,
                     arrival: entry.arrival,
@@ -454,7 +454,7 @@ impl SvidRotation {
     /// once, but for SVIDs that have time, so that a recovered server is not stormed.
     fn forget_passing_failures(&self) {
         let state = self.cache.current();
-        self.cache.progress(|progress| {
+        self.cache.with_progress(|progress| {
             progress
                 .attempts
                 .retain(|id, attempt| !attempt.is_temporary || state.svids.contains_key(id));
@@ -508,7 +508,7 @@ fn item(entry: &CachedEntry, key: &KeyWithCsr) -> X509Request {
 fn cached(
     pending_svid: PendingSvid,
     accepted: VerifiedChain,
-    draw: u64,
+    jitter_seed: u64,
     now: Timestamp,
 ) -> CachedSvid {
     CachedSvid {
@@ -521,7 +521,7 @@ fn cached(
         anchor_id: accepted.anchor_id,
         validity: accepted.validity,
         received_at: now,
-        renew_at: renewal_time_after_receipt(accepted.validity, now, draw),
-        draw,
+        renew_at: renewal_time_after_receipt(accepted.validity, now, jitter_seed),
+        jitter_seed,
     }
 }

@@ -19,7 +19,7 @@ use mintmark_proto::envoy::service::{
 use tonic::{Request, Response, Status, Streaming};
 
 use self::{
-    secrets::{EnvoyFeatures, SecretNames, WantedSecrets},
+    secrets::{EnvoyFeatures, SdsResourceNames, WantedSecrets},
     stream::SdsStream,
 };
 use crate::{grpc_status, local_api::MessageStream, workload_secrets::SecretFetcher};
@@ -34,7 +34,7 @@ const REQUEST_MAX: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct SdsService {
     fetcher: SecretFetcher,
-    names: Arc<SecretNames>,
+    names: Arc<SdsResourceNames>,
 }
 
 impl SdsService {
@@ -42,7 +42,7 @@ impl SdsService {
     #[must_use]
     pub fn service(
         fetcher: SecretFetcher,
-        names: SecretNames,
+        names: SdsResourceNames,
     ) -> SecretDiscoveryServiceServer<Self> {
         let sds = Self {
             fetcher,

@@ -41,7 +41,7 @@ mod order;
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// How often a server is probed while calls or the stream of updates are open, and how long it may
 /// take to answer: after twice that a connection that was cut is noticed.
-const PROBE: Duration = Duration::from_secs(3);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// What is known of servers.
 #[derive(Debug, Default)]
@@ -163,8 +163,8 @@ impl ServerClient {
                 };
                 let options = ChannelOptions {
                     deadline: CALL_DEADLINE,
-                    keep_alive_interval: PROBE,
-                    keep_alive_timeout: PROBE,
+                    keep_alive_interval: KEEP_ALIVE_INTERVAL,
+                    keep_alive_timeout: KEEP_ALIVE_INTERVAL,
                     ..ChannelOptions::default()
                 };
                 create_channel(Arc::clone(&self.network), target, options)
@@ -193,7 +193,7 @@ impl ServerClient {
         F: Future<Output = Result<T, Status>>,
     {
         let ask = |address| self.once_more_if_renewed(&call, address);
-        self.call_any(ask, judge).await
+        self.call_any(ask, classify_failure).await
     }
 
     /// The same with other errors, of which `judge` says what they tell.
@@ -203,7 +203,7 @@ impl ServerClient {
     pub async fn call_any<T, E, F>(
         &self,
         ask: impl Fn(Address) -> F,
-        judge: impl Fn(&Address, &E) -> CallFailure,
+        classify_failure: impl Fn(&Address, &E) -> CallFailure,
     ) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -211,8 +211,15 @@ impl ServerClient {
     {
         let patience = self.with(|known| known.response_times);
         let waits = patience.delays(Arc::clone(&self.entropy));
-        let see = |server: &Address, seen| self.see(server, seen);
-        call_with_hedging(self.addresses_in_order(), waits, ask, judge, see).await
+        let observe = |server: &Address, seen| self.observe(server, seen);
+        call_with_hedging(
+            self.addresses_in_order(),
+            waits,
+            ask,
+            classify_failure,
+            observe,
+        )
+        .await
     }
 
     async fn once_more_if_renewed<T, F>(
@@ -233,7 +240,7 @@ impl ServerClient {
         answer
     }
 
-    fn see(&self, server: &Address, server_observation: ServerObservation) {
+    fn observe(&self, server: &Address, server_observation: ServerObservation) {
         match server_observation {
             ServerObservation::Hedged => {
                 tracing::debug!(%server, "asking it too: another is silent");
@@ -244,7 +251,7 @@ impl ServerClient {
                 self.prefer(server);
             }
             ServerObservation::Failed => self.put_last(server),
-            ServerObservation::Silent => {
+            ServerObservation::Overtaken => {
                 tracing::debug!(%server, "did not answer in time");
                 self.put_last(server);
                 // Nobody waits for what became of its connection.
@@ -255,7 +262,7 @@ impl ServerClient {
 }
 
 /// What a failed call tells.
-fn judge(server: &Address, status: &Status) -> CallFailure {
+fn classify_failure(server: &Address, status: &Status) -> CallFailure {
     let reason = || describe_with_causes(status);
     if is_server_failure(status) {
         tracing::debug!(%server, reason = reason(), "trying the next server");

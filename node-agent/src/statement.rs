@@ -71,9 +71,9 @@ impl StatementError {
 
     /// The same error again, if another key than the pinned one signed the statement.
     #[must_use]
-    pub fn clone_if_by_other_key(&self) -> Option<Self> {
+    pub fn clone_if_signed_by_other_key(&self) -> Option<Self> {
         match self {
-            Self::InvalidSignature(error) if self.is_by_other_key() => {
+            Self::InvalidSignature(error) if self.is_signed_by_other_key() => {
                 Some(Self::InvalidSignature(error.clone()))
             }
             _ => None,
@@ -82,7 +82,7 @@ impl StatementError {
 
     /// Whether another key than the pinned one signed it.
     #[must_use]
-    pub const fn is_by_other_key(&self) -> bool {
+    pub const fn is_signed_by_other_key(&self) -> bool {
         matches!(
             self,
             Self::InvalidSignature(signed::StatementError::OtherKey { .. })
@@ -102,7 +102,7 @@ pub struct VerifiedStatement {
     /// The public key of the audit log; empty from a server that does not say it.
     pub log_vkey: String,
     /// Whether it names the authorities that servers can take back after a restore. Earlier releases name none.
-    pub names_authorities: bool,
+    pub lists_authorities: bool,
 }
 
 /// Asks for a statement and verifies it. Without a `pin`, the connection must have verified the
@@ -115,16 +115,25 @@ pub async fn fetch_statement(
     entropy: &dyn Entropy,
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
-    seen: (u64, u64),
+    min_position: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
-    let exchanged =
-        fetch_signed_statement(channel, question(entropy, None), domain, pin, seen).await;
+    let exchanged = fetch_signed_statement(
+        channel,
+        statement_request(entropy, None),
+        domain,
+        pin,
+        min_position,
+    )
+    .await;
     exchanged.map(|(statement, _)| statement)
 }
 
 /// A question that only a new statement answers. A server that was restored learns from the `known` one what it has lost.
 #[must_use]
-pub fn question(entropy: &dyn Entropy, known: Option<GetStatementResponse>) -> GetStatementRequest {
+pub fn statement_request(
+    entropy: &dyn Entropy,
+    known: Option<GetStatementResponse>,
+) -> GetStatementRequest {
     let nonce = draw_bytes::<32>(entropy).to_vec();
     GetStatementRequest { nonce, known }
 }
@@ -138,12 +147,12 @@ pub async fn fetch_signed_statement(
     question: GetStatementRequest,
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
-    seen: (u64, u64),
+    min_position: (u64, u64),
 ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
     let mut client = AgentClient::new(channel).max_decoding_message_size(RESPONSE_MAX);
     let nonce = question.nonce.clone();
     let response = client.get_statement(question).await?.into_inner();
-    let verified = verify_answer(&response, &nonce, domain, pin, seen)?;
+    let verified = verify_answer(&response, &nonce, domain, pin, min_position)?;
     Ok((verified, response))
 }
 
@@ -156,7 +165,7 @@ pub fn verify_answer(
     nonce: &[u8],
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
-    seen: (u64, u64),
+    min_position: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
     let certificate = &response.trust_domain_key_certificate;
     let pin = match pin {
@@ -181,7 +190,7 @@ pub fn verify_answer(
         return Err(StatementError::refused("it is about another trust domain"));
     }
     let position = (statement.epoch, statement.sequence);
-    if position < seen {
+    if position < min_position {
         return Err(StatementError::Older);
     }
     let (trust, _skipped) = ClusterTrust::from_document(domain, &statement.bundle_document)
@@ -194,7 +203,7 @@ pub fn verify_answer(
         position,
         pin,
         log_vkey: statement.log_vkey,
-        names_authorities: !statement.authorities.is_empty(),
+        lists_authorities: !statement.authorities.is_empty(),
     })
 }
 

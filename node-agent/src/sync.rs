@@ -25,8 +25,8 @@ use crate::{
     },
     code,
     grpc_status::{
-        NOT_ACTIVE, agent_denial, describe_with_causes, is_svid_rejected, is_svid_unverifiable,
-        is_unknown_authority, stable_code,
+        SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, is_svid_rejected,
+        is_svid_unverifiable, is_unknown_authority, stable_code,
     },
     metrics::Metrics,
     pinning::{BundleRecheck, PinnedTrustDomainKey},
@@ -39,15 +39,15 @@ use crate::{
 pub mod convert;
 
 /// Messages to the server that may wait; acknowledgements supersede each other.
-const OUTGOING: usize = 4;
+const OUTGOING_QUEUE_LEN: usize = 4;
 /// How long a server may take to begin its answer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// By how much the agents of a stale server spread their search for another, at first.
-const SEEK_SPREAD: Duration = Duration::from_millis(500);
+const SERVER_SEARCH_JITTER: Duration = Duration::from_millis(500);
 /// The longest pause in that search.
-const SEEK_RETRY_MAX: Duration = Duration::from_secs(5);
+const SERVER_SEARCH_RETRY_MAX: Duration = Duration::from_secs(5);
 /// How long another server may take to show that it is not stale.
-const SEEK_TIMEOUT: Duration = Duration::from_secs(3);
+const SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps the stream.
 #[derive(Clone, Debug)]
@@ -63,9 +63,9 @@ pub struct UpdateStream {
     /// Rises whenever the agent has a new SVID of its own; 0 while it has none that holds.
     pub identity: watch::Receiver<u64>,
     /// Up to where the disk agrees with the cache.
-    pub kept: watch::Receiver<Option<SavedPosition>>,
+    pub saved_position: watch::Receiver<Option<SavedPosition>>,
     /// Up to which bundle a restart would verify servers with the same.
-    pub trusted: watch::Receiver<u64>,
+    pub saved_trust_sequence: watch::Receiver<u64>,
     /// Which identity servers do not accept, because another of this agent is in use.
     pub superseded: watch::Sender<u64>,
     /// Whom the agent believes.
@@ -73,11 +73,11 @@ pub struct UpdateStream {
     /// How it gets a bundle when no server can be verified with the one it has.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     /// The epoch whose servers were shown what this agent knows of the time before.
-    pub shown_in: u64,
+    pub statement_sent_in_epoch: u64,
     /// Why servers do not accept the agent. Cleared as soon as one does.
     pub refusal: CurrentRefusal,
     /// Woken when a server was reached.
-    pub reached: LoopWaker,
+    pub server_reached: LoopWaker,
     /// Whether a stream is open.
     pub connected: Arc<watch::Sender<bool>>,
     pub metrics: Arc<Metrics>,
@@ -262,7 +262,7 @@ impl UpdateStream {
     /// Shows the servers of a new epoch the last statement of the epoch before, from which they learn what they
     /// have lost.
     async fn show_past(&mut self, epoch: u64) {
-        self.shown_in = epoch;
+        self.statement_sent_in_epoch = epoch;
         self.learned_trust().await;
     }
 
@@ -294,7 +294,7 @@ impl UpdateStream {
         self.connected.send_replace(connected);
         if connected {
             self.refusal.set(None);
-            self.reached.wake();
+            self.server_reached.wake();
         }
     }
 
@@ -325,14 +325,14 @@ impl UpdateStream {
     }
 
     async fn open(&self, address: Address) -> Result<OpenStream, Status> {
-        let (outgoing, messages) = mpsc::channel(OUTGOING);
+        let (outgoing, messages) = mpsc::channel(OUTGOING_QUEUE_LEN);
         let seen = self.cache.current().position;
         let begin = pb::agent_message::Begin {
             resume_from: seen.map(to_wire),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             configured_pin: self
                 .pinned_trust_domain_key
-                .configured()
+                .configured_pin()
                 .map(Vec::from)
                 .unwrap_or_default(),
             log_vkey: seen
@@ -370,7 +370,7 @@ impl UpdateStream {
             return end;
         }
         // This server has heard no acknowledgement yet, so the last one is repeated.
-        self.kept.mark_changed();
+        self.saved_position.mark_changed();
         loop {
             tokio::select! {
                 message = session.incoming.message() => {
@@ -382,7 +382,7 @@ impl UpdateStream {
                             Some(SessionEnd::NewIdentity)
                         }
                         // So it does when the agent attests again, a moment before the new one arrives.
-                        Err(status) if stable_code(&status).as_deref() == Some(NOT_ACTIVE) => {
+                        Err(status) if stable_code(&status).as_deref() == Some(SVID_SUPERSEDED_CODE) => {
                             Some(SessionEnd::NewIdentity)
                         }
                         Err(status) => Some(SessionEnd::Failed(status)),
@@ -391,14 +391,14 @@ impl UpdateStream {
                         return end;
                     }
                 }
-                kept = self.kept.changed() => {
-                    if kept.is_err() {
+                saved_position = self.saved_position.changed() => {
+                    if saved_position.is_err() {
                         return SessionEnd::Stopped;
                     }
                     self.acknowledge(&session, &mut acknowledged);
                 }
-                trusted = self.trusted.changed() => {
-                    if trusted.is_err() {
+                saved_trust_sequence = self.saved_trust_sequence.changed() => {
+                    if saved_trust_sequence.is_err() {
                         return SessionEnd::Stopped;
                     }
                     self.acknowledge(&session, &mut acknowledged);
@@ -420,15 +420,21 @@ impl UpdateStream {
     /// trust. A full channel only means that the server is slow: the next acknowledgement says
     /// everything again.
     fn acknowledge(&mut self, session: &OpenStream, acknowledged: &mut Option<SavedPosition>) {
-        let trusted = *self.trusted.borrow_and_update();
-        let kept = self.kept.borrow_and_update().map(|kept| SavedPosition {
-            bundle_sequence: kept.bundle_sequence.min(trusted),
-            ..kept
-        });
+        let saved_trust_sequence = *self.saved_trust_sequence.borrow_and_update();
+        let saved_position = self
+            .saved_position
+            .borrow_and_update()
+            .map(|saved_position| SavedPosition {
+                bundle_sequence: saved_position.bundle_sequence.min(saved_trust_sequence),
+                ..saved_position
+            });
         // What is on disk may still be of the cluster before.
         let position = self.cache.current().position;
-        let kept = kept.filter(|kept| Some(kept.position) <= position);
-        let Some(now) = kept.filter(|kept| Some(*kept) != *acknowledged) else {
+        let saved_position =
+            saved_position.filter(|saved_position| Some(saved_position.position) <= position);
+        let Some(now) =
+            saved_position.filter(|saved_position| Some(*saved_position) != *acknowledged)
+        else {
             return;
         };
         let acknowledge = pb::agent_message::Acknowledge {
@@ -440,9 +446,9 @@ impl UpdateStream {
             body: Some(pb::agent_message::Body::Acknowledge(acknowledge)),
         };
         if session.outgoing.try_send(message).is_ok() {
-            *acknowledged = kept;
+            *acknowledged = saved_position;
         } else {
-            self.kept.mark_changed();
+            self.saved_position.mark_changed();
         }
     }
 
@@ -537,7 +543,7 @@ impl UpdateStream {
     fn begins_epoch(&self, update: &pb::Update) -> Option<u64> {
         let seen = self.cache.current().position?;
         let epoch = update.position.as_ref()?.epoch;
-        (epoch > seen.epoch && epoch != self.shown_in).then_some(epoch)
+        (epoch > seen.epoch && epoch != self.statement_sent_in_epoch).then_some(epoch)
     }
 
     /// An agent that lost its cache still knows whom it trusted last: a server that is behind that would have
@@ -557,7 +563,7 @@ impl UpdateStream {
     /// Looks for a server that is not stale, again and again: the first of the others whose
     /// stream begins with anything else.
     async fn seek(self, from: Address) -> Box<OpenStream> {
-        let mut backoff = Backoff::new(SEEK_SPREAD, SEEK_RETRY_MAX);
+        let mut backoff = Backoff::new(SERVER_SEARCH_JITTER, SERVER_SEARCH_RETRY_MAX);
         loop {
             let draw = draw_u64(self.host.entropy.as_ref());
             tokio::time::sleep(backoff.next_delay(draw)).await;
@@ -582,7 +588,9 @@ impl UpdateStream {
             session.first = Some(first);
             (!stale).then(|| Box::new(session))
         };
-        tokio::time::timeout(SEEK_TIMEOUT, probe).await.ok()?
+        tokio::time::timeout(SERVER_SEARCH_TIMEOUT, probe)
+            .await
+            .ok()?
     }
 }
 

@@ -78,7 +78,7 @@ pub fn cached_svid(entry: &RegistrationEntry, from: i64, renew: i64, to: i64) ->
         },
         received_at: at_second(from),
         renew_at: at_second(renew),
-        draw: u64::MAX / 2,
+        jitter_seed: u64::MAX / 2,
     }
 }
 

@@ -4,7 +4,7 @@
 //! from servers later, kept in a file; and the pin of the trust-domain key, which outlives every
 //! bundle. Always holds: they are replaced whole and only by one from a verified server or a
 //! verified statement, and never by an older one than they have sent; the file is replaced in one
-//! step and ends up as the bundle that is trusted; [`Trust::kept`] names no bundle that a restart
+//! step and ends up as the bundle that is trusted; [`Trust::watch_saved`] names no bundle that a restart
 //! would not verify servers with. Not here: statements themselves (`statement`).
 
 use std::{
@@ -41,8 +41,8 @@ use crate::{
 };
 
 /// When a bundle that could not be written is written again, at first and at most.
-const KEEP_RETRY: Duration = Duration::from_millis(200);
-const KEEP_RETRY_MAX: Duration = Duration::from_secs(30);
+const SAVE_RETRY_FIRST: Duration = Duration::from_millis(200);
+const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// Why the trust of an agent cannot be established.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ pub enum BundleOutcome {
 #[derive(Clone, Debug)]
 pub struct ServerTrust {
     current: Arc<ArcSwap<ClusterTrust>>,
-    watch_replacements: Arc<watch::Sender<u64>>,
+    replacement_count: Arc<watch::Sender<u64>>,
     /// Sequence of the servers' bundle up to which a restart would trust the same.
     watch_saved_sequence: Arc<watch::Sender<u64>>,
     /// Sequence of the latest bundle that servers or a statement told. Held while the bundle changes.
@@ -151,7 +151,7 @@ impl ServerTrust {
         let told = on_disk.as_ref().and_then(|kept| kept.bundle().sequence);
         Ok(Self {
             current: Arc::new(ArcSwap::from_pointee(present)),
-            watch_replacements: Arc::new(watch::Sender::new(0)),
+            replacement_count: Arc::new(watch::Sender::new(0)),
             watch_saved_sequence: Arc::new(watch::Sender::new(0)),
             told: Arc::new(Mutex::new(told.unwrap_or(0))),
             on_disk: Arc::new(tokio::sync::Mutex::new(on_disk)),
@@ -196,7 +196,7 @@ impl ServerTrust {
             return BundleOutcome::Same;
         }
         self.current.store(trust);
-        self.watch_replacements
+        self.replacement_count
             .send_modify(|count| *count = count.saturating_add(1));
         BundleOutcome::New
     }
@@ -210,7 +210,7 @@ impl ServerTrust {
 
     /// Follows the sequence of the servers' bundle up to which a restart would trust the same.
     #[must_use]
-    pub fn kept(&self) -> watch::Receiver<u64> {
+    pub fn watch_saved(&self) -> watch::Receiver<u64> {
         self.watch_saved_sequence.subscribe()
     }
 
@@ -233,8 +233,8 @@ impl ServerTrust {
 
     /// Rises whenever the bundle is replaced.
     #[must_use]
-    pub fn replaced(&self) -> watch::Receiver<u64> {
-        self.watch_replacements.subscribe()
+    pub fn watch_replacements(&self) -> watch::Receiver<u64> {
+        self.replacement_count.subscribe()
     }
 
     /// Writes the bundle that is trusted now, if it is not on disk. Returns whether it is there.
@@ -278,7 +278,7 @@ impl ServerTrust {
         stop: CancellationToken,
     ) {
         let mut changes = cache.watch();
-        let mut backoff = Backoff::new(KEEP_RETRY, KEEP_RETRY_MAX);
+        let mut backoff = Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_MAX);
         // What the cache held at the start is not news: `catch_up` has taken it, or something later
         // stands in its place.
         let old = changes.borrow().cluster_trust.clone();

@@ -22,7 +22,7 @@ use self::attestor::{
     AttestError, AttestationSlot, AttestedPod, AttestedProcess, AttestorDependency, ContainerName,
     PodNotAttested, PodReference, UnreadableSelector, WorkloadAttestor,
 };
-use self::control_groups::uid_digits;
+use self::control_groups::strip_uid_separators;
 
 pub mod attestor;
 pub mod control_groups;
@@ -36,10 +36,10 @@ pub mod unix;
 
 /// Processes of one user that are looked at at a time. An executable may be large, or on a file system that does
 /// not answer: that must not keep others waiting.
-const LOOKS_PER_USER: usize = 4;
+const ATTESTATIONS_PER_USER_MAX: usize = 4;
 
 /// How long a look waits for others.
-const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+const SLOT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Places by user, and by user and process.
 type AttestationSlots = BTreeMap<(u32, Option<u32>), Arc<Semaphore>>;
@@ -66,7 +66,7 @@ impl WorkloadAttestors {
     async fn turn(&self, uid: u32, pid: u32) -> Result<AttestationSlot, AttestError> {
         let places = [
             self.places((uid, Some(pid)), 1),
-            self.places((uid, None), LOOKS_PER_USER),
+            self.places((uid, None), ATTESTATIONS_PER_USER_MAX),
         ];
         let waiting = async {
             let mut permits = Vec::with_capacity(places.len());
@@ -76,7 +76,7 @@ impl WorkloadAttestors {
             }
             AttestationSlot::new(permits)
         };
-        let turn = tokio::time::timeout(TURN_TIMEOUT, waiting).await;
+        let turn = tokio::time::timeout(SLOT_WAIT_TIMEOUT, waiting).await;
         turn.map_err(|_| AttestError::Busy)
     }
 
@@ -107,7 +107,7 @@ impl WorkloadAttestors {
         }
         let attested = attested?;
         if let Some(owner) = &peer.socket_owner
-            && attested.pod != Some(uid_digits(owner))
+            && attested.pod != Some(strip_uid_separators(owner))
         {
             return Err(AttestError::OtherPod);
         }

@@ -99,7 +99,7 @@ impl SecretFetcher {
     /// Each value that goes out is a leaf in the audit log for good.
     fn count_release(&self, caller: &AttestedCaller) -> Result<(), Status> {
         let uid = caller.uid();
-        let taken = self.local_api.new_tokens.take(&uid.to_string(), 1);
+        let taken = self.local_api.token_rate_limiter.take(&uid.to_string(), 1);
         taken.map_err(|wait| {
             let wait = wait.as_secs_f64();
             let text = format!("uid {uid} asks for secrets too often; wait {wait:.1} s");

@@ -27,14 +27,14 @@ impl Backoff {
 
     /// The next delay: between half of the current step and the whole step, chosen by `draw`.
     #[must_use]
-    pub fn next_delay(&mut self, draw: u64) -> Duration {
+    pub fn next_delay(&mut self, jitter_seed: u64) -> Duration {
         let step = self
             .initial
             .checked_mul(1_u32.checked_shl(self.failures).unwrap_or(u32::MAX))
             .map_or(self.max, |step| step.min(self.max));
         self.failures = self.failures.saturating_add(1);
         let half = step / 2;
-        half.saturating_add(fraction(step.saturating_sub(half), draw))
+        half.saturating_add(random_fraction(step.saturating_sub(half), jitter_seed))
     }
 
     /// How often in a row it failed.
@@ -51,10 +51,10 @@ impl Backoff {
 
 /// `whole · draw / 2⁶⁴`: a part of a duration, chosen evenly by a random draw.
 #[must_use]
-pub fn fraction(whole: Duration, draw: u64) -> Duration {
+pub fn random_fraction(whole: Duration, jitter_seed: u64) -> Duration {
     let nanos = whole.as_nanos().min(u128::from(u64::MAX));
     // Both factors are below 2⁶⁴, so the product fits and the quotient is below `nanos`.
-    let part = nanos.saturating_mul(u128::from(draw)) >> 64;
+    let part = nanos.saturating_mul(u128::from(jitter_seed)) >> 64;
     Duration::from_nanos(u64::try_from(part).unwrap_or(u64::MAX))
 }
 
@@ -95,8 +95,8 @@ mod tests {
         ) {
             let max = Duration::from_nanos(max);
             let mut backoff = Backoff::new(Duration::from_nanos(initial), max);
-            for draw in draws {
-                proptest::prop_assert!(backoff.next_delay(draw) <= max);
+            for jitter_seed in draws {
+                proptest::prop_assert!(backoff.next_delay(jitter_seed) <= max);
             }
         }
     }

@@ -11,17 +11,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::rate::{Rate, RateLimiter};
 
 /// Lines about one caller.
-const OF_CALLER: Rate = Rate {
+const PER_CALLER_RATE: Rate = Rate {
     burst: 20,
     per_second: 1,
 };
 /// Lines about all callers together.
-const OF_ALL: Rate = Rate {
+const TOTAL_RATE: Rate = Rate {
     burst: 100,
     per_second: 10,
 };
 /// Lines that say the same.
-const REPEATED: Rate = Rate {
+const REPEATED_LINE_RATE: Rate = Rate {
     burst: 1,
     per_second: 1,
 };
@@ -41,9 +41,9 @@ struct Inner {
 impl Default for CallerLogLimiter {
     fn default() -> Self {
         Self(Arc::new(Inner {
-            of_caller: RateLimiter::new(OF_CALLER),
-            of_all: RateLimiter::new(OF_ALL),
-            repeated: RateLimiter::new(REPEATED),
+            of_caller: RateLimiter::new(PER_CALLER_RATE),
+            of_all: RateLimiter::new(TOTAL_RATE),
+            repeated: RateLimiter::new(REPEATED_LINE_RATE),
             left_out: AtomicU64::new(0),
         }))
     }

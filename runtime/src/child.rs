@@ -22,7 +22,7 @@ const ANSWER_MAX: u64 = 4 * 1024 * 1024;
 pub async fn run_with_input(
     program: &Path,
     arguments: &[&str],
-    question: &[u8],
+    stdin_bytes: &[u8],
     limit: Duration,
 ) -> io::Result<Vec<u8>> {
     let mut command = Command::new(program);
@@ -32,7 +32,7 @@ pub async fn run_with_input(
     let answered = async {
         let (input, output) = (child.stdin.take(), child.stdout.take());
         if let Some(mut input) = input {
-            input.write_all(question).await?;
+            input.write_all(stdin_bytes).await?;
         }
         let mut answer = Vec::new();
         if let Some(output) = output {

@@ -94,10 +94,10 @@ pub enum ConfigError {
         reason: String,
     },
     /// Keys that do not exist, in the order of their lines.
-    #[error("{}", Lines(.0))]
+    #[error("{}", UnknownKeyLines(.0))]
     UnknownKeys(Vec<UnknownKey>),
     /// A value that does not fit, a key that is missing, or a syntax error.
-    #[error("{place}: {}{message}", Prefix(key.as_deref()))]
+    #[error("{place}: {}{message}", KeyPrefix(key.as_deref()))]
     Invalid {
         /// Where it is.
         place: ConfigLocation,
@@ -123,14 +123,14 @@ pub struct UnknownKey {
 
 impl fmt::Display for UnknownKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hint = Hint(self.suggestion.as_deref(), &self.known);
+        let hint = KeySuggestion(self.suggestion.as_deref(), &self.known);
         write!(f, "{}: unknown key {:?}{hint}", self.place, self.key)
     }
 }
 
-struct Lines<'a>(&'a [UnknownKey]);
+struct UnknownKeyLines<'a>(&'a [UnknownKey]);
 
-impl fmt::Display for Lines<'_> {
+impl fmt::Display for UnknownKeyLines<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().enumerate().try_for_each(|(index, key)| {
             let separator = if index > 0 { "\n" } else { "" };
@@ -139,9 +139,9 @@ impl fmt::Display for Lines<'_> {
     }
 }
 
-struct Hint<'a>(Option<&'a str>, &'a [String]);
+struct KeySuggestion<'a>(Option<&'a str>, &'a [String]);
 
-impl fmt::Display for Hint<'_> {
+impl fmt::Display for KeySuggestion<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self(Some(suggestion), _) => write!(f, ", did you mean {suggestion:?}?"),
@@ -151,9 +151,9 @@ impl fmt::Display for Hint<'_> {
     }
 }
 
-struct Prefix<'a>(Option<&'a str>);
+struct KeyPrefix<'a>(Option<&'a str>);
 
-impl fmt::Display for Prefix<'_> {
+impl fmt::Display for KeyPrefix<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(key) => write!(f, "{key}: "),

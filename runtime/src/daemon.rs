@@ -20,7 +20,7 @@ use crate::config;
 use crate::disk::Disk;
 use crate::drain::{DrainTrigger, DrainWatch, drain};
 use crate::error_text::describe_with_causes;
-use crate::hardening::{keep_memory_private, raise_open_files_limit};
+use crate::hardening::{disable_dumps_and_ptrace, raise_open_files_limit};
 use crate::readiness::Readiness;
 use crate::service_manager::ServiceManager;
 use crate::signals;
@@ -105,7 +105,7 @@ impl DaemonProcess {
         let clock = Arc::clone(&host.clock);
         let log = init_logging(config.read_log_format(), config.log_filter(), clock)?;
         log_panics();
-        keep_memory_private();
+        disable_dumps_and_ptrace();
         raise_open_files_limit();
         let (trigger, drain) = drain();
         let (tasks, grace) = (Tasks::new(), config.drain_grace());

@@ -28,9 +28,9 @@ pub const MODE_DIRECTORY: u32 = 0o700;
 /// Mode of folders on the way to one: something else below them may be for everybody.
 pub const MODE_PARENT_DIRECTORY: u32 = 0o755;
 /// Bits of a mode that let others than the owner in.
-const OTHERS: u32 = 0o077;
+const MODE_GROUP_AND_OTHERS: u32 = 0o077;
 /// The one of them that lets a group read.
-const GROUP_READS: u32 = 0o040;
+const MODE_GROUP_READ: u32 = 0o040;
 
 /// Longest file [`Disk::read`] returns, so that a wrong path (a device, a core dump) cannot
 /// exhaust memory. State lives in stores, so files read whole are small.
@@ -47,11 +47,11 @@ pub struct FileOwner {
 
 /// A folder that others can change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForeignFolder {
+pub struct InsecureFolder {
     /// Where it is.
     pub path: PathBuf,
     /// Whether it belongs to another user. If not, others than its owner may write to it.
-    pub is_owned: bool,
+    pub is_owned_by_other_user: bool,
 }
 
 /// A file that another user may have made.
@@ -200,7 +200,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
 
     /// A folder, at the path or on the way to it, that others than root and this process's user can change: they can put
     /// links there that lead anywhere.
-    fn find_foreign_folder(&self, path: &Path) -> Option<ForeignFolder> {
+    fn find_foreign_folder(&self, path: &Path) -> Option<InsecureFolder> {
         let _ = path;
         None
     }
@@ -302,7 +302,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// As [`Self::metadata_mode`].
     fn exposed_mode(&self, path: &Path) -> io::Result<Option<u32>> {
         let mode = self.metadata_mode(path)?;
-        Ok((mode & OTHERS != 0).then_some(mode))
+        Ok((mode & MODE_GROUP_AND_OTHERS != 0).then_some(mode))
     }
 
     /// Whether a file belongs to root or to this process's user. Simulated disks have one user.
@@ -322,7 +322,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         let Some(mode) = self.exposed_mode(path)? else {
             return Ok(None);
         };
-        let is_for_group = mode & OTHERS == GROUP_READS && self.has_trusted_owner(path)?;
+        let is_for_group =
+            mode & MODE_GROUP_AND_OTHERS == MODE_GROUP_READ && self.has_trusted_owner(path)?;
         Ok((!is_for_group).then_some(mode))
     }
 

@@ -7,14 +7,14 @@
 use std::error::Error;
 
 /// What the stable code of an error begins with, and the digits after it.
-const CODE: (&str, usize) = ("MM-", 4);
+const CODE_PREFIX_AND_DIGITS: (&str, usize) = ("MM-", 4);
 /// What stands between an error and its cause.
-const BETWEEN: &str = ": ";
+const CAUSE_SEPARATOR: &str = ": ";
 
 /// The first stable code (`MM-1203`) in the words of an error.
 #[must_use]
 pub fn find_error_code(text: &str) -> Option<&str> {
-    let (prefix, digits) = CODE;
+    let (prefix, digits) = CODE_PREFIX_AND_DIGITS;
     text.match_indices(prefix).find_map(|(at, _)| {
         let code = text.get(at..)?.get(..prefix.len().saturating_add(digits))?;
         let number = code.strip_prefix(prefix)?;
@@ -31,7 +31,7 @@ pub fn describe_with_causes(error: &dyn Error) -> String {
 /// `text`, which already speaks for `error`, with all of the error's causes.
 #[must_use]
 pub fn append_causes(text: String, error: &dyn Error) -> String {
-    cause_lines(text, error).join(BETWEEN)
+    cause_lines(text, error).join(CAUSE_SEPARATOR)
 }
 
 /// The same, each cause on its own.
@@ -41,7 +41,7 @@ pub fn cause_lines(text: String, error: &dyn Error) -> Vec<String> {
     let mut source = error.source();
     while let Some(cause) = source {
         let words = cause.to_string();
-        if !lines.join(BETWEEN).contains(&words) {
+        if !lines.join(CAUSE_SEPARATOR).contains(&words) {
             lines.push(words);
         }
         source = cause.source();

@@ -28,9 +28,9 @@ use tower::ServiceExt as _;
 use self::deadline::CallDeadlines;
 use self::open_calls::OpenCalls;
 use self::preface::{HttpVersion, detect_http_version};
-use self::request_body::{CallCharge, MessageLimits, RequestBody};
-use self::response_body::charge_response;
-use crate::backoff::fraction;
+use self::request_body::{CallMemoryReservation, MessageLimits, RequestBody};
+use self::response_body::reserve_response_memory;
+use crate::backoff::random_fraction;
 use crate::drain::DrainWatch;
 use crate::http::{Http1Service, REQUEST_TIMEOUT};
 use crate::network::{BoxStream, ConnectionPeer, Listener};
@@ -133,7 +133,7 @@ impl Default for GrpcLimits {
 const WINDOW_MIN: u32 = 65_535;
 
 /// What holds for one connection.
-struct ConnectionTerms {
+struct ConnectionPolicy {
     max_concurrent_streams: u32,
     max_header_list_size: u32,
     window: u32,
@@ -141,10 +141,10 @@ struct ConnectionTerms {
 }
 
 impl GrpcLimits {
-    fn terms(&self, stranger: bool) -> ConnectionTerms {
+    fn terms(&self, stranger: bool) -> ConnectionPolicy {
         let strangers = &self.anonymous_clients;
         if stranger {
-            return ConnectionTerms {
+            return ConnectionPolicy {
                 max_concurrent_streams: strangers.max_concurrent_streams,
                 max_header_list_size: strangers.max_header_list_size,
                 window: WINDOW_MIN,
@@ -154,7 +154,7 @@ impl GrpcLimits {
                 },
             };
         }
-        ConnectionTerms {
+        ConnectionPolicy {
             max_concurrent_streams: self.max_concurrent_streams,
             max_header_list_size: self.max_header_list_size,
             window: self.window.max(WINDOW_MIN),
@@ -397,7 +397,7 @@ impl Shared {
     fn lifetime(&self) -> ConnectionLifetime {
         let limits = &self.limits.connections;
         let age = limits.max_connection_age.map(|age| {
-            let jitter = fraction(age / 10, draw_u64(&*self.entropy));
+            let jitter = random_fraction(age / 10, draw_u64(&*self.entropy));
             age.saturating_add(jitter)
         });
         ConnectionLifetime {
@@ -416,7 +416,12 @@ impl Shared {
         let headers = request.headers();
         let begun = CallDeadlines::from_headers(headers, self.limits.default_deadline).and_then(
             |deadlines| {
-                let call = CallCharge::begin(&connection.slot, headers, connection.messages, open)?;
+                let call = CallMemoryReservation::begin(
+                    &connection.slot,
+                    headers,
+                    connection.messages,
+                    open,
+                )?;
                 Ok((deadlines, call))
             },
         );
@@ -429,7 +434,9 @@ impl Shared {
         let handled = AssertUnwindSafe(self.routes.clone().oneshot(request)).catch_unwind();
         match deadlines.limit_response(handled).await {
             Err(status) => Ok(status.into_http()),
-            Ok(Ok(Ok(response))) => Ok(charge_response(deadlines.limit_body(response), call).await),
+            Ok(Ok(Ok(response))) => {
+                Ok(reserve_response_memory(deadlines.limit_body(response), call).await)
+            }
             Ok(Err(panic)) => {
                 let message = panic_message(panic.as_ref());
                 self.tasks.record_panic("grpc call", &message);

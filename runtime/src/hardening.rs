@@ -11,7 +11,7 @@ use nix::sys::{
 
 /// Leaves no core dump, and lets no process of the same user attach: memory holds private keys. Call it
 /// once, as early as there is a log to say that it failed.
-pub fn keep_memory_private() {
+pub fn disable_dumps_and_ptrace() {
     let done = setrlimit(Resource::RLIMIT_CORE, 0, 0).and_then(|()| set_dumpable(false));
     if let Err(error) = done {
         tracing::warn!(%error, "the memory of this process can be dumped");
@@ -30,9 +30,9 @@ pub fn limit_own_process(memory: u64, seconds: u64) -> std::io::Result<()> {
 }
 
 /// Descriptors that connections leave to files, other daemons and probes.
-const RESERVE: u64 = 256;
+const RESERVED_DESCRIPTORS: u64 = 256;
 /// Descriptors of a connection: its socket, and for a local one the process at its other end.
-const PER_CONNECTION: u64 = 2;
+const DESCRIPTORS_PER_CONNECTION: u64 = 2;
 
 /// Opens as many files as the machine allows. Service managers begin with 1,024, for programs that cannot count further.
 pub fn raise_open_files_limit() {
@@ -51,11 +51,11 @@ pub fn open_files_max() -> u64 {
 
 /// As many of these connections as fit beside everything else that is open. Says so if not all do.
 #[must_use]
-pub fn limit_to_open_files(wanted: usize) -> usize {
+pub fn cap_connections_to_fd_limit(wanted: usize) -> usize {
     let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return wanted;
     };
-    let room = limit.saturating_sub(RESERVE) / PER_CONNECTION;
+    let room = limit.saturating_sub(RESERVED_DESCRIPTORS) / DESCRIPTORS_PER_CONNECTION;
     let room = usize::try_from(room).unwrap_or(usize::MAX).max(1);
     if room < wanted {
         tracing::warn!(
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn nothing_dumps_a_process_that_holds_keys() {
-        keep_memory_private();
+        disable_dumps_and_ptrace();
         assert_eq!(getrlimit(Resource::RLIMIT_CORE).unwrap(), (0, 0));
         assert!(!get_dumpable().unwrap());
     }
@@ -89,8 +89,8 @@ mod tests {
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         assert_eq!(soft, hard);
         assert_eq!(open_files_max(), soft);
-        assert_eq!(limit_to_open_files(1), 1);
-        let most = limit_to_open_files(usize::MAX);
+        assert_eq!(cap_connections_to_fd_limit(1), 1);
+        let most = cap_connections_to_fd_limit(usize::MAX);
         assert!((most as u64) < soft, "{most} of {soft}");
     }
 }

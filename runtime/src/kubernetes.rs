@@ -129,7 +129,7 @@ struct ConnectionSettings {
 
 /// What the API says when it refuses.
 #[derive(serde::Deserialize)]
-struct Refusal {
+struct ErrorResponse {
     #[serde(default)]
     message: String,
 }
@@ -339,7 +339,7 @@ pub fn is_object_name(name: &str) -> bool {
 
 /// What an answer means that is no success.
 fn refusal(status: StatusCode, body: &[u8]) -> KubernetesError {
-    let said = serde_json::from_slice(body).map(|refusal: Refusal| refusal.message);
+    let said = serde_json::from_slice(body).map(|refusal: ErrorResponse| refusal.message);
     let said = said.unwrap_or_else(|_| String::from_utf8_lossy(body).into_owned());
     let message = said.chars().take(MESSAGE_MAX).collect();
     KubernetesError::Status { status, message }

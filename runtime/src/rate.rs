@@ -52,14 +52,14 @@ impl RateLimiter {
     /// # Errors
     /// The wait, when the bucket holds less.
     pub fn take(&self, caller: &str, count: usize) -> Result<(), Duration> {
-        self.take_sustained(caller, count, self.rate.per_second)
+        self.take_at_rate(caller, count, self.rate.per_second)
     }
 
     /// The same for a caller that may do it `per_second` for ever, and not as often as others.
     ///
     /// # Errors
     /// As [`Self::take`].
-    pub fn take_sustained(
+    pub fn take_at_rate(
         &self,
         caller: &str,
         count: usize,

@@ -98,12 +98,12 @@ impl Readiness {
     pub async fn report_changes(
         self,
         end: impl Future<Output = ()>,
-        mut told: impl AsyncFnMut(bool),
+        mut on_change: impl AsyncFnMut(bool),
     ) {
         let telling = async {
             loop {
                 let is_ready = self.is_ready();
-                told(is_ready).await;
+                on_change(is_ready).await;
                 if is_ready {
                     self.wait_until_not_ready().await;
                 } else {
@@ -115,11 +115,11 @@ impl Readiness {
             () = telling => {}
             () = end => {}
         }
-        told(false).await;
+        on_change(false).await;
     }
 
     /// Waits until other gates are closed than these, and returns their names. Cancel safe.
-    pub async fn wait_for_other_pending(&self, pending: &[&'static str]) -> Vec<&'static str> {
+    pub async fn wait_for_pending_change(&self, pending: &[&'static str]) -> Vec<&'static str> {
         let mut changes = self.0.changed.subscribe();
         loop {
             changes.mark_unchanged();
@@ -214,20 +214,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn every_change_is_told_and_the_end() {
         let readiness = Readiness::new();
-        let (changes, mut told) = tokio::sync::mpsc::channel(1);
+        let (changes, mut on_change) = tokio::sync::mpsc::channel(1);
         let (end, ended) = tokio::sync::oneshot::channel::<()>();
         let telling = readiness.clone().report_changes(
             async move { ended.await.unwrap_or_default() },
             async |is_ready| changes.send(is_ready).await.unwrap(),
         );
         let listening = async {
-            assert_eq!(told.recv().await, Some(true));
+            assert_eq!(on_change.recv().await, Some(true));
             let gate = readiness.add_condition("clock");
-            assert_eq!(told.recv().await, Some(false));
+            assert_eq!(on_change.recv().await, Some(false));
             gate.complete();
-            assert_eq!(told.recv().await, Some(true));
+            assert_eq!(on_change.recv().await, Some(true));
             end.send(()).unwrap();
-            assert_eq!(told.recv().await, Some(false));
+            assert_eq!(on_change.recv().await, Some(false));
         };
         tokio::join!(telling, listening);
     }
@@ -240,7 +240,7 @@ mod tests {
             tokio::task::yield_now().await;
             readiness.add_condition("clock")
         };
-        let (pending, _clock) = tokio::join!(readiness.wait_for_other_pending(&["store"]), close);
+        let (pending, _clock) = tokio::join!(readiness.wait_for_pending_change(&["store"]), close);
         assert_eq!(pending, ["clock", "store"]);
     }
 

@@ -271,7 +271,7 @@ const IDLE_GRACE: Duration = Duration::from_secs(5);
 pub(crate) async fn serve_connection<C: Future>(
     connection: C,
     begin_shutdown: impl Fn(Pin<&mut C>),
-    ceased: impl Future<Output = ()>,
+    close_signal: impl Future<Output = ()>,
     lifetime: ConnectionLifetime,
 ) -> Option<C::Output> {
     let ConnectionLifetime {
@@ -286,7 +286,7 @@ pub(crate) async fn serve_connection<C: Future>(
         // A drain of the process has its own deadline.
         () = drain.wait_for_start() => None,
         () = sleep_or_forever(age) => Some(age_grace),
-        () = ceased => Some(IDLE_GRACE),
+        () = close_signal => Some(IDLE_GRACE),
     };
     begin_shutdown(connection.as_mut());
     tokio::select! {

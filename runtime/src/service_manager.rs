@@ -19,7 +19,7 @@ use crate::readiness::Readiness;
 use crate::task::Tasks;
 
 /// How long a message to the service manager may take. No daemon waits longer for one that hangs.
-const TELL_LIMIT: Duration = Duration::from_secs(1);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether systemd runs this machine.
 #[must_use]
@@ -81,7 +81,7 @@ impl ServiceManager {
             } else {
                 tell(&[NotifyState::Status(&status)]).await;
             }
-            pending = readiness.wait_for_other_pending(&pending).await;
+            pending = readiness.wait_for_pending_change(&pending).await;
         }
     }
 
@@ -132,7 +132,7 @@ async fn signs_of_life(period: Duration, stop: CancellationToken) {
 
 async fn tell(state: &[NotifyState<'_>]) {
     let Some(path) = socket() else { return };
-    let told = tokio::time::timeout(TELL_LIMIT, send(&path, state)).await;
+    let told = tokio::time::timeout(NOTIFY_TIMEOUT, send(&path, state)).await;
     if let Err(error) = told.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         tracing::warn!(%error, "the service manager cannot be told how this daemon is");
     }

@@ -77,7 +77,7 @@ impl LogControl {
 
     /// The level that the process started with.
     #[must_use]
-    pub fn first_level(&self) -> LevelFilter {
+    pub fn initial_level(&self) -> LevelFilter {
         let first = parse_filter(&self.first).ok();
         let level = first.and_then(|filter| filter.default_level());
         level.unwrap_or(LevelFilter::OFF)
@@ -174,7 +174,7 @@ impl FormatTime for ClockTime {
 
 /// The consensus library. It reports its inner life at every level, errors that are none to an operator included;
 /// what matters of it is told by the server itself. So its lines begin at `debug`, unless a filter names it.
-const CONSENSUS: &str = "openraft";
+const CONSENSUS_LOG_TARGET: &str = "openraft";
 
 /// What a directive without a target may say.
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
@@ -209,12 +209,14 @@ fn parse_filter(text: &str) -> Result<Targets, LoggingError> {
     }
     let parsed = directives.join(",").parse();
     let filter: Targets = parsed.map_err(|_| bad(text))?;
-    let names_consensus = directives.iter().any(|one| one.starts_with(CONSENSUS));
+    let names_consensus = directives
+        .iter()
+        .any(|one| one.starts_with(CONSENSUS_LOG_TARGET));
     let is_quiet = filter
         .default_level()
         .is_none_or(|level| level < LevelFilter::DEBUG);
     if is_quiet && !names_consensus {
-        return Ok(filter.with_target(CONSENSUS, LevelFilter::OFF));
+        return Ok(filter.with_target(CONSENSUS_LOG_TARGET, LevelFilter::OFF));
     }
     Ok(filter)
 }
@@ -303,7 +305,7 @@ mod tests {
             assert_eq!(control.level(), LevelFilter::DEBUG);
             control.reset_filter().unwrap();
             assert_eq!(control.level(), LevelFilter::WARN);
-            assert_eq!(control.first_level(), LevelFilter::WARN);
+            assert_eq!(control.initial_level(), LevelFilter::WARN);
         });
     }
 

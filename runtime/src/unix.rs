@@ -110,7 +110,7 @@ pub struct UnixListener {
 }
 
 /// How often a listener looks whether its socket is still there.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl UnixListener {
     /// Binds `path`, creating missing parent folders, and sets the socket's mode.
@@ -175,7 +175,7 @@ impl UnixListener {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode.socket))
             .map_err(failed)?;
         let listener = socket.listen(BACKLOG).map_err(failed)?;
-        let mut look = interval(LOOK_PERIOD);
+        let mut look = interval(SOCKET_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
             listener,

@@ -21,11 +21,11 @@ pub trait TileReader {
     ///
     /// # Errors
     /// When it cannot be read.
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileFailure>;
+    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError>;
 }
 
 /// What a [`TileReader`] says when it fails.
-pub type TileFailure = Box<dyn StdError + Send + Sync>;
+pub type TileReadError = Box<dyn StdError + Send + Sync>;
 
 /// The nodes that tiles hold, or that follow from them.
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl Tiles {
 }
 
 impl TileReader for &Tiles {
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileFailure> {
+    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
         Ok(self.get(level, number).map(<[Hash]>::to_vec))
     }
 }

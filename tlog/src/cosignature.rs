@@ -78,7 +78,11 @@ impl WitnessKey {
     ///
     /// # Errors
     /// When there is none, or a wrong one; the note is as it was then.
-    pub fn add_answer(&self, note: &mut SignedNote, answer: &str) -> Result<u64, AnswerError> {
+    pub fn add_cosignature_from_answer(
+        &self,
+        note: &mut SignedNote,
+        answer: &str,
+    ) -> Result<u64, AnswerError> {
         let lines = parse_signature_lines(answer).map_err(AnswerError::Malformed)?;
         let text = note.unverified_text();
         let mut newest = None;
@@ -185,7 +189,7 @@ impl WitnessSigner {
         Ok(Self { key, pair })
     }
 
-    /// Reads the text that [`Self::secret_text`] writes: the Ed25519 key pair, and the one with ML-DSA-44.
+    /// Reads the text that [`Self::encode_secret_key`] writes: the Ed25519 key pair, and the one with ML-DSA-44.
     ///
     /// # Errors
     /// When it is another text, or was damaged.
@@ -214,7 +218,7 @@ impl WitnessSigner {
     ///
     /// # Errors
     /// When the name or the seed cannot be used.
-    pub fn secret_text(name: &str, seed: &[u8; 32]) -> Result<String, SignError> {
+    pub fn encode_secret_key(name: &str, seed: &[u8; 32]) -> Result<String, SignError> {
         let id = Self::from_seed(name, seed)?.key.key_id();
         let mut key = vec![SignatureKind::Ed25519Cosignature as u8];
         key.extend_from_slice(seed);

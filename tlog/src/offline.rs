@@ -21,10 +21,10 @@ use crate::tree::Hash;
 const HEADER: &str = "c2sp.org/tlog-proof@v1\n";
 
 /// What the line of extra data begins with.
-const EXTRA: &str = "extra ";
+const EXTRA_PREFIX: &str = "extra ";
 
 /// What the line of the index begins with.
-const INDEX: &str = "index ";
+const INDEX_PREFIX: &str = "index ";
 
 /// A tree of 2^64 leaves is so high.
 const HASHES_MAX: usize = 64;
@@ -92,9 +92,9 @@ impl fmt::Display for OfflineProof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(HEADER)?;
         if !self.extra.is_empty() {
-            writeln!(f, "{EXTRA}{}", BASE64.encode(&self.extra))?;
+            writeln!(f, "{EXTRA_PREFIX}{}", BASE64.encode(&self.extra))?;
         }
-        writeln!(f, "{INDEX}{}", self.index)?;
+        writeln!(f, "{INDEX_PREFIX}{}", self.index)?;
         for hash in &self.hashes {
             writeln!(f, "{}", BASE64.encode(hash))?;
         }
@@ -111,7 +111,7 @@ impl FromStr for OfflineProof {
             .filter(|rest| rest.len() <= LENGTH_MAX)
             .ok_or(OfflineProofError::Header)?;
         let mut extra = Vec::new();
-        if let Some(line) = rest.strip_prefix(EXTRA) {
+        if let Some(line) = rest.strip_prefix(EXTRA_PREFIX) {
             let (value, after) = line.split_once('\n').ok_or(OfflineProofError::Extra)?;
             extra = BASE64.decode(value).map_err(|_| OfflineProofError::Extra)?;
             if extra.is_empty() {
@@ -119,7 +119,9 @@ impl FromStr for OfflineProof {
             }
             rest = after;
         }
-        let line = rest.strip_prefix(INDEX).and_then(|it| it.split_once('\n'));
+        let line = rest
+            .strip_prefix(INDEX_PREFIX)
+            .and_then(|it| it.split_once('\n'));
         let (digits, rest) = line.ok_or(OfflineProofError::Index)?;
         let index = parse_number(digits).ok_or(OfflineProofError::Index)?;
         let lines = parse_hash_lines(rest, HASHES_MAX);

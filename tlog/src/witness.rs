@@ -27,7 +27,7 @@ pub const REQUEST_LENGTH_MAX: usize = NOTE_LENGTH_MAX + 4 * 1024;
 pub const SIZE_CONTENT_TYPE: &str = "text/x.tlog.size";
 
 /// What the first line begins with.
-const OLD: &str = "old ";
+const OLD_SIZE_PREFIX: &str = "old ";
 
 /// The body of a request `add-checkpoint`, well formed but not verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,7 +150,7 @@ impl AddCheckpoint {
 
 impl fmt::Display for AddCheckpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{OLD}{}", self.old_size)?;
+        writeln!(f, "{OLD_SIZE_PREFIX}{}", self.old_size)?;
         for hash in &self.proof {
             writeln!(f, "{}", BASE64.encode(hash))?;
         }
@@ -165,7 +165,9 @@ impl FromStr for AddCheckpoint {
         if text.len() > REQUEST_LENGTH_MAX {
             return Err(AddCheckpointError::TooLong);
         }
-        let first = text.strip_prefix(OLD).and_then(|it| it.split_once('\n'));
+        let first = text
+            .strip_prefix(OLD_SIZE_PREFIX)
+            .and_then(|it| it.split_once('\n'));
         let (digits, rest) = first.ok_or(AddCheckpointError::OldSize)?;
         let old_size = parse_number(digits).ok_or(AddCheckpointError::OldSize)?;
         let lines = parse_hash_lines(rest, PROOF_HASHES_MAX);

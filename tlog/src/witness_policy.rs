@@ -93,7 +93,7 @@ pub enum PolicyProblem {
     Keyword,
     /// Too few or too many words.
     #[error("it has too few or too many words")]
-    Words,
+    WordCount,
     /// A key that cannot be used there.
     #[error("the key cannot be used there: {0}")]
     Key(NoteError),
@@ -108,7 +108,7 @@ pub enum PolicyProblem {
     UnknownName,
     /// A name that is a member of a group already.
     #[error("one of the names is in a group already")]
-    InAGroup,
+    AlreadyInGroup,
     /// A threshold that is not a number from 1 to the number of members.
     #[error("the number has to be any, all, or from 1 to the number of members")]
     Threshold,
@@ -147,11 +147,11 @@ struct PolicyParser<'a> {
     logs: Vec<PolicyLog>,
     witnesses: Vec<PolicyWitness>,
     voters: Vec<Voter>,
-    names: BTreeMap<&'a [u8], Named>,
+    names: BTreeMap<&'a [u8], NamedVoter>,
     quorum: Option<Option<usize>>,
 }
 
-struct Named {
+struct NamedVoter {
     voter: usize,
     is_member: bool,
 }
@@ -276,7 +276,7 @@ impl<'a> PolicyParser<'a> {
                 self.group(name, needed, members)
             }
             (b"quorum", [name]) => self.quorum(name),
-            (b"log" | b"witness" | b"group" | b"quorum", _) => Err(PolicyProblem::Words),
+            (b"log" | b"witness" | b"group" | b"quorum", _) => Err(PolicyProblem::WordCount),
             _ => Err(PolicyProblem::Keyword),
         }
     }
@@ -347,7 +347,7 @@ impl<'a> PolicyParser<'a> {
             let named = self.names.get_mut(name);
             let named = named.ok_or(PolicyProblem::UnknownName)?;
             if std::mem::replace(&mut named.is_member, true) {
-                return Err(PolicyProblem::InAGroup);
+                return Err(PolicyProblem::AlreadyInGroup);
             }
             members.push(named.voter);
         }
@@ -370,7 +370,7 @@ impl<'a> PolicyParser<'a> {
         if name == NONE || self.names.contains_key(name) {
             return Err(PolicyProblem::NameTaken);
         }
-        let named = Named {
+        let named = NamedVoter {
             voter: self.voters.len(),
             is_member: false,
         };

@@ -86,7 +86,12 @@ fn a_witness_cosigns_with_both_keys_at_once() {
     let answer = format!("{}\n{}\n", lines[0], lines[1]);
     for signer in [&old, &new] {
         let mut cosigned = note.clone();
-        assert_eq!(signer.key().add_answer(&mut cosigned, &answer), Ok(9));
+        assert_eq!(
+            signer
+                .key()
+                .add_cosignature_from_answer(&mut cosigned, &answer),
+            Ok(9)
+        );
         assert_eq!(cosigned.signatures().len(), 2);
     }
 }
@@ -115,7 +120,12 @@ fn an_answer_replaces_the_earlier_cosignature_and_nothing_else() {
     let mut note = signed_checkpoint(5);
     for (witness, time) in [(&one, 10), (&two, 11), (&one, 12)] {
         let answer = format!("{}\n", witness.cosign(&note, time).unwrap().0);
-        assert_eq!(witness.key().add_answer(&mut note, &answer), Ok(time));
+        assert_eq!(
+            witness
+                .key()
+                .add_cosignature_from_answer(&mut note, &answer),
+            Ok(time)
+        );
     }
     assert_eq!(note.signatures().len(), 3);
     assert_eq!(one.key().cosigned_at(&note), Ok(12));
@@ -145,7 +155,7 @@ fn an_answer_without_a_right_cosignature_changes_nothing() {
         ),
     ] {
         let mut changed = note.clone();
-        let added = one.key().add_answer(&mut changed, &answer);
+        let added = one.key().add_cosignature_from_answer(&mut changed, &answer);
         assert_eq!(added, Err(expected), "{answer:?}");
         assert_eq!(changed, note);
     }
@@ -153,11 +163,11 @@ fn an_answer_without_a_right_cosignature_changes_nothing() {
 
 #[test]
 fn a_private_key_is_a_text_that_shows_damage() {
-    let text = WitnessSigner::secret_text("one", &[1; 32]).unwrap();
+    let text = WitnessSigner::encode_secret_key("one", &[1; 32]).unwrap();
     let [read, post_quantum] = WitnessSigner::parse_secret(&text).unwrap();
     assert_eq!(read.key(), witness("one", 1).key());
     assert_eq!(post_quantum.key(), self::post_quantum("one", 1).key());
-    assert!(WitnessSigner::secret_text("two words", &[1; 32]).is_err());
+    assert!(WitnessSigner::encode_secret_key("two words", &[1; 32]).is_err());
     for damaged in [
         text.replace("one", "two"),
         text.replace("AQEB", "AQEC"),

@@ -18,7 +18,7 @@ use benches::process::cpu_time;
 use benches::sample_log::{SampleLeafStore, is_complete, sample_leaf};
 use benches::table::print_row;
 use mintmark_audit::hashes::{HashRecorder, HashStore};
-use mintmark_audit::search::{SEGMENT_LEAVES, SearchIndex};
+use mintmark_audit::search::{LEAVES_PER_SEGMENT, SearchIndex};
 use mintmark_audit::tail::CommittedLeaves;
 use mintmark_consensus::store::leaves::LeafStore;
 use mintmark_runtime::Host;
@@ -67,7 +67,7 @@ async fn main() {
     let proven = lap("storing hashes for proofs", stored, count);
     keeping.abort();
 
-    let opened = SearchIndex::open_in(disk, leaves, folder.path(), SEGMENT_LEAVES).await;
+    let opened = SearchIndex::open_in(disk, leaves, folder.path(), LEAVES_PER_SEGMENT).await;
     let (index, keeper) = opened.unwrap();
     let keeping = tokio::spawn(keeper.run(CancellationToken::new()));
     // It answers once it has them all.

@@ -19,7 +19,7 @@ use benches::sample_log::{
 };
 use benches::table::{format_ms, percentile, print_row};
 use futures_util::TryStreamExt as _;
-use mintmark_audit::search::{SEGMENT_LEAVES, SearchIndex};
+use mintmark_audit::search::{LEAVES_PER_SEGMENT, SearchIndex};
 use mintmark_audit::tail::CommittedLeaves;
 use mintmark_consensus::store::leaves::LeafStore;
 use mintmark_proto::mintmark::audit::v1::SearchRequest;
@@ -101,7 +101,7 @@ async fn open(
 ) -> (SearchIndex, JoinHandle<()>) {
     let root = [0; 32];
     let leaves: Arc<dyn CommittedLeaves> = Arc::new(SampleLeafStore { store, root });
-    let opened = SearchIndex::open_in(Arc::clone(disk), leaves, folder, SEGMENT_LEAVES).await;
+    let opened = SearchIndex::open_in(Arc::clone(disk), leaves, folder, LEAVES_PER_SEGMENT).await;
     let (index, keeper) = opened.unwrap();
     let keeping = tokio::spawn(keeper.run(CancellationToken::new()));
     // It answers once it has them all.

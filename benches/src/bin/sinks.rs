@@ -108,7 +108,7 @@ async fn main() {
 }
 
 fn remote(host: &Host, data: &Path, name: &str, receiver: Box<dyn RecordReceiver>) -> RemoteSink {
-    let refused = SinkMetrics::default().refused(name);
+    let refused = SinkMetrics::default().placeholder_counter(name);
     let disk = Arc::clone(&host.disk);
     let (view, clock) = (SinkView::default(), Arc::clone(&host.clock));
     RemoteSink::new(name.to_owned(), receiver, view, disk, data, clock, refused)

@@ -21,7 +21,7 @@ use crate::example::KnownKeyAttestor;
 use crate::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
 /// Damaged pieces of evidence that are tried.
-const DAMAGED: usize = 60;
+const DAMAGED_EVIDENCE_TRIALS: usize = 60;
 
 /// A node that answers challenges in one way.
 pub struct AnsweringNode<'a>(pub &'a (dyn Fn(&[u8]) -> Vec<u8> + Sync));
@@ -106,7 +106,7 @@ fn damaged(payload: &[u8]) -> Vec<Vec<u8>> {
     let entropy = SeededEntropy::new(1);
     let below = |end: usize| usize::try_from(draw_u64(&entropy) % end.max(1) as u64).unwrap();
     let mut all = vec![Vec::new(), vec![0xff; 64 * 1024], b"{}".to_vec()];
-    while all.len() < DAMAGED {
+    while all.len() < DAMAGED_EVIDENCE_TRIALS {
         let mut copy = payload.to_vec();
         let at = below(copy.len());
         match below(4) {
@@ -122,7 +122,7 @@ fn damaged(payload: &[u8]) -> Vec<Vec<u8>> {
 
 /// An attestor that knows the node `web-1`, and that node's key.
 #[must_use]
-pub fn known_key() -> (impl NodeAttestor, SigningKey) {
+pub fn known_key_attestor() -> (impl NodeAttestor, SigningKey) {
     let key = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
     let attestor = KnownKeyAttestor {
         keys: [("web-1".to_owned(), key.spki_der().to_vec())].into(),

@@ -19,7 +19,7 @@ const METHOD: &str = "known_key";
 pub struct KnownKeyAttestor {
     /// The public key of each node, by its name.
     pub keys: BTreeMap<String, Vec<u8>>,
-    /// The agents' paths, such as `/known_key/{{ .Name }}`.
+    /// The agents' paths, such as `/known_key_attestor/{{ .Name }}`.
     pub path: AgentPathTemplate,
     /// Draws the challenges.
     pub entropy: Arc<dyn Entropy>,
@@ -59,7 +59,7 @@ impl NodeAttestor for KnownKeyAttestor {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use crate::conformance::{ValidEvidence, answer, check_attestor, known_key};
+    use crate::conformance::{ValidEvidence, answer, check_attestor, known_key_attestor};
 
     #[test]
     fn the_page_about_extending_shows_the_example() {
@@ -74,7 +74,7 @@ mod tests {
 
     #[tokio::test]
     async fn it_conforms() {
-        let (attestor, key) = known_key();
+        let (attestor, key) = known_key_attestor();
         let good = ValidEvidence {
             payload: b"web-1".to_vec(),
             answer: &|nonce| answer(&key, nonce),

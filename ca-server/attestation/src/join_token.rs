@@ -48,12 +48,12 @@ pub fn token_sha256(token: &[u8]) -> [u8; 32] {
 }
 
 /// Shorter ones, which an operator made up, may be guessed.
-const UNGUESSABLE_MIN: usize = 32;
+const UNGUESSABLE_LENGTH_MIN: usize = 32;
 
 /// The same for what may be something else, and only if nobody comes upon it by guessing.
 #[must_use]
 pub fn hash_if_join_token(payload: &[u8]) -> Option<[u8; 32]> {
-    let lengths = UNGUESSABLE_MIN..=TOKEN_MAX;
+    let lengths = UNGUESSABLE_LENGTH_MIN..=TOKEN_MAX;
     lengths
         .contains(&payload.len())
         .then(|| token_sha256(payload))

@@ -34,9 +34,9 @@ use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verifie
 /// The name of this kind, SPIRE's.
 pub const METHOD: &str = "k8s_psat";
 /// Nodes of one cluster whose tokens are reviewed at a time; others wait for their turn.
-const AT_ONCE: usize = 32;
+const CONCURRENT_REVIEWS_MAX: usize = 32;
 /// The same of those at one address, so that whoever sends rubbish from there leaves places for others.
-const AT_ONCE_FROM: usize = AT_ONCE / 2;
+const REVIEWS_PER_ADDRESS_MAX: usize = CONCURRENT_REVIEWS_MAX / 2;
 /// For everything that one attestation asks an API, and for the wait before. An agent gives a call up after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of a token; those of Kubernetes have about 1,200.
@@ -119,9 +119,9 @@ impl KubernetesCluster {
         &self,
         trust_domain: &TrustDomain,
         token: &str,
-        neighbourhood: &str,
+        source_address: &str,
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
-        let _place = self.review_slots.acquire(neighbourhood).await;
+        let _place = self.review_slots.acquire(source_address).await;
         let answers = self.ask(token).await?;
         self.settings.verify_answers(trust_domain, token, &answers)
     }
@@ -162,7 +162,7 @@ impl KubernetesCluster {
             }
             let cause = explain_refused_token(token, audiences, self.clock.now());
             let problem = format!("the token is not accepted; {cause}");
-            return Err(self.settings.refusal(&problem));
+            return Err(self.settings.refusal_error(&problem));
         }
         Ok(review)
     }
@@ -175,7 +175,7 @@ impl KubernetesCluster {
         self.api.get(path).await.map_err(|error| {
             if error.is_missing() {
                 let problem = format!("{what} of the token does not exist any more");
-                self.settings.refusal(&problem)
+                self.settings.refusal_error(&problem)
             } else {
                 self.unasked(&error)
             }

@@ -49,7 +49,7 @@ pub trait NodeAttestor: Send + Sync + Debug {
     fn method(&self) -> &'static str;
 
     /// How long after an attestation an agent may get SVIDs by its key alone, because nobody can confirm its evidence.
-    fn renewal_by_key_max(&self) -> Duration {
+    fn max_time_without_reattestation(&self) -> Duration {
         UNCONFIRMED_RENEWAL_MAX
     }
 

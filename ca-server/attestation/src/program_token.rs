@@ -57,7 +57,7 @@ pub enum ProgramTokenError {
 impl ProgramTokenError {
     /// Whether the keys of the issuer are missing, which says nothing of the token.
     #[must_use]
-    pub const fn is_for_lack_of_keys(&self) -> bool {
+    pub const fn is_issuer_keys_unavailable(&self) -> bool {
         matches!(self, Self::Issuer(_) | Self::Keys { .. })
     }
 }
@@ -135,7 +135,7 @@ impl ProgramTokenVerifier {
         now: Timestamp,
     ) -> Result<IdToken, ProgramTokenError> {
         let provider = self.provider(&issuer.url);
-        let known = provider.known(&issuer.url).await?;
+        let known = provider.cached_metadata(&issuer.url).await?;
         match verify(token, &known.keys, issuer, now) {
             // It may have new keys.
             Err(IdTokenError::UnknownKey { .. } | IdTokenError::Signature) => {
@@ -172,7 +172,7 @@ fn verify(
     issuer: &TokenIssuer,
     now: Timestamp,
 ) -> Result<IdToken, IdTokenError> {
-    IdToken::verify_of_program(token, keys, &issuer.url, &issuer.audience, now)
+    IdToken::verify_machine_token(token, keys, &issuer.url, &issuer.audience, now)
 }
 
 fn refused(issuer: &TokenIssuer, source: IdTokenError) -> ProgramTokenError {

@@ -77,9 +77,9 @@ impl Attestors {
     /// How long after an attestation by this method an agent may get SVIDs by its key alone. Nobody whose method was taken
     /// out of the configuration may.
     #[must_use]
-    pub fn renewal_by_key_max(&self, method: &str) -> Duration {
+    pub fn max_time_without_reattestation(&self, method: &str) -> Duration {
         self.get(method)
-            .map_or(Duration::ZERO, NodeAttestor::renewal_by_key_max)
+            .map_or(Duration::ZERO, NodeAttestor::max_time_without_reattestation)
     }
 
     /// The attestor of this method.

@@ -28,7 +28,7 @@ use mintmark_identity::svid::x509::{Certificate, Usage};
 use mintmark_identity::tls::ClusterTrustSource;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::x509pop::{
-    METHOD, PossessedKey, PossessionError, certificate_selector, read_payload,
+    METHOD, PossessionError, X509PopPublicKey, certificate_selector, read_payload,
 };
 use mintmark_runtime::host::Host;
 use mintmark_runtime::{error_text, request_log};
@@ -63,7 +63,7 @@ pub enum NodeAuthorities {
 
 /// Whose certificate was shown. It is no evidence before the node has shown the key as well.
 #[derive(Debug)]
-pub struct ShownCertificate {
+pub struct UnprovenCertificate {
     pub agent_id: SpiffeId,
     pub selectors: Selectors,
     spki: Vec<u8>,
@@ -76,7 +76,7 @@ impl NodeAttestor for X509PopAttestor {
     }
 
     /// This server verifies all of the evidence by itself, so there is nobody whose silence could excuse an agent.
-    fn renewal_by_key_max(&self) -> Duration {
+    fn max_time_without_reattestation(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -92,12 +92,12 @@ impl NodeAttestor for X509PopAttestor {
         let now = self.host.clock.now();
         let settings = &self.settings;
         let shown = settings.verify_chain(trust_domain, &chain, &authorities, now)?;
-        let key = PossessedKey::from_spki(&shown.spki).map_err(refused_key)?;
+        let key = X509PopPublicKey::from_spki(&shown.spki).map_err(refused_key)?;
         let nonce = draw_bytes(&*self.host.entropy);
         let challenge = key.challenge(&nonce).map_err(refused_key)?;
         let answer = node.challenge(challenge).await?;
         let signature = key.verify_answer(&nonce, &answer).map_err(refused_key)?;
-        let ShownCertificate {
+        let UnprovenCertificate {
             agent_id,
             selectors,
             ..
@@ -151,7 +151,7 @@ impl X509PopSettings {
         chain: &[CertificateDer<'_>],
         authorities: &NodeAuthorities,
         now: Timestamp,
-    ) -> Result<ShownCertificate, AttestationError> {
+    ) -> Result<UnprovenCertificate, AttestationError> {
         check_size(chain)?;
         match (&self.trusted, authorities) {
             (TrustedNodes::External { path, .. }, NodeAuthorities::External(listed)) => {
@@ -245,7 +245,7 @@ fn shown(
     trust_domain: &TrustDomain,
     agent_id: SpiffeId,
     verified: &ForeignCertificate<'_>,
-) -> Result<ShownCertificate, AttestationError> {
+) -> Result<UnprovenCertificate, AttestationError> {
     let Certificate { parts, content } = &verified.certificate;
     let mut selectors = Selectors::new();
     if let Some(name) = common_name(parts.tbs.subject).filter(|name| !name.is_empty()) {
@@ -271,7 +271,7 @@ fn shown(
     }
     let certificate = certificate_selector(parts.tbs.der);
     selectors.insert(certificate.map_err(|error| refused(&error.to_string()))?);
-    Ok(ShownCertificate {
+    Ok(UnprovenCertificate {
         agent_id,
         selectors,
         spki: parts.tbs.spki.to_vec(),

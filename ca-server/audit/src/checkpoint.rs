@@ -21,10 +21,10 @@ use thiserror::Error;
 use tokio::time::Instant;
 
 /// The shortest time between two checkpoints.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// How long there must have been no checkpoint before another server than the leader signs one: the leader may be
 /// sealed.
-const PATIENCE: Duration = Duration::from_secs(15);
+const FOLLOWER_SIGNING_DELAY: Duration = Duration::from_secs(15);
 
 /// Why no checkpoint was signed.
 #[derive(Debug, Error)]
@@ -73,7 +73,11 @@ pub fn start_signing_checkpoints(
     keyring: Arc<Keyring>,
     tasks: &Tasks,
 ) {
-    let schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), tasks.cancellation_token());
+    let schedule = PeriodicSchedule::new(
+        CHECKPOINT_INTERVAL_MIN,
+        LoopWaker::new(),
+        tasks.cancellation_token(),
+    );
     tasks.spawn(
         "checkpoints",
         run(host.clone(), consensus, keyring, schedule),
@@ -94,7 +98,7 @@ async fn run(
             continue;
         };
         let since = *due_since.get_or_insert_with(Instant::now);
-        if consensus.role() != RaftRole::Leader && since.elapsed() < PATIENCE {
+        if consensus.role() != RaftRole::Leader && since.elapsed() < FOLLOWER_SIGNING_DELAY {
             continue;
         }
         match sign(&host, &consensus, &keyring, draft).await {

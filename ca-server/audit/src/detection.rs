@@ -20,7 +20,7 @@ pub mod rule;
 use self::rule::{DetectionRule, Threshold, field_text};
 
 /// After a finding, a rule is silent about the same party for this long.
-pub const SILENT_FOR: Duration = Duration::from_hours(1);
+pub const FINDING_COOLDOWN: Duration = Duration::from_hours(1);
 /// Parties that one rule counts for at the same time.
 const PARTIES_MAX: usize = 50_000;
 
@@ -38,15 +38,15 @@ pub struct Finding {
     pub party: String,
     /// Whether the rule asks to keep this operator out for an hour.
     #[serde(skip)]
-    pub withholds_access: bool,
+    pub locks_out_operator: bool,
 }
 
 /// Rules that look at a log.
 #[derive(Debug, Clone)]
-pub struct Detector(Vec<WatchingRule>);
+pub struct Detector(Vec<RuleState>);
 
 #[derive(Debug, Clone)]
-struct WatchingRule {
+struct RuleState {
     rule: DetectionRule,
     /// What was seen of each party, as long as it counts.
     seen: BTreeMap<String, SeenEvents>,
@@ -62,7 +62,7 @@ impl Detector {
     /// Nothing seen yet.
     #[must_use]
     pub fn new(rules: Vec<DetectionRule>) -> Self {
-        let watching = rules.into_iter().map(|rule| WatchingRule {
+        let watching = rules.into_iter().map(|rule| RuleState {
             rule,
             seen: BTreeMap::new(),
             found: BTreeMap::new(),
@@ -72,7 +72,7 @@ impl Detector {
 
     /// How long before a leaf a rule may have to look.
     #[must_use]
-    pub fn memory(&self) -> Duration {
+    pub fn longest_lookback(&self) -> Duration {
         let spans = self.0.iter().filter_map(|one| one.rule.threshold.as_ref());
         spans.map(|one| one.within).max().unwrap_or_default()
     }
@@ -94,14 +94,14 @@ impl Detector {
                 time: time.to_owned(),
                 leaf: event.get("index").and_then(Value::as_u64).unwrap_or(0),
                 party,
-                withholds_access: one.rule.withholds_access,
+                locks_out_operator: one.rule.locks_out_operator,
             })
         });
         found.collect()
     }
 }
 
-impl WatchingRule {
+impl RuleState {
     /// The party that the rule has found something about.
     fn observe(&mut self, at: Timestamp, event: &Value) -> Option<String> {
         if !self.rule.matches(event) {
@@ -109,7 +109,7 @@ impl WatchingRule {
         }
         let named = self.rule.party.iter().map(|field| field_text(event, field));
         let party = named.flatten().collect::<Vec<_>>().join(" ");
-        let is_silent = |last: &Timestamp| at < last.saturating_add(SILENT_FOR);
+        let is_silent = |last: &Timestamp| at < last.saturating_add(FINDING_COOLDOWN);
         if self.found.get(&party).is_some_and(is_silent) {
             return None;
         }

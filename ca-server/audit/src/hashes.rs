@@ -24,7 +24,7 @@ use mintmark_consensus::store::erased::stored_hash;
 use mintmark_consensus::store::record::RecordDamage;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_tlog::checked_tiles::{TileFailure, TileNodes, TileReader};
+use mintmark_tlog::checked_tiles::{TileNodes, TileReadError, TileReader};
 use mintmark_tlog::proof::ProofError;
 use mintmark_tlog::tile::{TILE_HEIGHT, TILE_WIDTH, decode_hashes, encode_hashes};
 use mintmark_tlog::{Frontier, Hash, consistency_proof, inclusion_proof, root_at};
@@ -358,7 +358,7 @@ impl TreeEdge {
 struct Tiles(RecordReader);
 
 impl TileReader for Tiles {
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileFailure> {
+    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
         Ok(read_tile(&self.0, level, number)?)
     }
 }

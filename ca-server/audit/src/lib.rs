@@ -39,7 +39,7 @@ use mintmark_state::{FORMAT_AUDIT_ERASURE, State};
 use self::disk_usage::LogDiskUsage;
 use self::hashes::{HashRecorder, HashStore};
 use self::retention::RetentionJob;
-use self::search::{SEGMENT_LEAVES, SearchIndex};
+use self::search::{LEAVES_PER_SEGMENT, SearchIndex};
 use self::sink::coordinator::SinkCoordinator;
 use self::sink::{AuditSink, DeliveryProgress, SinkMetrics, SinkProblems, SinkTask};
 use self::tail::{CommittedLeaves, LogReader};
@@ -75,7 +75,7 @@ impl AuditLog {
             Arc::clone(&host.disk),
             Arc::clone(&leaves),
             folder,
-            SEGMENT_LEAVES,
+            LEAVES_PER_SEGMENT,
         )
         .await?;
         tasks.spawn("audit search", keeper.run(tasks.cancellation_token()));
@@ -100,7 +100,7 @@ impl AuditLog {
     ) {
         let leaves = Arc::clone(&self.leaves);
         let task = SinkTask::new(leaves, sink, Arc::clone(&host.entropy), metrics);
-        let mut task = task.with_job_failures(&self.sink_problems);
+        let mut task = task.with_problem_reporting(&self.sink_problems);
         if let Some(relay) = sink_coordinator {
             task = task.with_coordinator(relay);
         }

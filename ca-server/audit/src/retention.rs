@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mintmark_consensus::Consensus;
-use mintmark_consensus::store::erased::erase_text;
+use mintmark_consensus::store::erased::erase_leaf_content;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::state::v1::Settings;
 use mintmark_runtime::disk::{Disk, MODE_SECRET};
@@ -34,9 +34,9 @@ use super::tail::{
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How many rounds to wait before the log says that another server holds it up. A server that starts needs a moment
 /// to say what it has.
-const ROUNDS_WAITED: u32 = 30;
+const BLOCKED_ROUNDS_BEFORE_LOGGING: u32 = 30;
 /// Pause between two chunks, for whoever else needs the disk.
-const BREATH: Duration = Duration::from_millis(20);
+const CHUNK_PAUSE: Duration = Duration::from_millis(20);
 const PROGRESS_FILE: &str = "erased.json";
 
 /// What a leaf is about, as far as its time is concerned.
@@ -156,7 +156,7 @@ impl RetentionJob {
                         true => rounds_waited.saturating_add(1),
                         false => 0,
                     };
-                    if rounds_waited == ROUNDS_WAITED {
+                    if rounds_waited == BLOCKED_ROUNDS_BEFORE_LOGGING {
                         tracing::warn!(
                             first = needed,
                             server = by,
@@ -219,7 +219,7 @@ impl RetentionJob {
                 let leaf = Leaf::decode(&**stored).ok()?;
                 let is_over = LeafClass::from_leaf(&leaf) == class && leaf.time_ms < over;
                 is_over
-                    .then(|| erase_text(stored))?
+                    .then(|| erase_leaf_content(stored))?
                     .map(|left| (index, Bytes::from(left)))
             });
             let left: Vec<(u64, Bytes)> = left.collect();
@@ -235,7 +235,7 @@ impl RetentionJob {
             next = next.saturating_add(read.len() as u64);
             progress.next.insert(class, next);
             self.note(&progress)?;
-            tokio::time::sleep(BREATH).await;
+            tokio::time::sleep(CHUNK_PAUSE).await;
         }
         if let Some(first) = progress.still_indexed.remove(&class) {
             // Searches must no longer find erased words, so the index of these leaves is made again.

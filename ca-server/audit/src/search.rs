@@ -42,19 +42,19 @@ mod segment;
 mod terms;
 
 /// Leaves in a segment: as many as two bytes count.
-pub const SEGMENT_LEAVES: u32 = 1 << 16;
+pub const LEAVES_PER_SEGMENT: u32 = 1 << 16;
 /// Pause between looks at a log that grows.
 const LINGER: Duration = Duration::from_millis(20);
 /// How long a server that restarts may take to replay its log.
-const REPLAYING_MAX: Duration = Duration::from_secs(300);
+const REPLAY_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Pause before absent leaves are asked for again, or the disk is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a query waits for the leaves of the last moment.
-const CATCHING_UP_MAX: Duration = Duration::from_secs(3);
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Leaves between two candidates that are read along, rather than reading twice.
 const GAP_MAX: u64 = 16;
 /// If at most one leaf in this many is left, reading them is faster than reading the postings of another term.
-const FEW: u32 = 1024;
+const SPARSE_CANDIDATE_RATIO: u32 = 1024;
 /// Reads of one query at a time.
 const READS_MAX: usize = 4;
 
@@ -192,7 +192,7 @@ impl SearchIndex {
         let size = self.leaves.head().size;
         let mut sizes = self.size.subscribe();
         let reached = sizes.wait_for(|indexed| *indexed >= size);
-        match tokio::time::timeout(CATCHING_UP_MAX, reached).await {
+        match tokio::time::timeout(CATCH_UP_WAIT_MAX, reached).await {
             // The sender is `self`.
             Ok(_) => Ok(size),
             Err(_) => Err(SearchError::NotReady {
@@ -276,7 +276,7 @@ impl SearchIndex {
                 Some(left) => left.intersection(&with).copied().collect(),
                 None => with,
             };
-            let is_few = both.len() <= (self.width / FEW) as usize;
+            let is_few = both.len() <= (self.width / SPARSE_CANDIDATE_RATIO) as usize;
             left = Some(both);
             if is_few {
                 break;
@@ -521,7 +521,7 @@ impl IndexUpdater {
         let last = known.saturating_sub(1);
         // A server that restarts is behind until it has replayed its log.
         let replayed =
-            tokio::time::timeout(REPLAYING_MAX, self.index.leaves.wait_for_growth(last)).await;
+            tokio::time::timeout(REPLAY_WAIT_MAX, self.index.leaves.wait_for_growth(last)).await;
         let is_ours = last_indexed_leaf.width == self.index.width && replayed.is_ok() && {
             let read = read_when_stored(&*self.index.leaves, last, known, CHUNK_BYTES_MAX).await?;
             read.first()

@@ -58,7 +58,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How often a sink may try again to pass on what still waits in it.
 const RETRY_PERIOD: Duration = Duration::from_secs(2 * 60);
 /// How often a server that does not send notes how far the others are. Each note costs a sync of the disk.
-const NOTE_PERIOD: Duration = Duration::from_secs(10);
+const PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A leaf as a sink gets it.
 #[derive(Debug)]
@@ -135,7 +135,7 @@ pub struct SinkPosition {
     /// The last one that it has, as far as it can tell.
     pub last: Option<LastLeaf>,
     /// True if that is of the log that this one began as, before a restore: they may have parted before it.
-    pub is_earlier: bool,
+    pub is_from_earlier_log: bool,
 }
 
 /// What tells a leaf from the same place of another log.
@@ -218,7 +218,7 @@ impl SinkMetrics {
 
     /// Counts the leaves for which the sink of this name was sent placeholders.
     #[must_use]
-    pub fn refused(&self, sink: &str) -> Counter {
+    pub fn placeholder_counter(&self, sink: &str) -> Counter {
         let sink = sink.to_owned();
         self.refused_counter
             .get_or_create_owned(&SinkLabel { sink })
@@ -323,7 +323,7 @@ impl SinkTask {
 
     /// The same, and operators hear of it when the sink fails.
     #[must_use]
-    pub fn with_job_failures(self, problems: &SinkProblems) -> Self {
+    pub fn with_problem_reporting(self, problems: &SinkProblems) -> Self {
         let problems = problems.clone();
         Self { problems, ..self }
     }
@@ -388,7 +388,7 @@ impl SinkTask {
         let mut next = resumption.next;
         self.reached(next);
         // The cluster was restored since. A sink that has leaves which this log lacks gets the whole log.
-        if resumption.is_earlier {
+        if resumption.is_from_earlier_log {
             if !self.has_last(&resumption).await? {
                 next = 0;
                 self.reached(next);
@@ -413,7 +413,8 @@ impl SinkTask {
                         return Ok(SinkPause::Ending);
                     }
                     self.show_lag().await;
-                    let waiting = tokio::time::timeout(NOTE_PERIOD, relay.wait_until_sender());
+                    let waiting =
+                        tokio::time::timeout(PROGRESS_SAVE_INTERVAL, relay.wait_until_sender());
                     let _ = ending.run_until_cancelled(waiting).await;
                     continue;
                 }

@@ -27,7 +27,7 @@ const READS_MAX: usize = 8;
 /// For what never changes: a year, which is for ever to a cache.
 const IMMUTABLE: &str = "public, max-age=31536000, immutable";
 /// For the checkpoint. There is a new one each second at the most.
-const BRIEF: &str = "public, max-age=1";
+const CACHE_BRIEFLY: &str = "public, max-age=1";
 const BYTES: &str = "application/octet-stream";
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -118,7 +118,7 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
     match resource {
         LogResource::Checkpoint => {
             let last = web.log.checkpoint().ok_or(WebLogError::NoCheckpoint)?;
-            Ok(answer(StatusCode::OK, TEXT, BRIEF, last.note))
+            Ok(answer(StatusCode::OK, TEXT, CACHE_BRIEFLY, last.note))
         }
         LogResource::Tile(id) => {
             if id.level == TileLevel::Entries && web.shown != AuditTiles::Everything {

@@ -31,13 +31,13 @@ use super::hashes::HashStore;
 use super::published::HASH_WAIT_MAX;
 
 /// How often the job looks.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two questions. Witnesses may serve many logs.
-const PACE: Duration = Duration::from_secs(5);
+const REQUEST_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// How often a log that does not grow is cosigned again, to show that the witnesses are still there.
-const REFRESH_MAX: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Whoever has not answered by then is missing.
-const ROUND_MAX: Duration = Duration::from_secs(10);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn start_cosigning(host: &Host, consensus: Consensus, hashes: HashStore, tasks: &Tasks) {
     let job = CosigningJob {
@@ -48,7 +48,8 @@ pub fn start_cosigning(host: &Host, consensus: Consensus, hashes: HashStore, tas
         last_round: None,
         is_late: false,
     };
-    let schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), tasks.cancellation_token());
+    let schedule =
+        PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), tasks.cancellation_token());
     tasks.spawn("witnesses", job.run(schedule));
 }
 
@@ -104,13 +105,13 @@ impl WitnessSnapshot {
 
     /// How old a quorum's word may become while everything is well.
     fn refresh(&self) -> Duration {
-        (self.limit / 4).min(REFRESH_MAX)
+        (self.limit / 4).min(REFRESH_INTERVAL_MAX)
     }
 
     fn is_due(&self, since: Duration) -> bool {
         let is_missing = self.missing_for > self.refresh();
         let pause = match self.has_grown || is_missing {
-            true => PACE.min(self.refresh()),
+            true => REQUEST_INTERVAL_MIN.min(self.refresh()),
             false => self.refresh(),
         };
         since >= pause
@@ -207,7 +208,7 @@ impl CosigningJob {
         let asking = due.into_iter().map(|witness| {
             let cosigning = self.cosign(witness, note.clone(), round);
             async move {
-                let answer = tokio::time::timeout(ROUND_MAX, cosigning).await;
+                let answer = tokio::time::timeout(ROUND_TIMEOUT, cosigning).await;
                 (witness, answer.unwrap_or(Err(CosignError::TimedOut)))
             }
         });
@@ -249,7 +250,7 @@ impl CosigningJob {
     fn failed(&mut self, witness: &PolicyWitness, problem: String, patience: Duration) {
         let key = witness.key.to_string();
         let failing = self.asked.entry(key).or_insert_with(|| FailingWitness {
-            backoff: Backoff::new(PACE, patience.max(PACE)),
+            backoff: Backoff::new(REQUEST_INTERVAL_MIN, patience.max(REQUEST_INTERVAL_MIN)),
             due: Instant::now(),
             problem: String::new(),
         });

@@ -23,7 +23,7 @@ pub const SIGHTING_QUERY_MAX: usize = 500;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What this server itself knows of agents.
-pub trait SeenAgents: Send + Sync + std::fmt::Debug {
+pub trait AgentSightingSource: Send + Sync + std::fmt::Debug {
     /// Of these agents, those that it has seen.
     fn sightings(&self, agents: &[String]) -> Vec<AgentSight>;
 }
@@ -34,7 +34,7 @@ pub struct AgentSightings {
     pub peers: PeerClients,
     pub status: StatusWatch,
     /// Set once the server has streams.
-    pub own_sightings: Arc<OnceLock<Arc<dyn SeenAgents>>>,
+    pub own_sightings: Arc<OnceLock<Arc<dyn AgentSightingSource>>>,
 }
 
 impl AgentSightings {
@@ -59,7 +59,10 @@ impl AgentSightings {
     }
 
     /// What all members have seen, and those that do not say.
-    pub async fn sightings_of_all(&self, agents: &[String]) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
+    pub async fn collect_from_members(
+        &self,
+        agents: &[String],
+    ) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
         let (own, status) = (self.peers.sessions().own().node_id, self.status.get());
         let others = status.members.keys().filter(|node| **node != own);
         let asked = others.filter_map(|node| status.remote(*node));

@@ -35,9 +35,9 @@ pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Time for a call, and again for each message of the answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is looked whether something is missing, and the pause after a failure.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Damaged leaves that are looked for at once.
-const DAMAGE_MAX: u32 = 1000;
+const DAMAGED_LEAVES_MAX: u32 = 1000;
 /// Leaves that are hashed between two reads.
 const HASH_BYTES: usize = 1024 * 1024;
 
@@ -91,7 +91,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
                 None => return,
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_PERIOD) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = self.stop.cancelled() => return,
                 // A new snapshot shows as a change of position; changes while something
                 // is missing are no reason to ask the failing member again.
@@ -119,7 +119,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
 
     /// Asks one member after the other, until nothing is missing. Returns what still is.
     async fn fill(&self, turn: usize) -> Option<MissingLeaves> {
-        let is_late = self.lost.is_late();
+        let is_overdue = self.lost.is_overdue();
         let members = self.members(turn);
         let first_missing = || self.leaves().first_missing().map(|(start, _)| start);
         let mut lacking = Vec::new();
@@ -142,7 +142,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let (start, end) = self.leaves().first_missing()?;
         let has_answered =
             |member: &&RemoteMember| lacking.iter().any(|(node, _)| *node == member.node);
-        let silent = members.iter().filter(|member| !has_answered(member));
+        let unreachable_members = members.iter().filter(|member| !has_answered(member));
         let status = self.status.get();
         Some(MissingLeaves {
             // Of those after it, the others have said nothing.
@@ -150,12 +150,14 @@ impl<S: ReplicatedState> LeafBackfill<S> {
                 true => start..end,
                 false => start..start.saturating_add(1),
             },
-            silent: silent.map(|member| member.address.clone()).collect(),
+            unreachable_members: unreachable_members
+                .map(|member| member.address.clone())
+                .collect(),
             // Not certain if some were asked only for an earlier leaf, or only for verified copies, or are not
             // members yet and were not asked.
-            is_certain: is_late
-                && status.is_settled
-                && !status.joint
+            is_certain: is_overdue
+                && status.is_membership_applied
+                && !status.is_joint_consensus
                 && lacking.iter().all(|(_, leaf)| *leaf == Some(start)),
         })
     }
@@ -202,7 +204,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             start,
             limit,
             // Two members may each lack what the other one could not verify without it.
-            unverified: self.lost.is_late(),
+            unverified: self.lost.is_overdue(),
         };
         let mut answer = self
             .peers
@@ -269,7 +271,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         self.leaves().accept_fetched(size).await?;
         tracing::info!(size, "all audit leaves are here");
         if let Some(lost) = lost {
-            self.lost.announce(lost);
+            self.lost.report_lost(lost);
         }
         Ok(())
     }
@@ -277,11 +279,11 @@ impl<S: ReplicatedState> LeafBackfill<S> {
     /// Reads on after a damaged leaf, so that what else is damaged is fetched before all is hashed again.
     async fn find_damage(&self, start: u64, size: u64) {
         let (mut next, mut found) = (start, 0);
-        while next < size && found < DAMAGE_MAX {
+        while next < size && found < DAMAGED_LEAVES_MAX {
             match self.leaves().read_raw(next, size, HASH_BYTES).await {
                 Ok(leaves) => next = next.saturating_add(leaves.len() as u64),
                 Err(_) => {
-                    let Some(damaged) = self.leaves().missing_from(next) else {
+                    let Some(damaged) = self.leaves().first_missing_from(next) else {
                         return;
                     };
                     next = damaged.saturating_add(1);

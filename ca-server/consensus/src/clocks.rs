@@ -21,13 +21,13 @@ use super::type_config::NodeId;
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 /// How near it has to come again, and for how long, before it takes part once more: a clock that
 /// hovers at the bound would otherwise come and go with every reading.
-const SKEW_RECOVERED: Duration = Duration::from_secs(4);
+const RECOVERED_SKEW_MAX: Duration = Duration::from_secs(4);
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// How long a reading counts. Quartz drifts by 100 ppm: 0.06 s in this time. Readings of a server that has ended
 /// still count, so that the two that are left of three know which of them is wrong.
 const READING_AGE_MAX: Duration = Duration::from_secs(600);
 /// A worse reading does not replace a better one that is younger than this.
-const READING_FRESH: Duration = Duration::from_secs(5);
+const FRESH_READING_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// What is known of this server's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -179,7 +179,7 @@ impl MemberClocks {
         };
         let mut inner = self.lock();
         let keeps = inner.readings.get(&node).is_some_and(|known| {
-            let fresh = now.since(known.at) < READING_FRESH;
+            let fresh = now.since(known.at) < FRESH_READING_AGE_MAX;
             fresh && known.error < error && known.contains(&reading)
         });
         if !keeps {
@@ -190,7 +190,7 @@ impl MemberClocks {
     }
 
     /// Every member was asked, and answered or did not.
-    pub fn record_round(&self) {
+    pub fn record_round_finished(&self) {
         self.lock().asked_all = true;
         self.check();
     }
@@ -316,7 +316,7 @@ impl Inner {
             self.skewed = Some(offset);
         } else if self.skewed.is_some() {
             self.skewed = Some(offset);
-            if offset.distance() > SKEW_RECOVERED {
+            if offset.distance() > RECOVERED_SKEW_MAX {
                 self.near_since = None;
             } else {
                 let since = *self.near_since.get_or_insert(now);

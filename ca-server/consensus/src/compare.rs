@@ -29,9 +29,9 @@ use super::status::{RaftStatus, StatusWatch};
 use super::type_config::{NodeId, Raft};
 
 /// How often every member is asked.
-const PERIOD: Duration = Duration::from_secs(1);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while this clock is not known: elections wait for it.
-const PERIOD_UNKNOWN: Duration = Duration::from_millis(100);
+const UNKNOWN_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest that an answer may take; half of it is the greatest error of a clock's reading.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -61,11 +61,11 @@ impl MemberComparison {
                 () = self.stop.cancelled() => return,
             }
             if !now.voters.is_empty() {
-                self.clocks.record_round();
+                self.clocks.record_round_finished();
             }
             let period = match self.clocks.check() {
-                ClockState::Unknown => PERIOD_UNKNOWN,
-                ClockState::Good(_) | ClockState::Skewed(_) => PERIOD,
+                ClockState::Unknown => UNKNOWN_CLOCK_INTERVAL,
+                ClockState::Good(_) | ClockState::Skewed(_) => COMPARE_INTERVAL,
             };
             self.digests.stop_if_diverged();
             let changed = status
@@ -124,7 +124,7 @@ impl MemberComparison {
                 self.digests.record_member_digests(member.node, &marks);
                 self.formats.record_format(member.node, answer.format);
                 self.needed_leaves
-                    .record_need(member.node, answer.needs_leaves_from);
+                    .record_first_needed(member.node, answer.needs_leaves_from);
                 self.member_health.record_health(member.node, answer.health);
                 // Only the leader sends to shared sinks, so only it knows how far they are.
                 if leader == Some(member.node) {

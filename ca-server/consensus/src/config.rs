@@ -84,7 +84,7 @@ pub struct RaftConfig {
     pub snapshot_every: u64,
     /// Entries that stay in the log although a snapshot holds them, so that a member
     /// that was away for a moment needs no snapshot.
-    pub entries_kept: u64,
+    pub entries_kept_after_snapshot: u64,
     /// How long a proposal may take before its outcome is called unknown.
     pub propose_timeout: Duration,
     /// How long a read index may take.
@@ -108,7 +108,7 @@ impl RaftConfig {
             folder: folder.into(),
             timing: RaftTiming::default(),
             snapshot_every: 10_000,
-            entries_kept: 1_000,
+            entries_kept_after_snapshot: 1_000,
             propose_timeout: Duration::from_secs(5),
             read_timeout: Duration::from_secs(2),
         }
@@ -119,7 +119,7 @@ impl RaftConfig {
     pub fn with_snapshots_every(self, entries: u64) -> Self {
         Self {
             snapshot_every: entries,
-            entries_kept: entries / KEPT_PART,
+            entries_kept_after_snapshot: entries / RETAINED_ENTRIES_DIVISOR,
             ..self
         }
     }
@@ -131,7 +131,7 @@ impl RaftConfig {
     }
 
     /// The library's configuration.
-    pub(super) fn openraft(&self) -> Result<Arc<openraft::Config>, Box<ConfigError>> {
+    pub(super) fn to_openraft_config(&self) -> Result<Arc<openraft::Config>, Box<ConfigError>> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let config = openraft::Config {
             cluster_name: self.cluster_id.to_string(),
@@ -143,7 +143,7 @@ impl RaftConfig {
             max_payload_entries: ENTRIES_PER_MESSAGE,
             replication_lag_threshold: self.snapshot_every.saturating_mul(2),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            max_in_snapshot_log_to_keep: self.entries_kept,
+            max_in_snapshot_log_to_keep: self.entries_kept_after_snapshot,
             purge_batch_size: 1,
             // Not before the clock was compared; see `super::compare`.
             enable_elect: false,
@@ -155,6 +155,6 @@ impl RaftConfig {
 }
 
 /// Of the entries between two snapshots, the part that stays in the log.
-const KEPT_PART: u64 = 10;
+const RETAINED_ENTRIES_DIVISOR: u64 = 10;
 /// Entries of one message; bytes are bounded by the log store.
 const ENTRIES_PER_MESSAGE: u64 = 300;

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 
 pub use self::error::{BootstrapError, RaftFault, ReadIndexError};
-use super::agent_sightings::{AgentSightings, SeenAgents};
+use super::agent_sightings::{AgentSightingSource, AgentSightings};
 use super::auth::PeerAuth;
 use super::clocks::{ClockState, MemberClocks};
 use super::config::RaftConfig;
@@ -44,7 +44,7 @@ use super::membership::{MembershipChange, MembershipChanges, MembershipError};
 use super::needed_leaves::NeededLeaves;
 use super::peers::{MESSAGE_LEN_MAX, PeerClients};
 use super::presence::MemberPresence;
-use super::propose::{ProposeError, Proposed, Proposer};
+use super::propose::{AppliedProposal, ProposeError, Proposer};
 use super::quorum::QuorumTracker;
 use super::read_index::ReadIndex;
 use super::replicated_state::ReplicatedState;
@@ -147,13 +147,13 @@ impl<S: ReplicatedState> Consensus<S> {
         body: pb::command::Body,
         actor: pb::Actor,
         idempotency: Option<[u8; 16]>,
-    ) -> Result<Proposed, ProposeError> {
+    ) -> Result<AppliedProposal, ProposeError> {
         self.0.proposer.propose(body, actor, idempotency).await
     }
 
     /// Looks at the state between two commands. Keep it short: commands wait meanwhile.
-    pub fn read<R>(&self, look: impl FnOnce(&S) -> R) -> R {
-        self.0.machine.read(look)
+    pub fn read<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
+        self.0.machine.read(reader)
     }
 
     /// Where the state stands; changes after every applied command.
@@ -165,7 +165,7 @@ impl<S: ReplicatedState> Consensus<S> {
     /// How many snapshots of other members were installed since this process started.
     #[must_use]
     pub fn snapshots_installed(&self) -> u64 {
-        self.0.machine.watch_progress().borrow().installs
+        self.0.machine.watch_progress().borrow().snapshots_installed
     }
 
     /// Waits until the state here has everything that was acknowledged anywhere before
@@ -250,8 +250,8 @@ impl<S: ReplicatedState> Consensus<S> {
 
     /// Members whose state differs from this one's, though they applied the same log.
     #[must_use]
-    pub fn differing_members(&self) -> usize {
-        self.0.digests.differing_members()
+    pub fn diverged_member_count(&self) -> usize {
+        self.0.digests.diverged_member_count()
     }
 
     /// The newest format that every member and each of these servers understand; `None` while one of them
@@ -286,14 +286,14 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     /// Sets where other members learn which agents this server has seen. Only the first call counts.
-    pub fn share_seen_agents(&self, seen: Arc<dyn SeenAgents>) {
+    pub fn set_sighting_source(&self, seen: Arc<dyn AgentSightingSource>) {
         // A second call comes from the same server.
         let _ = self.0.agent_sightings.own_sightings.set(seen);
     }
 
     /// What the members have seen of these agents, and the members that do not say.
     pub async fn agent_sightings(&self, agents: &[String]) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
-        self.0.agent_sightings.sightings_of_all(agents).await
+        self.0.agent_sightings.collect_from_members(agents).await
     }
 
     /// What this member is at the moment.
@@ -412,7 +412,7 @@ impl<S: ReplicatedState> Consensus<S> {
 
     /// The library, to be told what a leader would tell it, and the log.
     #[cfg(test)]
-    pub(super) fn parts(&self) -> (&Raft, &LogStore) {
+    pub(super) fn raft_and_log(&self) -> (&Raft, &LogStore) {
         (&self.0.raft, &self.0.log)
     }
 
@@ -424,14 +424,14 @@ impl<S: ReplicatedState> Consensus<S> {
 
     /// Has this member take audit leaves up to `size` for missing, as a snapshot would.
     #[cfg(test)]
-    pub(super) fn miss_leaves(&self, size: u64) {
+    pub(super) fn mark_leaves_missing(&self, size: u64) {
         self.0.machine.leaves().extend_to(size);
     }
 
     /// Changes the state behind the log's back, as rotten memory would.
     #[cfg(test)]
-    pub(super) fn disturb(&self, change: impl FnOnce(&mut S)) {
-        self.0.machine.disturb(change);
+    pub(super) fn corrupt_state(&self, change: impl FnOnce(&mut S)) {
+        self.0.machine.corrupt_state(change);
     }
 
     /// The services of the peers' port.
@@ -454,8 +454,8 @@ impl<S: ReplicatedState> Consensus<S> {
             agent_sightings: inner.agent_sightings.clone(),
             proposer: inner.proposer.clone(),
             membership: inner.membership.clone(),
-            receiving: tokio::sync::Mutex::new(()),
-            lines: CallerLogLimiter::default(),
+            snapshot_lock: tokio::sync::Mutex::new(()),
+            log_limiter: CallerLogLimiter::default(),
         };
         let server = PeerServer::new(service)
             .max_decoding_message_size(MESSAGE_LEN_MAX)

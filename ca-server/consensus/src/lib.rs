@@ -50,7 +50,7 @@ pub mod store;
 mod type_config;
 mod waiters;
 
-pub use self::agent_sightings::{SIGHTING_QUERY_MAX, SeenAgents};
+pub use self::agent_sightings::{AgentSightingSource, SIGHTING_QUERY_MAX};
 pub use self::auth::PeerAuth;
 pub use self::clocks::{CLOCK_SKEW_MAX, ClockOffset, ClockState};
 pub use self::config::{ClusterId, RaftConfig, RaftTiming};
@@ -58,7 +58,7 @@ pub use self::consensus::{BootstrapError, Consensus, RaftFault, ReadIndexError};
 pub use self::lost_leaves::LeafHashes;
 pub use self::membership::MembershipError;
 pub use self::open::OpenError;
-pub use self::propose::{COMMAND_LEN_MAX, ProposeError, Proposed};
+pub use self::propose::{AppliedProposal, COMMAND_LEN_MAX, ProposeError};
 pub use self::replicated_state::{AppliedCommand, ReplicatedState};
 pub use self::salvage::{SalvagedMember, salvage_member};
 pub use self::sink_progress::SINKS_MAX;

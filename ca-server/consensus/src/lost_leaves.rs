@@ -19,13 +19,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::store::StoreError;
-use crate::store::erased::{lost_leaf, stored_hash};
+use crate::store::erased::{lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
 
 /// How long no member has to have a leaf before it is lost: a member that restarts may still find it in its log.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 /// Leaves that are replaced at once.
-const REPLACED_MAX: u64 = 4096;
+const REPLACE_BATCH_MAX: u64 = 4096;
 
 /// Hashes of leaves, recorded apart from them.
 #[async_trait]
@@ -40,7 +40,7 @@ pub struct MissingLeaves {
     /// Range of missing leaves.
     pub leaves: Range<u64>,
     /// Addresses of members that did not answer.
-    pub silent: Vec<String>,
+    pub unreachable_members: Vec<String>,
     /// Each of the others said that it has no copy at all of the first of these leaves, and there are no others.
     pub is_certain: bool,
 }
@@ -83,7 +83,7 @@ pub struct MissingPeriod {
 
 impl LostLeaves {
     /// Whether something is missing for so long that any copy of it will do.
-    pub fn is_late(&self) -> bool {
+    pub fn is_overdue(&self) -> bool {
         let trouble = self.missing_period.as_ref();
         trouble.is_some_and(|trouble| trouble.since.elapsed() >= LOST_AFTER)
     }
@@ -126,7 +126,7 @@ impl LostLeaves {
     }
 
     /// Says that of these leaves only the hashes are left, on this member too.
-    pub fn announce(&self, lost: Range<u64>) {
+    pub fn report_lost(&self, lost: Range<u64>) {
         tracing::error!(
             first = lost.start,
             last = lost.end.saturating_sub(1),
@@ -143,11 +143,13 @@ async fn replace(
     hashes: Option<&Arc<dyn LeafHashes>>,
     gap: &MissingLeaves,
 ) -> Result<u64, ReplacementObstacle> {
-    if !gap.silent.is_empty() {
-        return Err(ReplacementObstacle::Silent(gap.silent.join(", ")));
+    if !gap.unreachable_members.is_empty() {
+        return Err(ReplacementObstacle::Silent(
+            gap.unreachable_members.join(", "),
+        ));
     }
     let start = gap.leaves.start;
-    let end = gap.leaves.end.min(start.saturating_add(REPLACED_MAX));
+    let end = gap.leaves.end.min(start.saturating_add(REPLACE_BATCH_MAX));
     let hashes = hashes
         .ok_or(ReplacementObstacle::Unknown)?
         .hashes(start..end)
@@ -166,7 +168,7 @@ async fn replace(
         // A disk may have failed to read only once.
         let stored = leaf(leaves, index).await.ok();
         let stored = stored.filter(|stored| stored_hash(stored) == hash);
-        left.push(stored.unwrap_or_else(|| lost_leaf(index, time, hash).into()));
+        left.push(stored.unwrap_or_else(|| lost_leaf_placeholder(index, time, hash).into()));
     }
     leaves.store_fetched(start, left).await?;
     Ok(end)

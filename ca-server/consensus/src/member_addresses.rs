@@ -76,9 +76,9 @@ impl MemberAddresses {
     }
 
     /// Takes up what `teller` said. Its word for itself counts; an older release says nothing.
-    pub fn merge(&self, teller: NodeId, places: Vec<Place>) {
+    pub fn merge(&self, sender: NodeId, places: Vec<Place>) {
         let mut all = self.known();
-        all.entry(teller).or_default().certain = None;
+        all.entry(sender).or_default().certain = None;
         for Place { node_id, address } in places.into_iter().take(MEMBERS_MAX) {
             let is_new = !all.contains_key(&node_id);
             let useless = node_id == self.0.own.node_id || Address::parse(&address).is_err();
@@ -86,7 +86,7 @@ impl MemberAddresses {
                 continue;
             }
             let known = all.entry(node_id).or_default();
-            if node_id == teller {
+            if node_id == sender {
                 known.certain = Some(address);
             } else {
                 known.hearsay = Some(address);
@@ -95,7 +95,7 @@ impl MemberAddresses {
     }
 
     /// The member answered there.
-    pub fn record_found(&self, at: RemoteMember) {
+    pub fn record_working_address(&self, at: RemoteMember) {
         self.known().entry(at.node).or_default().certain = Some(at.address);
     }
 
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(places.address_of(&two), "two:1");
         assert_eq!(places.address_of(&three), "old-three:1");
         assert_eq!(addresses(&places, &three), ["old-three:1", "three:1"]);
-        places.record_found(remote(3, "three:1"));
+        places.record_working_address(remote(3, "three:1"));
         assert_eq!(places.address_of(&three), "three:1");
         assert_eq!(
             places.to_wire(),
@@ -194,7 +194,7 @@ mod tests {
         let places = MemberAddresses::new(3, "three:9", Some("::1".to_owned()));
         let (one, two) = (remote(1, "old:7"), remote(2, "old:7"));
         assert_eq!(addresses(&places, &two), ["old:7", "[::1]:7"]);
-        places.record_found(remote(1, "[::1]:7"));
+        places.record_working_address(remote(1, "[::1]:7"));
         assert_eq!(addresses(&places, &two), ["old:7"]);
         assert_eq!(addresses(&places, &one), ["[::1]:7", "old:7"]);
     }

@@ -45,9 +45,9 @@ impl MemberHealth {
     }
 
     /// Notes what a member says of itself. Earlier releases say nothing.
-    pub fn record_health(&self, member: NodeId, told: Option<Health>) {
+    pub fn record_health(&self, member: NodeId, reported: Option<Health>) {
         let mut known = self.lock();
-        match told {
+        match reported {
             Some(health) => known.others.insert(member, bounded(health)),
             None => known.others.remove(&member),
         };
@@ -93,11 +93,11 @@ mod tests {
             what: what.to_owned(),
         };
         let long = "x\u{1b}".repeat(10_000);
-        let told = Health {
+        let reported = Health {
             troubles: vec![trouble(&long); 1_000],
             ..Health::default()
         };
-        healths.record_health(2, Some(told));
+        healths.record_health(2, Some(reported));
         let known = healths.others().remove(&2).unwrap();
         assert_eq!(known.troubles.len(), TROUBLES_MAX);
         assert_eq!(known.troubles[0].what, "x".repeat(TEXT_MAX));

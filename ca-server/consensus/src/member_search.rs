@@ -13,16 +13,16 @@ use super::quorum::QuorumTracker;
 use super::status::StatusWatch;
 
 /// How long no quorum answers before anybody is looked for, and how often then. An election takes less.
-const SILENCE: Duration = Duration::from_secs(2);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for one address.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Looks again and again, for ever.
 pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, status: StatusWatch) {
     let own = peers.sessions().own().node_id;
     loop {
-        tokio::time::sleep(SILENCE).await;
-        if quorum.age().is_some_and(|age| age < SILENCE) {
+        tokio::time::sleep(SEARCH_INTERVAL).await;
+        if quorum.age().is_some_and(|age| age < SEARCH_INTERVAL) {
             continue;
         }
         let now = status.get();
@@ -30,7 +30,7 @@ pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, statu
         let remotes = others.filter_map(|node| now.remote(*node));
         let looks = remotes.map(|remote| {
             let peers = peers.clone();
-            async move { peers.find_member(&remote, LOOK_TIMEOUT).await }
+            async move { peers.find_member(&remote, PROBE_TIMEOUT).await }
         });
         join_all(looks).await;
     }

@@ -225,7 +225,8 @@ impl MembershipChanges {
     pub async fn finish_interrupted_changes(self) {
         let mut status = self.status.subscribe();
         loop {
-            let stuck = status.wait_for(|now| now.joint && now.role == RaftRole::Leader);
+            let stuck =
+                status.wait_for(|now| now.is_joint_consensus && now.role == RaftRole::Leader);
             if stuck.await.is_err() {
                 return;
             }
@@ -242,7 +243,7 @@ impl MembershipChanges {
 
     async fn finish_joint(&self) -> Result<(), MembershipError> {
         let status = self.status.get();
-        if status.role == RaftRole::Leader && status.joint {
+        if status.role == RaftRole::Leader && status.is_joint_consensus {
             self.write(ChangeMembers::AddVoterIds(BTreeSet::new()))
                 .await?;
         }

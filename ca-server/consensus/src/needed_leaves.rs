@@ -12,10 +12,10 @@ use crate::store::leaves::LeafStore;
 
 /// By member: the first leaf that it needs. A clone shares it.
 #[derive(Debug, Clone, Default)]
-pub struct NeededLeaves(Arc<Mutex<KnownNeed>>);
+pub struct NeededLeaves(Arc<Mutex<FirstNeededLeaves>>);
 
 #[derive(Debug, Default)]
-struct KnownNeed {
+struct FirstNeededLeaves {
     /// The first leaf that some sink of this member lacks.
     own_sinks: u64,
     others: BTreeMap<NodeId, u64>,
@@ -34,8 +34,10 @@ impl NeededLeaves {
     }
 
     /// Notes which leaf a member needs first. Earlier releases do not say.
-    pub fn record_need(&self, member: NodeId, told: Option<u64>) {
-        self.lock().others.insert(member, told.unwrap_or(u64::MAX));
+    pub fn record_first_needed(&self, member: NodeId, reported: Option<u64>) {
+        self.lock()
+            .others
+            .insert(member, reported.unwrap_or(u64::MAX));
     }
 
     /// Forgets former members.
@@ -51,7 +53,7 @@ impl NeededLeaves {
         needed.min()
     }
 
-    fn lock(&self) -> MutexGuard<'_, KnownNeed> {
+    fn lock(&self) -> MutexGuard<'_, FirstNeededLeaves> {
         // Every critical section leaves the values whole.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -67,8 +69,8 @@ mod tests {
         let first = |members: &[NodeId]| needs.first_needed_by(members.iter().copied());
         assert_eq!(first(&[]), None, "a single server");
         assert_eq!(first(&[2]), Some((0, 2)));
-        needs.record_need(2, Some(7));
-        needs.record_need(3, None);
+        needs.record_first_needed(2, Some(7));
+        needs.record_first_needed(3, None);
         assert_eq!(first(&[3, 2]), Some((7, 2)));
         assert_eq!(first(&[3]), Some((u64::MAX, 3)), "an older release");
         needs.retain(|node| node != 2);

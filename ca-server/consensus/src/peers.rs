@@ -193,7 +193,7 @@ impl PeerClients {
                 Ok(_) if self.addresses().address_of(member) == at.address => return,
                 Ok(_) => {
                     tracing::info!(node = at.node, address = at.address, "a member has moved");
-                    return self.addresses().record_found(at);
+                    return self.addresses().record_working_address(at);
                 }
                 Err(error) => tracing::debug!(address = at.address, %error, "nobody is there"),
             }

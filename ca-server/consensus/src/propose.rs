@@ -69,7 +69,7 @@ pub enum ProposeError {
 
 /// A command that was applied on this server. There is one for each proposal.
 #[derive(Debug, PartialEq)]
-pub struct Proposed {
+pub struct AppliedProposal {
     /// What apply returned.
     pub result: pb::CommandResult,
     /// Where the state stood after it.
@@ -162,7 +162,7 @@ impl Proposer {
         body: pb::command::Body,
         actor: pb::Actor,
         idempotency: Option<[u8; 16]>,
-    ) -> Result<Proposed, ProposeError> {
+    ) -> Result<AppliedProposal, ProposeError> {
         // A clock that was not compared yet is no reason to refuse: the leader stamps the command by its own.
         if let Some(skew) = self.clocks.check().skew() {
             return Err(ProposeError::ClockSkew(skew));
@@ -177,7 +177,7 @@ impl Proposer {
             actor: Some(actor),
             idempotency_key: idempotency.map(Vec::from).unwrap_or_default(),
             proposer: self.own,
-            ticket: waiting.ticket().to_vec(),
+            ticket: waiting.command_id().to_vec(),
             term: 0,
             body: Some(body),
         };
@@ -189,7 +189,7 @@ impl Proposer {
             proposer: self,
             command,
             deadline,
-            installs: self.progress.borrow().installs,
+            snapshots_installed: self.progress.borrow().snapshots_installed,
             may_be_accepted: false,
         };
         match tokio::time::timeout_at(deadline, attempt.drive(&mut waiting)).await {
@@ -265,13 +265,16 @@ struct ProposeAttempt<'a> {
     command: pb::Command,
     deadline: Instant,
     /// Snapshots installed before it began.
-    installs: u64,
+    snapshots_installed: u64,
     may_be_accepted: bool,
 }
 
 impl ProposeAttempt<'_> {
     /// Tries until there is an answer; the caller bounds the time.
-    async fn drive(&mut self, waiting: &mut CommandWaiter) -> Result<Proposed, ProposeError> {
+    async fn drive(
+        &mut self,
+        waiting: &mut CommandWaiter,
+    ) -> Result<AppliedProposal, ProposeError> {
         loop {
             let next = tokio::select! {
                 biased;
@@ -333,7 +336,7 @@ impl ProposeAttempt<'_> {
         let later = progress.wait_for(|now| {
             let term = now.applied.map_or(0, |applied| applied.leader_id.term);
             // What a snapshot brought along may have been ours.
-            now.installs == self.installs && term > self.command.term
+            now.snapshots_installed == self.snapshots_installed && term > self.command.term
         });
         if later.await.is_err() {
             std::future::pending().await
@@ -358,7 +361,7 @@ impl ProposeAttempt<'_> {
         waiting: &mut CommandWaiter,
         log_index: u64,
         result: Box<pb::CommandResult>,
-    ) -> Proposed {
+    ) -> AppliedProposal {
         let mut progress = self.proposer.progress.clone();
         tokio::select! {
             biased;
@@ -386,7 +389,7 @@ enum AttemptResult {
     Again,
 }
 
-impl From<LocallyApplied> for Proposed {
+impl From<LocallyApplied> for AppliedProposal {
     fn from(applied: LocallyApplied) -> Self {
         Self {
             result: applied.result,

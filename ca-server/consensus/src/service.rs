@@ -69,9 +69,9 @@ pub struct PeerService {
     pub proposer: Proposer,
     pub membership: MembershipChanges,
     /// One snapshot at a time: each may take gigabytes.
-    pub receiving: tokio::sync::Mutex<()>,
+    pub snapshot_lock: tokio::sync::Mutex<()>,
     /// Of refused callers, which may be servers that were removed and ask for ever.
-    pub lines: CallerLogLimiter,
+    pub log_limiter: CallerLogLimiter,
 }
 
 impl PeerService {
@@ -80,7 +80,7 @@ impl PeerService {
         let checked = self.check_caller(request.metadata(), request.extensions(), is_hello);
         checked.map_err(|refusal| {
             let is_passing = matches!(refusal, PeerRefusal::NoSession { .. });
-            if !is_passing && self.lines.may_log_repeated("", &refusal.to_string()) {
+            if !is_passing && self.log_limiter.may_log_repeated("", &refusal.to_string()) {
                 tracing::warn!(error = %refusal, "a caller on the peers' port is refused");
             }
             refusal.into_status()
@@ -191,7 +191,7 @@ impl Peer for PeerService {
         let met = self.sessions.accept_hello(node, hello).await;
         met.map_err(|error| match error {
             HelloError::Refused(refusal) => {
-                if self.lines.may_log_repeated("", &refusal.to_string()) {
+                if self.log_limiter.may_log_repeated("", &refusal.to_string()) {
                     tracing::error!(error = %refusal, "a member of the cluster is refused");
                 }
                 refusal.into_status()
@@ -248,7 +248,7 @@ impl Peer for PeerService {
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::SnapshotResponse>, Status> {
         self.caller(&request, false)?;
-        let Ok(_receiving) = self.receiving.try_lock() else {
+        let Ok(_receiving) = self.snapshot_lock.try_lock() else {
             return Err(Status::resource_exhausted(
                 "another snapshot is being received",
             ));

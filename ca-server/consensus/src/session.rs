@@ -158,7 +158,7 @@ pub struct OwnInstance {
 }
 
 #[derive(Debug, Default)]
-struct MetPeer {
+struct KnownPeer {
     memory: pb::PeerMemory,
     /// The process whose store and log were checked.
     met: Option<InstanceId>,
@@ -173,7 +173,7 @@ pub struct PeerSessions(Arc<Shared>);
 struct Shared {
     instance: OwnInstance,
     log: LogStore,
-    peers: Mutex<BTreeMap<NodeId, MetPeer>>,
+    peers: Mutex<BTreeMap<NodeId, KnownPeer>>,
     expelled: watch::Sender<Option<ExpulsionReason>>,
 }
 
@@ -185,9 +185,9 @@ impl PeerSessions {
             .remembered_peers()
             .into_iter()
             .map(|(node, memory)| {
-                let peer = MetPeer {
+                let peer = KnownPeer {
                     memory,
-                    ..MetPeer::default()
+                    ..KnownPeer::default()
                 };
                 (node, peer)
             })
@@ -430,7 +430,7 @@ impl PeerSessions {
         Ok(node)
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, MetPeer>> {
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, KnownPeer>> {
         self.0.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -446,7 +446,7 @@ pub enum HelloError {
     Store(#[from] StoreError),
 }
 
-impl MetPeer {
+impl KnownPeer {
     /// What it acknowledged to the last leadership of this member, and which that was.
     fn acknowledged(&self) -> Option<(LogId, Vote)> {
         let log_id = convert::log_id_from_pb(self.memory.acknowledged?).ok()?;

@@ -37,8 +37,8 @@ impl SharedSinkProgress {
     }
 
     /// Takes over what the leader says.
-    pub fn merge(&self, told: &[pb::SinkProgress]) {
-        for one in told.iter().take(SINKS_MAX) {
+    pub fn merge(&self, reported: &[pb::SinkProgress]) {
+        for one in reported.iter().take(SINKS_MAX) {
             self.record(&one.sink, &one.log, one.next);
         }
     }

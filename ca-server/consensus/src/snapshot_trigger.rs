@@ -1,7 +1,7 @@
 //! How much was written to the log since the state was last saved.
 //!
 //! Responsible for: asking for a snapshot before a start would take long, since it applies again whatever
-//! follows the last one. Always holds: what may follow is bounded by the greater of [`LOG_BYTES`] and the length
+//! follows the last one. Always holds: what may follow is bounded by the greater of [`LOG_BYTES_MIN`] and the length
 //! of the last snapshot, so that saving never costs much more than the log itself. Not here: snapshots after
 //! a number of entries, which the library makes.
 
@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use mintmark_runtime::task::periodic::LoopWaker;
 
 /// Commands that may follow a small snapshot. They are applied again in a fraction of a second.
-const LOG_BYTES: u64 = 16 * 1024 * 1024;
+const LOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Distance at which it is noted how far the log was at which entry.
-const NOTE_BYTES: u64 = LOG_BYTES / 16;
+const SAMPLE_INTERVAL_BYTES: u64 = LOG_BYTES_MIN / 16;
 
 /// The growth of one member's log. A clone shares it.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ impl SnapshotTrigger {
             inner: Mutex::new(Inner {
                 applied: 0,
                 saved: 0,
-                limit: LOG_BYTES,
+                limit: LOG_BYTES_MIN,
                 notes: VecDeque::new(),
                 asked: false,
             }),
@@ -58,7 +58,7 @@ impl SnapshotTrigger {
         let mut inner = self.lock();
         inner.applied = inner.applied.saturating_add(bytes as u64);
         let noted = inner.notes.back().map_or(inner.saved, |(_, bytes)| *bytes);
-        if inner.applied.saturating_sub(noted) >= NOTE_BYTES {
+        if inner.applied.saturating_sub(noted) >= SAMPLE_INTERVAL_BYTES {
             let note = (log_index, inner.applied);
             inner.notes.push_back(note);
         }
@@ -74,7 +74,7 @@ impl SnapshotTrigger {
         while let Some((_, bytes)) = inner.notes.pop_front_if(|note| note.0 <= log_index) {
             inner.saved = bytes;
         }
-        inner.limit = LOG_BYTES.max(length as u64);
+        inner.limit = LOG_BYTES_MIN.max(length as u64);
         inner.asked = false;
     }
 

@@ -21,9 +21,9 @@ use super::type_config::NodeId;
 
 /// Entries whose marks are kept: some seconds' worth. A member that lags further compares when it has
 /// caught up, since it keeps what it was told.
-const RECENT_MAX: usize = 4096;
+const RECENT_DIGESTS_MAX: usize = 4096;
 /// Marks with a digest of the whole state that are kept.
-const WHOLE_MAX: usize = 4;
+const FULL_DIGESTS_MAX: usize = 4;
 /// Marks of one message that are looked at.
 pub const DIGESTS_PER_MESSAGE_MAX: usize = 4;
 /// How long a server that differs from one member may wait for others to agree with it: three rounds of comparing.
@@ -243,7 +243,7 @@ impl StateDigests {
 
     /// Members whose state differs from this one's.
     #[must_use]
-    pub fn differing_members(&self) -> usize {
+    pub fn diverged_member_count(&self) -> usize {
         let inner = self.lock();
         inner
             .seen
@@ -279,9 +279,9 @@ impl Inner {
         {
             return;
         }
-        push_bounded(&mut self.recent, digest, RECENT_MAX);
+        push_bounded(&mut self.recent, digest, RECENT_DIGESTS_MAX);
         if digest.state_sha256.is_some() {
-            push_bounded(&mut self.whole, digest, WHOLE_MAX);
+            push_bounded(&mut self.whole, digest, FULL_DIGESTS_MAX);
         }
     }
 

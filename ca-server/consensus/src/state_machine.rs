@@ -96,7 +96,7 @@ pub struct ApplyProgress {
     /// The last entry.
     pub applied: Option<LogId>,
     /// Snapshots that were installed, each of which may have hidden commands of ours.
-    pub installs: u64,
+    pub snapshots_installed: u64,
 }
 
 impl ApplyProgress {
@@ -161,7 +161,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         let position = watch::Sender::new(core.state.position());
         let progress = watch::Sender::new(ApplyProgress {
             applied: core.applied,
-            installs: 0,
+            snapshots_installed: 0,
         });
         Ok(Self(Arc::new(Shared {
             saved: tokio::sync::Mutex::new(core.applied),
@@ -180,8 +180,8 @@ impl<S: ReplicatedState> StateMachine<S> {
     }
 
     /// Looks at the state between two commands.
-    pub fn read<R>(&self, look: impl FnOnce(&S) -> R) -> R {
-        self.with_core(|core| look(&core.state))
+    pub fn read<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
+        self.with_core(|core| reader(&core.state))
     }
 
     /// Changes whenever something was applied.
@@ -224,7 +224,7 @@ impl<S: ReplicatedState> StateMachine<S> {
 
     /// Changes the state behind the log's back, as rotten memory would.
     #[cfg(test)]
-    pub(super) fn disturb(&self, change: impl FnOnce(&mut S)) {
+    pub(super) fn corrupt_state(&self, change: impl FnOnce(&mut S)) {
         let mut core = self.0.core.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut core.state);
     }
@@ -302,14 +302,20 @@ impl<S: ReplicatedState> StateMachine<S> {
     }
 
     /// Tells watchers where the state stands now.
-    fn publish(&self, installs: u64) {
+    fn publish(&self, snapshots_installed: u64) {
         let (position, applied) = self.with_core(|core| (core.state.position(), core.applied));
         self.0
             .position
             .send_if_modified(|now| replace(now, position));
         self.0.progress.send_if_modified(|now| {
-            let installs = now.installs.saturating_add(installs);
-            replace(now, ApplyProgress { applied, installs })
+            let snapshots_installed = now.snapshots_installed.saturating_add(snapshots_installed);
+            replace(
+                now,
+                ApplyProgress {
+                    applied,
+                    snapshots_installed,
+                },
+            )
         });
     }
 

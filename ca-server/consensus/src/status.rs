@@ -57,9 +57,9 @@ pub struct RaftStatus {
     /// Members and their addresses, learners included.
     pub members: BTreeMap<NodeId, String>,
     /// True while the membership changes.
-    pub joint: bool,
+    pub is_joint_consensus: bool,
     /// True once this member has applied the entry that made the membership what it is.
-    pub is_settled: bool,
+    pub is_membership_applied: bool,
     /// On the leader: through which entry each member has the log.
     pub replicated: BTreeMap<NodeId, Option<u64>>,
 }
@@ -76,7 +76,7 @@ impl RaftStatus {
     /// Whether this server has certainly left the cluster.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.is_settled && !self.joint && !self.members.contains_key(&node)
+        self.is_membership_applied && !self.is_joint_consensus && !self.members.contains_key(&node)
     }
 
     /// A member and its address.
@@ -104,8 +104,8 @@ impl RaftStatus {
             snapshot_log_index: metrics.snapshot.map(|id| id.index),
             voters: membership.voter_ids().collect(),
             members: members.map(|(id, node)| (*id, node.addr.clone())).collect(),
-            joint: membership.get_joint_config().len() > 1,
-            is_settled: metrics.membership_config.log_id().is_some()
+            is_joint_consensus: membership.get_joint_config().len() > 1,
+            is_membership_applied: metrics.membership_config.log_id().is_some()
                 && metrics.last_applied >= *metrics.membership_config.log_id(),
             replicated: metrics
                 .replication

@@ -96,7 +96,7 @@ impl CommandWaiters {
 impl CommandWaiter {
     /// The ticket, for the command.
     #[must_use]
-    pub fn ticket(&self) -> CommandId {
+    pub fn command_id(&self) -> CommandId {
         self.command_id
     }
 

@@ -38,7 +38,7 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 
 /// Agents that are looked at in one step; between two, commands are applied.
-const STEP: usize = 1_000;
+const AGENTS_PER_SCAN_STEP: usize = 1_000;
 
 /// Implements SPIRE's `Agent` service.
 #[derive(Debug, Clone)]
@@ -193,7 +193,9 @@ impl wire::agent_server::Agent for AgentService {
             .await?;
         let host = &self.guard.host;
         let (domain, may_choose) = self.guard.consensus.read(|state| {
-            let may_choose = permit.reach(state, Permission::GrantPower).is_everywhere();
+            let may_choose = permit
+                .permitted_scopes(state, Permission::GrantPower)
+                .is_everywhere();
             (state.trust_domain().cloned(), may_choose)
         });
         let domain = domain.ok_or(ApiError::NotReady("no cluster yet"))?;
@@ -223,11 +225,11 @@ impl wire::agent_server::Agent for AgentService {
     ) -> Result<Response<wire::PostStatusResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::PostStatus).await?;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
-        self.guard.count_report(&caller)?;
+        self.guard.rate_limit_report(&caller)?;
         let sequence = request.get_ref().current_bundle_serial;
         self.guard
             .acknowledgements
-            .record_reported(&agent.id, sequence);
+            .record_bundle_reported(&agent.id, sequence);
         Ok(Response::new(wire::PostStatusResponse {}))
     }
 }
@@ -251,7 +253,7 @@ impl AgentService {
             token_sha256,
         });
         let actor = permit.actor().clone();
-        self.guard.allow_once(actor, asked_for).await
+        self.guard.authorize_once(actor, asked_for).await
     }
 
     /// Looks through the agents in sight after one, step by step, until `take` has enough.
@@ -265,7 +267,9 @@ impl AgentService {
         let mut turn = self.guard.wait_for_turn(caller).await;
         loop {
             let mut step = |state: &State| {
-                let (found, next) = permit.view(state).next_agents(after.as_ref(), STEP);
+                let (found, next) = permit
+                    .view(state)
+                    .next_agents(after.as_ref(), AGENTS_PER_SCAN_STEP);
                 (take(&found), next)
             };
             let (goes_on, next) = self
@@ -301,7 +305,7 @@ impl AgentService {
         let wire = wire.ok_or_else(|| ApiError::invalid("id", "is missing"))?;
         let id =
             SpiffeId::try_from(wire).map_err(|error| ApiError::Convert(error.in_field("id")))?;
-        self.guard.check_own_agent("id", id)
+        self.guard.check_agent_in_trust_domain("id", id)
     }
 }
 

@@ -24,7 +24,7 @@ use super::filter::PageRequest;
 use super::governance;
 use crate::authority::rotation::AuthorityRotation;
 use crate::policy::{Action, Permit};
-use crate::request::approval::CallTerms;
+use crate::request::approval::ApprovalHeaders;
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
 use crate::server_context::ServerContext;
@@ -193,13 +193,16 @@ impl wire::approvals_server::Approvals for ApprovalService {
             ..Grant::default()
         });
         let key = draw_bytes::<16>(entropy);
-        let terms = CallTerms {
+        let terms = ApprovalHeaders {
             key: Some(key),
             reason: asked.reason,
             emergency: false,
         };
         let body = command::Body::PutGrant(PutGrant { grant });
-        let actor = self.guard.ask_policy(actor, &body, Some(key)).await?;
+        let actor = self
+            .guard
+            .evaluate_site_policy(actor, &body, Some(key))
+            .await?;
         // It cannot be approved yet.
         match self.guard.open_request(actor, body, terms).await {
             Ok(_) | Err(ApiError::ApprovalNeeded { .. }) => {}
@@ -242,7 +245,9 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .await?;
         self.guard.wait_until_fresh(&request).await?;
         let listed = self.guard.read_in_turn(&caller, |state| {
-            let oversees = permit.reach(state, Permission::ReadGlobal).is_everywhere();
+            let oversees = permit
+                .permitted_scopes(state, Permission::ReadGlobal)
+                .is_everywhere();
             let own = &permit.actor().spiffe_id;
             let all = state.authenticators();
             all.filter(|one| oversees || one.operator == *own)
@@ -331,7 +336,7 @@ fn page_address(state: &State) -> String {
 
 /// Who oversees the cluster sees all requests, and everybody his own.
 fn can_see(permit: &Permit, state: &State, request: &ActionRequest) -> bool {
-    let oversees = permit.reach(state, Permission::ReadGlobal);
+    let oversees = permit.permitted_scopes(state, Permission::ReadGlobal);
     oversees.is_everywhere() || request.requester == permit.actor().spiffe_id
 }
 

@@ -87,7 +87,7 @@ impl AgentService {
             consensus.read(|state| state.join_token_by_hash(token).is_some())
         });
         self.guard
-            .count_attempt(caller, token.map(hex::encode).as_deref())?;
+            .rate_limit_anonymous_attempt(caller, token.map(hex::encode).as_deref())?;
         let data = params
             .data
             .ok_or_else(|| ApiError::invalid("params.data", "is missing"))?;
@@ -176,7 +176,9 @@ impl AgentService {
             evidence_sha256: evidence.evidence_sha256.to_vec(),
         });
         let subject = known_agent_subject(&evidence.agent_id);
-        self.guard.propose_for(caller, body, subject).await?;
+        self.guard
+            .propose_for_anonymous(caller, body, subject)
+            .await?;
         Ok(())
     }
 }

@@ -63,7 +63,7 @@ type SearchStream = Pin<Box<dyn Stream<Item = Result<wire::SearchResponse, Statu
 const LOOK_BACK_MAX: u64 = 100_000;
 const LOOK_BACK_STEP: u64 = 256;
 /// Leaves that an answer of a search holds at the most: a quarter of a megabyte.
-const FOUND_MAX: usize = 256;
+const SEARCH_RESULTS_MAX: usize = 256;
 
 #[tonic::async_trait]
 impl wire::audit_server::Audit for AuditService {
@@ -255,7 +255,7 @@ fn watched_search(
 ) -> impl Stream<Item = Result<wire::SearchResponse, Status>> + Send {
     try_stream! {
         let mut left = limit;
-        let mut found = pin!(found.ready_chunks(FOUND_MAX));
+        let mut found = pin!(found.ready_chunks(SEARCH_RESULTS_MAX));
         while left > 0 && let Some(found) = found.next().await {
             let found: Result<Vec<FoundLeaf>, SearchError> = found.into_iter().collect();
             let found = found.map_err(ApiError::from)?;
@@ -322,7 +322,7 @@ fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiE
 }
 
 /// How long a stream may be silent before its caller is looked at again.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CALLER_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the caller sees of the chunks, up to `left` leaves, as long as it may read them.
 fn watched(
@@ -334,7 +334,7 @@ fn watched(
     try_stream! {
         let mut chunks = pin!(chunks);
         while left > 0 {
-            let Ok(next) = tokio::time::timeout(LOOK_EVERY, chunks.next()).await else {
+            let Ok(next) = tokio::time::timeout(CALLER_RECHECK_INTERVAL, chunks.next()).await else {
                 stream_caller.check(&guard).await?;
                 continue;
             };

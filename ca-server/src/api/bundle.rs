@@ -17,7 +17,9 @@ use mintmark_proto::spire::types;
 use tonic::{Request, Response, Status};
 
 use self::federated::{BundleChange, BundleOutcome, delete_bundle, put_bundles};
-use super::federated_domains::{check_length, done, missing_bundle, parse_other_domain};
+use super::federated_domains::{
+    bundle_not_found_error, check_length, ok_status, parse_other_domain,
+};
 use super::filter::PageRequest;
 use crate::policy::{Action, CallerIdentity};
 use crate::request::RequestGuard;
@@ -61,7 +63,7 @@ impl wire::bundle_server::Bundle for BundleService {
             // SPIRE's agents acknowledge by coming back for more.
             self.0
                 .acknowledgements
-                .record_polled(&agent.id, bundle.sequence.unwrap_or(0));
+                .record_bundle_polled(&agent.id, bundle.sequence.unwrap_or(0));
         }
         Ok(Response::new(bundle_to_spire(
             &bundle,
@@ -159,7 +161,7 @@ impl wire::bundle_server::Bundle for BundleService {
         let domain = parse_other_domain(&self.0, &request.trust_domain)?;
         let bundle = |state: &State| state.federated_bundle(&domain).cloned();
         let bundle = self.0.consensus.read(bundle);
-        let bundle = bundle.ok_or_else(|| missing_bundle(&domain))?;
+        let bundle = bundle.ok_or_else(|| bundle_not_found_error(&domain))?;
         let mask = request.output_mask.as_ref();
         Ok(Response::new(bundle_to_spire(&bundle, mask)))
     }
@@ -246,7 +248,7 @@ impl wire::bundle_server::Bundle for BundleService {
         let mut results = Vec::new();
         for trust_domain in &request.trust_domains {
             let deleted = delete_bundle(&self.0, permit.actor(), trust_domain, mode).await;
-            let status = deleted.map_or_else(|error| error.to_item_status(), |()| done());
+            let status = deleted.map_or_else(|error| error.to_item_status(), |()| ok_status());
             results.push(wire::batch_delete_federated_bundle_response::Result {
                 status: Some(status),
                 trust_domain: trust_domain.clone(),

@@ -56,7 +56,7 @@ pub struct ClusterService {
     pub started_at: Timestamp,
     pub audit: AuditLog,
     /// What jobs have noticed.
-    pub troubles: JobFailures,
+    pub job_failures: JobFailures,
 }
 
 impl From<&ServerContext> for ClusterService {
@@ -69,7 +69,7 @@ impl From<&ServerContext> for ClusterService {
             backup_source: BackupSource::from(context),
             started_at: context.started_at,
             audit: context.audit.clone(),
-            troubles: context.job_failures.clone(),
+            job_failures: context.job_failures.clone(),
         }
     }
 }
@@ -110,7 +110,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::JoinCluster).await?;
-        self.guard.count_attempt(&caller, None)?;
+        self.guard.rate_limit_anonymous_attempt(&caller, None)?;
         drop(permit);
         let (pods, request) = (self.server_pods.as_ref(), request.into_inner());
         let response =
@@ -204,7 +204,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         };
         let asked_for = Allowed::PrepareAuthority(approval::PrepareAuthority { kind: kind.into() });
         let actor = permit.actor().clone();
-        let actor = self.guard.allow_once(actor, asked_for).await?;
+        let actor = self.guard.authorize_once(actor, asked_for).await?;
         let prepared = self.rotation.prepare_authority(kind, actor).await;
         let authority_id = prepared.map_err(ApiError::Rotation)?;
         Ok(Response::new(wire::PrepareAuthorityResponse {
@@ -288,7 +288,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             RequestedOrder::Continue => Order::Continue,
             RequestedOrder::Abort => Order::Abort,
         };
-        replacement::steer_replacement(&self.guard, permit.actor().clone(), order, key).await?;
+        replacement::control_replacement(&self.guard, permit.actor().clone(), order, key).await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ControlReplacementResponse {
             replacement: self.replacement(),
@@ -418,12 +418,12 @@ impl ClusterService {
             health: healths.own(),
             others: healths.others(),
             now: self.guard.host.clock.now(),
-            answering: consensus.reachable_members(),
-            differing_members: consensus.differing_members(),
+            reachable_members: consensus.reachable_members(),
+            differing_members: consensus.diverged_member_count(),
             understood_format: format::common_format(consensus),
             formats: format::format_of_each_server(consensus),
-            backup_problem: self.troubles.backup_problem(),
-            other_parts: self.troubles.servers_in_other_epochs(),
+            backup_problem: self.job_failures.backup_problem(),
+            other_parts: self.job_failures.servers_in_other_epochs(),
             started_at: self.started_at,
             open_files_max: open_files_max(),
         };

@@ -44,7 +44,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
     ) -> Result<Response<wire::RecordReportResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::RecordReport).await?;
         // Whoever may only read leaves a leaf here.
-        self.guard.count_report(&caller)?;
+        self.guard.rate_limit_report(&caller)?;
         let key = parse_idempotency_key(&request)?;
         let wire::RecordReportRequest { kind, sha256 } = request.into_inner();
         let body = command::Body::RecordReport(RecordReport { kind, sha256 });

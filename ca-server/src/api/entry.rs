@@ -207,7 +207,7 @@ impl wire::entry_server::Entry for EntryService {
             .authorize(&request, Action::GetAuthorizedEntries)
             .await?;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
-        self.0.count_report(&caller)?;
+        self.0.rate_limit_report(&caller)?;
         // Also while the answer is made: an agent that asks a hundred times at once gets one after the other.
         let mut turn = self.0.wait_for_turn(&caller).await;
         self.0.check_fresh()?;
@@ -230,7 +230,7 @@ impl wire::entry_server::Entry for EntryService {
             .authorize(&request, Action::SyncAuthorizedEntries)
             .await?;
         let agent = permit.agent().ok_or_else(missing_agent_error)?.id.clone();
-        self.0.count_report(&caller)?;
+        self.0.rate_limit_report(&caller)?;
         let follower = StreamCaller::from_request(&request, Action::SyncAuthorizedEntries);
         Ok(Response::new(sync::sync_authorized_entries(
             self.0.clone(),

@@ -36,7 +36,7 @@ use crate::server_context::ServerContext;
 use crate::state::{FORMAT_WITHDRAWALS, State};
 
 /// Selectors that a refusal repeats, so that somebody can write the entry.
-const SHOWN_MAX: usize = 16;
+const SELECTORS_IN_ERROR_MAX: usize = 16;
 /// JWT-SVIDs that one exchange gives.
 const AUDIENCES_MAX: usize = 16;
 
@@ -68,7 +68,7 @@ impl wire::exchange_server::Exchange for ExchangeService {
             .guard
             .authorize(&request, Action::ExchangeToken)
             .await?;
-        self.guard.count_attempt(&caller, None)?;
+        self.guard.rate_limit_anonymous_attempt(&caller, None)?;
         let request = request.into_inner();
         let given = self.exchange(&caller, permit, &request).await?;
         Ok(Response::new(given))
@@ -198,7 +198,9 @@ impl ExchangeService {
             token_id: evidence.token_id.clone(),
         });
         let subject = |_: &State| format!("issuer/{}", evidence.issuer.name);
-        self.guard.propose_for(caller, body, subject).await?;
+        self.guard
+            .propose_for_anonymous(caller, body, subject)
+            .await?;
         self.issue(permit, &evidence, csr, &request.audiences).await
     }
 
@@ -244,7 +246,7 @@ impl ExchangeService {
             verified = self.verifier.verify(token, &issuers(), now).await;
         }
         verified.map_err(|error| {
-            if !error.is_for_lack_of_keys() {
+            if !error.is_issuer_keys_unavailable() {
                 self.guard.record_refused_token(caller);
             }
             error.into()
@@ -325,14 +327,20 @@ impl ExchangeService {
 /// What somebody can tell whoever writes entries.
 fn without_entry(issuer: &TokenIssuer, shown: &Selectors, spiffe_id: &str) -> String {
     let platform: &TokenPlatform = &issuer.platform;
-    let texts = shown.iter().take(SHOWN_MAX).map(ToString::to_string);
+    let texts = shown
+        .iter()
+        .take(SELECTORS_IN_ERROR_MAX)
+        .map(ToString::to_string);
     let texts = texts.collect::<Vec<_>>().join(", ");
     let mut detail = match spiffe_id {
         "" => format!("no entry below {} is for this token", issuer.name),
         id => format!("no entry below {} gives {id} for this token", issuer.name),
     };
     detail.push_str(&format!(". It showed {texts}"));
-    if let Some(event) = shown.iter().find(|one| platform.must_be_named(one)) {
+    if let Some(event) = shown
+        .iter()
+        .find(|one| platform.requires_explicit_match(one))
+    {
         detail.push_str(&format!(
             ". Anybody may have caused it, so the entry has to have the selector {event}"
         ));

@@ -14,7 +14,7 @@ use crate::request::error::ApiError;
 use crate::state::{FEDERATED_DOMAINS_MAX, FORMAT_WITHDRAWALS, State};
 
 /// The status of an item that was done.
-pub(super) fn done() -> types::Status {
+pub(super) fn ok_status() -> types::Status {
     types::Status {
         code: 0,
         message: "OK".to_owned(),
@@ -25,7 +25,7 @@ pub(super) fn done() -> types::Status {
 ///
 /// # Errors
 /// What the whole call has to say: that it is to be repeated once others have approved it.
-pub(super) fn failed(error: ApiError) -> Result<types::Status, ApiError> {
+pub(super) fn error_status(error: ApiError) -> Result<types::Status, ApiError> {
     match error {
         ApiError::ApprovalNeeded { .. } | ApiError::RequestEnded { .. } => Err(error),
         error => Ok(error.to_item_status()),
@@ -60,7 +60,7 @@ pub(super) fn parse_other_domain(
 }
 
 /// Federates with a trust domain, or changes how.
-pub(super) async fn put(
+pub(super) async fn save_federation(
     guard: &RequestGuard,
     actor: &Actor,
     wanted: PutFederation,
@@ -86,13 +86,13 @@ pub(super) async fn remove(
     guard.propose(actor.clone(), body, None).await.map(drop)
 }
 
-pub(super) fn missing_bundle(domain: &TrustDomain) -> ApiError {
+pub(super) fn bundle_not_found_error(domain: &TrustDomain) -> ApiError {
     ApiError::NotFound {
         what: format!("a bundle of {domain}"),
     }
 }
 
-pub(super) fn missing_relationship(domain: &TrustDomain) -> ApiError {
+pub(super) fn relationship_not_found_error(domain: &TrustDomain) -> ApiError {
     ApiError::NotFound {
         what: format!("a federation with {domain}"),
     }

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::federated_domains::{parse_other_domain, remove};
 use super::filter::PageRequest;
-use crate::federation::invitation::write_invitation;
+use crate::federation::invitation::build_invitation;
 use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -48,7 +48,7 @@ impl wire::federation_server::Federation for FederationService {
         // Its authorities have to be those that the endpoint will show.
         let read = self.guard.consensus.read_index().await;
         read.map_err(|_| ApiError::Stale)?;
-        let invitation = |state: &State| write_invitation(state, endpoint);
+        let invitation = |state: &State| build_invitation(state, endpoint);
         let invitation = self.guard.consensus.read(invitation);
         let invitation = invitation.ok_or(ApiError::NotReady("no authority yet"))?;
         Ok(Response::new(invitation))

@@ -49,7 +49,7 @@ use crate::authority::statement::trust_domain_pin;
 use crate::authority::upstream::UpstreamSetting;
 use crate::config::checked::SignInSettings;
 use crate::federation::settings::FetchSettings;
-use crate::server_context::{Resources, ServerContext};
+use crate::server_context::{ServerContext, ServerResources};
 
 /// 2026-11-24T11:00:00Z.
 pub(crate) const START_TIME: Timestamp = Timestamp::from_unix_millis(1_795_518_000_000);
@@ -150,7 +150,7 @@ impl TestServer {
         let folder = Path::new(FOLDER);
         let audit = AuditLog::start(&host, leaves, folder, folder, &tasks).await;
         let audit = audit.unwrap();
-        let resources = Resources {
+        let resources = ServerResources {
             host,
             consensus,
             vault: Arc::new(vault),

@@ -26,7 +26,7 @@ use crate::state::State;
 /// Bytes of a page, about: half of what an answer may have.
 const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// SPIFFE IDs of entries marked `admin` that a status names.
-const NAMED_MAX: usize = 100;
+const LISTED_ADMIN_IDS_MAX: usize = 100;
 
 /// Implements `mintmark.governance.v1.Governance`.
 #[derive(Debug, Clone)]
@@ -122,7 +122,7 @@ impl wire::governance_server::Governance for GovernanceService {
         let looked = self.0.read_in_turn(&caller, |state| {
             let operators = state.operators().map(|one| record::Operator {
                 // Who sees the list can end either.
-                suspended: one.suspended || state.access_withheld_until(&one.id, now).is_some(),
+                suspended: one.suspended || state.operator_locked_out_until(&one.id, now).is_some(),
                 ..record::Operator::from(one)
             });
             take(&page, operators, |operator| &operator.id)
@@ -213,7 +213,7 @@ fn status(state: &State, now: Timestamp) -> wire::GetStatusResponse {
         lapsed_grants: count(state.grants().filter(is_lapsed).count()),
         operators: count(state.operators().filter(|one| one.is_active(now)).count()),
         suspended_operators: count(state.operators().filter(is_suspended).count()),
-        admin_entries: admins.take(NAMED_MAX).collect(),
+        admin_entries: admins.take(LISTED_ADMIN_IDS_MAX).collect(),
     }
 }
 

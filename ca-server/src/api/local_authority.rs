@@ -30,7 +30,7 @@ use crate::state::{State, missing_acknowledgements};
 /// How long an order to activate an authority waits for servers and agents that do not know it yet.
 const ACTIVATION_WAIT: Duration = Duration::from_secs(5);
 /// How often it is looked whether they do.
-const LOOK_PERIOD: Duration = Duration::from_millis(50);
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const X509: AuthorityKind = AuthorityKind::X509;
 const JWT: AuthorityKind = AuthorityKind::Jwt;
@@ -136,7 +136,7 @@ impl LocalAuthorityService {
         }
         let asked_for = Allowed::PrepareAuthority(PrepareAuthority { kind: kind.into() });
         let actor = permit.actor().clone();
-        let actor = self.guard.allow_once(actor, asked_for).await?;
+        let actor = self.guard.authorize_once(actor, asked_for).await?;
         let id = self.rotation.prepare_authority(kind, actor).await?;
         self.found(&id)
     }
@@ -199,7 +199,7 @@ impl LocalAuthorityService {
                 return is_published.then_some(Ground::Operator);
             }
             self.rotation.run_now();
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(ACTIVATION_POLL_INTERVAL).await;
         }
     }
 

@@ -45,7 +45,7 @@ fn to_wire(level: LevelFilter) -> i32 {
 fn describe(log: &LogControl) -> Response<Logger> {
     Response::new(Logger {
         current_level: to_wire(log.level()),
-        launch_level: to_wire(log.first_level()),
+        launch_level: to_wire(log.initial_level()),
     })
 }
 

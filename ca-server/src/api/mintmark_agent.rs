@@ -26,11 +26,11 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::Span;
 
 use super::resume::ResumeNonces;
-use crate::authority::statement::{SharedStatement, StatementDraft};
+use crate::authority::statement::{StatementCache, StatementDraft};
 use crate::fanout::{PushStreams, update};
 use crate::issuance::batch::LeafPosition;
 use crate::issuance::release::SignedX509;
-use crate::issuance::svid_requests::{SvidRequests, WantedEntry};
+use crate::issuance::svid_requests::{RequestedEntry, SvidRequests};
 use crate::policy::{Action, Caller};
 use crate::request::RequestGuard;
 use crate::request::error::{ApiError, missing_agent_error};
@@ -56,7 +56,7 @@ pub struct MintmarkAgentService {
     /// For agents that come back.
     pub nonces: Arc<ResumeNonces>,
     /// For agents that keep one.
-    pub shared_statement: Arc<SharedStatement>,
+    pub statement_cache: Arc<StatementCache>,
     /// The log, as checkpoints vouch for it.
     pub published: PublishedLog,
 }
@@ -71,7 +71,7 @@ impl From<&ServerContext> for MintmarkAgentService {
             push_streams: context.push_streams.clone(),
             tasks: context.tasks.clone(),
             nonces: Arc::default(),
-            shared_statement: Arc::default(),
+            statement_cache: Arc::default(),
             published: context.into(),
         }
     }
@@ -87,7 +87,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
     ) -> Result<Response<wire::GetStatementResponse>, Status> {
         let (caller, _) = self.guard.authorize(&request, Action::GetStatement).await?;
         // Two signatures by the most valuable key are worth the limit of an attestation.
-        self.guard.count_expensive_query(&caller)?;
+        self.guard.rate_limit_expensive_query(&caller)?;
         let wire::GetStatementRequest { nonce, known } = request.into_inner();
         if nonce.len() > NONCE_MAX {
             Err(ApiError::TooLarge {
@@ -96,7 +96,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             })?;
         }
         // First, so that the answer has what was lost.
-        self.begin_next_epoch_if_taken(known.as_ref()).await;
+        self.begin_next_epoch_on_conflict(known.as_ref()).await;
         self.guard.readmit_authorities(known.as_ref()).await;
         let (now, node_id) = (self.guard.host.clock.now(), self.keyring.node_id());
         let is_shared = nonce.is_empty();
@@ -106,7 +106,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             .read(|state| StatementDraft::from_state(state, node_id, nonce, now));
         let draft = draft.map_err(ApiError::Keyring)?;
         let signed = match is_shared {
-            true => self.shared_statement.sign(draft, &self.keyring),
+            true => self.statement_cache.sign(draft, &self.keyring),
             false => draft.sign(&self.keyring),
         };
         Ok(Response::new(signed.map_err(ApiError::from)?))
@@ -153,7 +153,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
     ) -> Result<Response<Self::SyncStream>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::Sync).await?;
         let agent = permit.agent().cloned().ok_or_else(missing_agent_error)?;
-        self.guard.count_report(&caller)?;
+        self.guard.rate_limit_report(&caller)?;
         let follower = StreamCaller::from_request(&request, Action::Sync);
         Ok(Response::new(stream::serve_push_stream(
             self.clone(),
@@ -209,7 +209,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         if !request.on_behalf_of.is_empty() {
             self.guard.check_format(FORMAT_WITHDRAWALS)?;
         }
-        let wanted = WantedEntry {
+        let wanted = RequestedEntry {
             on_behalf_of: &request.on_behalf_of,
             ..wanted(&request.entry_id, request.entry_revision)
         };
@@ -294,7 +294,7 @@ impl MintmarkAgentService {
         });
         let grace = self
             .attestors
-            .renewal_by_key_max(&method.unwrap_or_default());
+            .max_time_without_reattestation(&method.unwrap_or_default());
         self.guard.check_renewal_by_key(agent, grace)
     }
 
@@ -306,13 +306,13 @@ impl MintmarkAgentService {
             consensus.read(|state| state.agent_record(agent).is_some())
         });
         self.guard
-            .count_attempt(caller, known.as_ref().map(SpiffeId::as_str))
+            .rate_limit_anonymous_attempt(caller, known.as_ref().map(SpiffeId::as_str))
     }
 }
 
 /// What is asked for; an agent that names no revision takes the entry as it is.
-fn wanted(entry_id: &str, revision: u64) -> WantedEntry<'_> {
-    WantedEntry {
+fn wanted(entry_id: &str, revision: u64) -> RequestedEntry<'_> {
+    RequestedEntry {
         entry_id,
         revision: Some(revision).filter(|revision| *revision > 0),
         on_behalf_of: "",

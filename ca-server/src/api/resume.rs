@@ -111,7 +111,7 @@ impl MintmarkAgentService {
     /// When it is none.
     pub(super) fn parse_agent_id(&self, text: &str) -> Result<SpiffeId, ApiError> {
         let id = SpiffeId::parse(text).map_err(|error| ApiError::invalid("agent_id", error))?;
-        self.guard.check_own_agent("agent_id", id)
+        self.guard.check_agent_in_trust_domain("agent_id", id)
     }
 
     /// Verifies the proof, records the resume and issues the agent's SVID.
@@ -156,7 +156,7 @@ impl MintmarkAgentService {
         let record = async || {
             let recorded =
                 self.guard
-                    .propose_for(caller, body.clone(), known_agent_subject(&agent));
+                    .propose_for_anonymous(caller, body.clone(), known_agent_subject(&agent));
             recorded.await.map_err(of_resume)
         };
         if let Err(refused) = record().await {

@@ -69,13 +69,13 @@ use super::secrets::SecretsService;
 use super::sign_in::SignInService;
 use super::svid::SvidService;
 use super::trust_domain::TrustDomainService;
-use crate::request::approval::with_call_terms;
+use crate::request::approval::with_approval_headers;
 use crate::server_context::ServerContext;
 
 /// The largest request: 500 signing requests with room to spare.
 pub const API_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The same for signing in, exchanging tokens and secrets: a token or some keys, a CSR and a chain.
-const SIGN_IN_MAX: usize = 128 * 1024;
+const SIGN_IN_REQUEST_BYTES_MAX: usize = 128 * 1024;
 /// The largest answer. SPIRE's agents take 4 MiB by default, ours more; a large list comes in pages.
 pub const API_RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -111,7 +111,7 @@ services! {
     CLUSTER: ClusterServer(ClusterService), "mintmark.cluster.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     AUDIT: AuditServer(AuditService), "mintmark.audit.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     COMPLIANCE: ComplianceServer(ComplianceService), "mintmark.compliance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    EXCHANGE: ExchangeServer(ExchangeService), "mintmark.exchange.", SIGN_IN_MAX, API_RESPONSE_BYTES_MAX;
+    EXCHANGE: ExchangeServer(ExchangeService), "mintmark.exchange.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     GOVERNANCE: GovernanceServer(GovernanceService), "mintmark.governance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     APPROVALS: ApprovalsServer(ApprovalService), "mintmark.approval.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     TRUST_DOMAIN: TrustDomainServer(TrustDomainService), "trustdomain.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
@@ -119,8 +119,8 @@ services! {
     LOGGER: LoggerServer(LoggerService), "logger.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     DEBUG: DebugServer(DebugService), "debug.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
     FEDERATION: FederationServer(FederationService), "mintmark.federation.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SECRETS: SecretsServer(SecretsService), "mintmark.secrets.", SIGN_IN_MAX, API_RESPONSE_BYTES_MAX;
-    SIGN_IN: SignInServer(SignInService), "mintmark.signin.", SIGN_IN_MAX, API_RESPONSE_BYTES_MAX;
+    SECRETS: SecretsServer(SecretsService), "mintmark.secrets.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    SIGN_IN: SignInServer(SignInService), "mintmark.signin.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
 }
 
 /// The routes, and what says whether they can be used. Until it is told otherwise, they cannot.
@@ -132,7 +132,9 @@ pub fn build_routes(context: &ServerContext) -> Result<(Routes, ServiceHealth), 
     let sets = [descriptors::SPIRE_SERVER_API, descriptors::MINTMARK];
     let routes = with_reflection(routes, &sets, SERVICE_NAMES)?;
     let in_its_name = from_fn_with_state(RequestLog::default(), with_request_log);
-    let routes = routes.into_axum_router().layer(from_fn(with_call_terms));
+    let routes = routes
+        .into_axum_router()
+        .layer(from_fn(with_approval_headers));
     let named = routes.layer(in_its_name);
     Ok((Routes::from(named), health))
 }

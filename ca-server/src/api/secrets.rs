@@ -180,7 +180,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::FetchSecretRequest>,
     ) -> Result<Response<wire::FetchSecretResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::FetchSecret).await?;
-        self.guard.count_report(&caller)?;
+        self.guard.rate_limit_report(&caller)?;
         self.guard.check_format(FORMAT_WITHDRAWALS)?;
         let wire::FetchSecretRequest {
             name,

@@ -59,7 +59,7 @@ impl wire::sign_in_server::SignIn for SignInService {
             .authorize(&request, Action::GetSignInNonce)
             .await?;
         // Each nonce brings attempts of its own.
-        self.guard.count_report(&caller)?;
+        self.guard.rate_limit_report(&caller)?;
         let (provider, metadata) = self.verifier.provider().await?;
         let SignInSettings {
             scopes,
@@ -70,7 +70,7 @@ impl wire::sign_in_server::SignIn for SignInService {
             client_id: provider.client_id,
             authorization_endpoint: metadata.authorization_endpoint.clone(),
             token_endpoint: metadata.token_endpoint.clone(),
-            scopes: scopes.unwrap_or_else(|| metadata.usual_scopes()),
+            scopes: scopes.unwrap_or_else(|| metadata.default_scopes()),
             callback_port: callback_port.into(),
         }))
     }

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use crate::issuance::release::{SignedJwt, SignedX509};
 use crate::issuance::subject::SvidSubject;
-use crate::issuance::svid_requests::{SvidRequests, WantedEntry};
+use crate::issuance::svid_requests::{RequestedEntry, SvidRequests};
 use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -69,7 +69,10 @@ impl wire::svid_server::Svid for SvidService {
             ttl_seconds: ttl.map_or(0, |ttl| ttl.as_secs()),
             ..MintSvid::default()
         });
-        let permit = self.guard.allow_once_by(permit, asked_for).await?;
+        let permit = self
+            .guard
+            .authorize_once_with_permit(permit, asked_for)
+            .await?;
         let subject = SvidSubject::Mint {
             spiffe_id,
             ttl,
@@ -104,7 +107,10 @@ impl wire::svid_server::Svid for SvidService {
             ttl_seconds: ttl.map_or(0, |ttl| ttl.as_secs()),
             ..MintSvid::default()
         });
-        let permit = self.guard.allow_once_by(permit, asked_for).await?;
+        let permit = self
+            .guard
+            .authorize_once_with_permit(permit, asked_for)
+            .await?;
         let subject = SvidSubject::Mint {
             spiffe_id,
             ttl,
@@ -213,8 +219,8 @@ impl SvidService {
 }
 
 /// SPIRE's agents do not say which revision they have seen.
-fn wanted(entry_id: &str) -> WantedEntry<'_> {
-    WantedEntry {
+fn wanted(entry_id: &str) -> RequestedEntry<'_> {
+    RequestedEntry {
         entry_id,
         revision: None,
         on_behalf_of: "",

@@ -14,7 +14,8 @@ use mintmark_proto::spire::types;
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{
-    check_length, done, failed, missing_relationship, parse_other_domain, put, remove,
+    check_length, error_status, ok_status, parse_other_domain, relationship_not_found_error,
+    remove, save_federation,
 };
 use super::filter::PageRequest;
 use crate::federation::refresh::BundleRefresher;
@@ -91,7 +92,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let mask = request.output_mask.as_ref();
         let mut results = Vec::new();
         for wanted in &request.federation_relationships {
-            let made = self.put(&permit, wanted, None, Condition::NoEndpoint, mask);
+            let made = self.save_federation(&permit, wanted, None, Condition::NoEndpoint, mask);
             let (status, federation_relationship) = outcome(made.await)?;
             results.push(
                 wire::batch_create_federation_relationship_response::Result {
@@ -116,7 +117,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let (input, output) = (request.input_mask.as_ref(), request.output_mask.as_ref());
         let mut results = Vec::new();
         for wanted in &request.federation_relationships {
-            let made = self.put(&permit, wanted, input, Condition::Endpoint, output);
+            let made = self.save_federation(&permit, wanted, input, Condition::Endpoint, output);
             let (status, federation_relationship) = outcome(made.await)?;
             results.push(
                 wire::batch_update_federation_relationship_response::Result {
@@ -141,7 +142,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let mut results = Vec::new();
         for trust_domain in trust_domains {
             let deleted = self.delete(&permit, trust_domain).await;
-            let status = deleted.map_or_else(|error| error.to_item_status(), |()| done());
+            let status = deleted.map_or_else(|error| error.to_item_status(), |()| ok_status());
             results.push(
                 wire::batch_delete_federation_relationship_response::Result {
                     status: Some(status),
@@ -162,7 +163,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
             .guard
             .authorize(&request, Action::RefreshBundle)
             .await?;
-        self.guard.count_report(&caller)?;
+        self.guard.rate_limit_report(&caller)?;
         let domain = parse_other_domain(&self.guard, &request.get_ref().trust_domain)?;
         // One that was made a moment ago, on another server, may not have arrived here yet.
         let read = self.guard.consensus.read_index().await;
@@ -173,15 +174,15 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
     }
 }
 
-type Shown = Result<types::FederationRelationship, ApiError>;
+type RelationshipResult = Result<types::FederationRelationship, ApiError>;
 
 type ItemOutcome = (Option<types::Status>, Option<types::FederationRelationship>);
 
 /// An item of a batch.
-fn outcome(shown: Shown) -> Result<ItemOutcome, ApiError> {
+fn outcome(shown: RelationshipResult) -> Result<ItemOutcome, ApiError> {
     match shown {
-        Ok(shown) => Ok((Some(done()), Some(shown))),
-        Err(error) => Ok((Some(failed(error)?), None)),
+        Ok(shown) => Ok((Some(ok_status()), Some(shown))),
+        Err(error) => Ok((Some(error_status(error)?), None)),
     }
 }
 
@@ -192,21 +193,21 @@ fn show(known: &FederatedTrustDomain, mask: Mask<'_>) -> Option<types::Federatio
 }
 
 impl TrustDomainService {
-    fn shown(&self, trust_domain: &str, mask: Mask<'_>) -> Shown {
+    fn shown(&self, trust_domain: &str, mask: Mask<'_>) -> RelationshipResult {
         let domain = parse_other_domain(&self.guard, trust_domain)?;
         let shown = |state: &State| show(state.federated_domain(&domain)?, mask);
         let shown = self.guard.consensus.read(shown);
-        shown.ok_or_else(|| missing_relationship(&domain))
+        shown.ok_or_else(|| relationship_not_found_error(&domain))
     }
 
-    async fn put(
+    async fn save_federation(
         &self,
         permit: &Permit,
         wanted: &types::FederationRelationship,
         input: Mask<'_>,
         condition: Condition,
         output: Mask<'_>,
-    ) -> Shown {
+    ) -> RelationshipResult {
         let domain = parse_other_domain(&self.guard, &wanted.trust_domain)?;
         let known = |state: &State| state.federated_domain(&domain)?.endpoint().cloned();
         let known = self.guard.consensus.read(known);
@@ -230,7 +231,7 @@ impl TrustDomainService {
             condition: condition.into(),
             ..PutFederation::default()
         };
-        put(&self.guard, permit.actor(), wanted).await?;
+        save_federation(&self.guard, permit.actor(), wanted).await?;
         self.shown(domain.as_str(), output)
     }
 
@@ -238,7 +239,7 @@ impl TrustDomainService {
         let domain = parse_other_domain(&self.guard, trust_domain)?;
         let has_endpoint = |state: &State| state.federated_domain(&domain)?.endpoint().map(drop);
         let endpoint = self.guard.consensus.read(has_endpoint);
-        endpoint.ok_or_else(|| missing_relationship(&domain))?;
+        endpoint.ok_or_else(|| relationship_not_found_error(&domain))?;
         remove(&self.guard, permit.actor(), &domain, false).await
     }
 }

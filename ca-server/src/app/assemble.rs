@@ -18,7 +18,7 @@ use mintmark_vault::kek::KekError;
 use tokio::sync::mpsc;
 
 use super::error::StartError;
-use super::jobs::OwnRecord;
+use super::jobs::OwnServerRecord;
 use super::listeners::{ClientListeners, ServeOptions, api_tls};
 use super::own_svid_renewal;
 use super::peer_credentials::update_peer_credentials;
@@ -36,7 +36,7 @@ use crate::federation::settings::OfferedEndpoint;
 use crate::health;
 use crate::openid::spawn_openid_listener;
 use crate::publication::job::start_publication;
-use crate::server_context::{Resources, ServerContext};
+use crate::server_context::{ServerContext, ServerResources};
 use crate::status_page;
 
 impl ServerStartup {
@@ -44,7 +44,7 @@ impl ServerStartup {
     pub(super) async fn start_services(
         self,
         consensus: Consensus,
-        record: OwnRecord,
+        record: OwnServerRecord,
     ) -> Result<RunningServer, StartError> {
         let Self {
             host,
@@ -72,11 +72,12 @@ impl ServerStartup {
         });
         let leaves = Arc::new(CommittedLog::new(consensus.clone()));
         let leaves_folder = place.raft_folder();
-        let audit = AuditLog::start(&host, leaves, place.data(), &leaves_folder, &tasks).await?;
+        let audit =
+            AuditLog::start(&host, leaves, place.data_dir(), &leaves_folder, &tasks).await?;
         audit.start_lost_leaf_replacement(&consensus, &tasks);
         let upstream = config.upstream(&host);
-        let resources = Resources {
-            server_pods: config.server_pods(&host),
+        let resources = ServerResources {
+            server_pods: config.server_pod_verifier(&host),
             host,
             consensus,
             vault,
@@ -84,7 +85,7 @@ impl ServerStartup {
             upstream: upstream.clone(),
             attestation: &config.attestation,
             sign_in: config.sign_in.clone(),
-            bundle_fetching: config.federation.fetching.clone(),
+            bundle_fetching: config.federation.fetch_settings.clone(),
             bundle_endpoint: describe_endpoint(&config, bundle_endpoint_address.as_deref()),
         };
         let parts = ServerContext::start(resources, &tasks, &serving);
@@ -135,7 +136,7 @@ fn front_pages(context: &ServerContext, readiness: &Readiness, config: &Config) 
 fn spawn_jobs(
     context: &ServerContext,
     config: &Arc<Config>,
-    record: &OwnRecord,
+    record: &OwnServerRecord,
     readiness: &Readiness,
     tasks: &Tasks,
 ) -> mpsc::Receiver<KekError> {

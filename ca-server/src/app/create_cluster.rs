@@ -52,7 +52,7 @@ impl FirstServer {
             incarnation: self.incarnation.to_vec(),
             peer_address: self.peer_address.clone(),
             api_address: self.api_address.clone(),
-            peer_spki_sha256: peer_key.verified().spki_sha256().to_vec(),
+            peer_spki_sha256: peer_key.verified_csr().spki_sha256().to_vec(),
             issuing: true,
             ..Server::default()
         }
@@ -91,7 +91,7 @@ impl NewCluster {
             epoch: EPOCH,
             node_id: FIRST_SERVER_ID,
         };
-        let spki = peer_key.verified().public_key_spki();
+        let spki = peer_key.verified_csr().public_key_spki();
         let peer_certificate = key
             .certify_peer(&name, spki, entropy)
             .map_err(|error| failed(&error))?;

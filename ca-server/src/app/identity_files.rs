@@ -319,7 +319,7 @@ impl IdentityFiles {
 
     /// Where other stores live.
     #[must_use]
-    pub fn data(&self) -> &Path {
+    pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
 
@@ -353,7 +353,7 @@ impl IdentityFiles {
         let certificate = Certificate::parse(&own)
             .map_err(|error| damaged(&self.data_dir.join(IDENTITY_FILE), &error.to_string()))?;
         let key = self.peer_key()?;
-        if certificate.parts.tbs.spki == key.verified().public_key_spki() {
+        if certificate.parts.tbs.spki == key.verified_csr().public_key_spki() {
             return Ok(());
         }
         Err(StartError::ForeignKeys {
@@ -480,7 +480,7 @@ impl PeerKey {
 
     /// The request, verified.
     #[must_use]
-    pub fn verified(&self) -> &VerifiedCsr {
+    pub fn verified_csr(&self) -> &VerifiedCsr {
         &self.verified_csr
     }
 

@@ -30,9 +30,9 @@ use crate::server_context::ServerContext;
 use crate::state::{FederatedTrustDomain, ISSUANCE_CLOCK_SKEW_MAX, authority_kind_name};
 
 /// How often jobs look.
-const PERIOD: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a server may hear nothing from a quorum and still be ready.
-const CONTACT_MAX: Duration = Duration::from_secs(5);
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 fn schedule(context: &ServerContext, period: Duration) -> PeriodicSchedule {
     PeriodicSchedule::new(period, LoopWaker::new(), context.tasks.cancellation_token())
@@ -48,7 +48,7 @@ pub async fn unseal_when_kek_appears(context: ServerContext, fatal: mpsc::Sender
         "this server is sealed: its key-encryption key is absent; it replicates and does not issue. Put the key where \
          `kek` in its configuration says; no restart is needed unless systemd hands the key over"
     );
-    let mut schedule = schedule(&context, PERIOD);
+    let mut schedule = schedule(&context, CHECK_INTERVAL);
     while schedule.next().await {
         match vault.try_unseal(context.host.disk.as_ref()) {
             Ok(false) => {}
@@ -72,7 +72,7 @@ pub async fn unseal_when_kek_appears(context: ServerContext, fatal: mpsc::Sender
 
 /// The record of this server in the cluster's list of servers.
 #[derive(Debug, Clone)]
-pub struct OwnRecord {
+pub struct OwnServerRecord {
     pub name: String,
     /// Where peers reach it.
     pub peer_address: String,
@@ -80,7 +80,7 @@ pub struct OwnRecord {
     pub api_address: String,
 }
 
-impl OwnRecord {
+impl OwnServerRecord {
     fn brought_up_to_date(&self, server: &Server) -> Option<Server> {
         let wanted = Server {
             name: self.name.clone(),
@@ -93,9 +93,9 @@ impl OwnRecord {
 }
 
 /// Brings this server's record up to date: its addresses may have changed since it was admitted.
-pub async fn update_server_record(context: ServerContext, record: OwnRecord) {
+pub async fn update_server_record(context: ServerContext, record: OwnServerRecord) {
     let node_id = context.keyring.node_id();
-    let mut schedule = schedule(&context, PERIOD);
+    let mut schedule = schedule(&context, CHECK_INTERVAL);
     while schedule.next().await {
         let wanted = context.consensus.read(|state| {
             state
@@ -119,7 +119,7 @@ pub async fn update_server_record(context: ServerContext, record: OwnRecord) {
 /// Says once, as soon as this server knows what the cluster has, where its file names other settings. They are the
 /// cluster's: the file does not change them.
 pub async fn log_config_drift(context: ServerContext, config: Arc<Config>) {
-    let mut schedule = schedule(&context, PERIOD);
+    let mut schedule = schedule(&context, CHECK_INTERVAL);
     while schedule.next().await {
         if context.consensus.read_index().await.is_err() {
             continue;
@@ -166,7 +166,7 @@ impl QuorumContact {
             .map(|(then, age)| now.since(then).saturating_add(age));
         let age = known.into_iter().chain(age).min();
         self.0 = age.map(|age| (now, age));
-        age.is_none_or(|age| age >= CONTACT_MAX)
+        age.is_none_or(|age| age >= QUORUM_SILENCE_MAX)
     }
 }
 
@@ -178,7 +178,7 @@ pub async fn watch_quorum(context: ServerContext, readiness: Readiness, quorum: 
         let was_lost = quorum.is_some();
         let lost = touch.is_lost(context.consensus.now(), context.consensus.quorum_age());
         hold(&mut quorum, lost, || readiness.add_condition("quorum"));
-        context.metrics.set_quorum_answers(!lost);
+        context.metrics.set_quorum_reachable(!lost);
         match (was_lost, lost) {
             (false, true) => tracing::warn!(
                 "no quorum answers, so this server is not ready: start the servers again that are gone; `mintmark \
@@ -273,7 +273,7 @@ pub async fn watch_issuance_hold(context: ServerContext, readiness: Readiness) {
 
 /// Shows the gauges; `data_dir` is where the server writes.
 pub async fn update_gauges(context: ServerContext, data_dir: PathBuf) {
-    let mut schedule = schedule(&context, PERIOD);
+    let mut schedule = schedule(&context, CHECK_INTERVAL);
     while schedule.next().await {
         let space = context.host.disk.space(&data_dir).unwrap_or_default();
         let readings = readings(&context);
@@ -289,7 +289,7 @@ pub async fn update_gauges(context: ServerContext, data_dir: PathBuf) {
 fn readings(context: &ServerContext) -> GaugeReadings {
     let raft = context.consensus.watch_status().borrow().clone();
     let mut readings = GaugeReadings {
-        push_streams: context.push_streams.streams(),
+        push_streams: context.push_streams.open_stream_count(),
         is_leader: raft.role == RaftRole::Leader,
         leader: raft.leader.unwrap_or_default(),
         term: raft.term,
@@ -297,7 +297,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
         last_log_index: raft.last_log_index.unwrap_or_default(),
         sealed: context.keyring.vault().is_sealed(),
         clock: context.consensus.check_clock(),
-        differing_members: context.consensus.differing_members(),
+        differing_members: context.consensus.diverged_member_count(),
         split_servers: context.job_failures.servers_in_other_epochs().len(),
         ..GaugeReadings::default()
     };
@@ -318,7 +318,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
             .map_or(0, |last| last.signed_at_ms);
         readings.checkpoint_at = Timestamp::from_unix_millis(signed_at).unix_secs();
         readings.backed_up_at = state.last_backup_time().map_or(0, Timestamp::unix_secs);
-        let duties = state.open_duties();
+        let duties = state.pending_notification_duties();
         readings.incident_deadlines = duties
             .map(|(incident, duty, due)| (incident, duty.name(), due.unix_secs()))
             .collect();
@@ -330,7 +330,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
             .filter_map(WorkloadSecret::rotation_due)
             .min();
         readings.secret_rotation_due = next_rotation.map_or(0, Timestamp::unix_secs);
-        readings.is_held = state.issuance_hold().is_some();
+        readings.is_issuance_held = state.issuance_hold().is_some();
         readings.unconfirmed_emergencies = state.unconfirmed_emergencies().0;
         if let Some(witnesses) = witnesses::witness_status(state, now) {
             readings.witness_quorum_age = Duration::from_secs(witnesses.missing_seconds);
@@ -377,7 +377,7 @@ mod tests {
         let now = || BootInstant::now(&clock);
         tokio::time::advance(SECOND * 60).await;
         assert!(touch.is_lost(now(), None), "never heard of one");
-        assert!(touch.is_lost(now(), Some(CONTACT_MAX)));
+        assert!(touch.is_lost(now(), Some(QUORUM_SILENCE_MAX)));
         assert!(!touch.is_lost(now(), Some(Duration::ZERO)));
         // An election forgets the age, and takes less than the silence that counts.
         tokio::time::advance(SECOND * 4).await;

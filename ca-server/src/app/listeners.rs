@@ -15,7 +15,7 @@ use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
 use mintmark_runtime::drain::DrainWatch;
 use mintmark_runtime::grpc::{ConnectionLimits, GrpcLimits, GrpcServer};
-use mintmark_runtime::hardening::limit_to_open_files;
+use mintmark_runtime::hardening::cap_connections_to_fd_limit;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::{HttpServer, probes};
 use mintmark_runtime::network::{Address, Listener, UnixMode};
@@ -36,7 +36,7 @@ const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);
 /// Calls at one time on one connection of an agent.
 const STREAMS_MAX: u32 = 256;
 /// What an agent may send ahead: a full batch in a few round trips, and not a MiB for each of thousands.
-const WINDOW: u32 = 256 * 1024;
+const HTTP2_WINDOW_BYTES: u32 = 256 * 1024;
 /// Bytes of requests that one connection may have under way: several of the largest.
 const REQUEST_BYTES_MAX: usize = 8 * API_REQUEST_BYTES_MAX;
 
@@ -185,10 +185,10 @@ impl ClientListeners {
             drain,
         } = serve_options;
         let defaults = ConnectionLimits::default();
-        let places = limit_to_open_files(defaults.max_connections);
+        let places = cap_connections_to_fd_limit(defaults.max_connections);
         let limits = GrpcLimits {
             max_concurrent_streams: STREAMS_MAX,
-            window: WINDOW,
+            window: HTTP2_WINDOW_BYTES,
             connections: ConnectionLimits {
                 max_connections: places,
                 max_anonymous: defaults.max_anonymous.min(places / 4).max(1),

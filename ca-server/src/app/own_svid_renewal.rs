@@ -28,10 +28,10 @@ use crate::own_svid::OwnSvid;
 use crate::server_context::ServerContext;
 
 /// How often the job looks.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// First and longest pause after a failure. While the next authority is on its way nothing can be issued;
 /// once it signs, agents may soon not believe the last one.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), PERIOD);
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), CHECK_INTERVAL);
 
 /// The bundle of our own trust domain, as it stands in the state now. Handshakes go by it, which lets nobody in: who
 /// comes with an SVID of a revoked authority has to hear why that does not count. `request::caller` decides.
@@ -79,9 +79,12 @@ pub async fn keep_own_svid_fresh(
     let mut gate = Some(pending_condition);
     let mut due: Option<Timestamp> = None;
     let mut issued_by = String::new();
-    let mut backoff = Backoff::new(RETRY.0, RETRY.1);
-    let mut schedule =
-        PeriodicSchedule::new(PERIOD, LoopWaker::new(), context.tasks.cancellation_token());
+    let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
+    let mut schedule = PeriodicSchedule::new(
+        CHECK_INTERVAL,
+        LoopWaker::new(),
+        context.tasks.cancellation_token(),
+    );
     while schedule.next().await {
         let now = context.host.clock.now();
         // Clients that know only the active authority, or the root above it, have to reach this server too. And

@@ -21,7 +21,7 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 
 /// How often the job looks.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl PeerCredentials {
     /// What the state wants of this server.
@@ -55,8 +55,11 @@ pub async fn update_peer_credentials(
     peers: PeerTls,
 ) {
     let node_id = context.keyring.node_id();
-    let mut schedule =
-        PeriodicSchedule::new(PERIOD, LoopWaker::new(), context.tasks.cancellation_token());
+    let mut schedule = PeriodicSchedule::new(
+        CHECK_INTERVAL,
+        LoopWaker::new(),
+        context.tasks.cancellation_token(),
+    );
     let read = |state: &State| {
         (
             PeerCredentials::wanted(state, node_id),

@@ -25,7 +25,7 @@ use mintmark_runtime::tls::{ClientConfigSource, ServerConfigSource};
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 
-use self::known_chains::KnownChains;
+use self::known_chains::VerifiedChainCache;
 use crate::state::State;
 
 /// A peer certificate and the certificates of trust-domain keys, DER.
@@ -47,7 +47,7 @@ struct Inner {
     own: RwLock<OwnCredentials>,
     /// Consensus holds this server's part too, so whoever ends it breaks the circle.
     consensus: RwLock<Option<Consensus>>,
-    known_chains: KnownChains,
+    known_chains: VerifiedChainCache,
     /// How often it has shown something else.
     changes: AtomicU64,
     /// Connects to nobody.
@@ -92,7 +92,7 @@ impl PeerTls {
             clock,
             own: RwLock::default(),
             consensus: RwLock::default(),
-            known_chains: KnownChains::default(),
+            known_chains: VerifiedChainCache::default(),
             changes: AtomicU64::new(0),
             refusing: Arc::new(refusing),
         })))

@@ -47,7 +47,7 @@ fn build(
     let host = context.host.clone();
     let view = SinkView {
         actions: sink.actions.clone(),
-        commitment_secret: sink.hides_names.then(|| log_secret(context)),
+        commitment_secret: sink.hides_spiffe_ids.then(|| log_secret(context)),
     };
     let receiver: Box<dyn RecordReceiver> = match &sink.target {
         SinkTarget::File(path) => {
@@ -57,13 +57,13 @@ fn build(
             address,
             name,
             ca,
-            shows_svid,
+            presents_svid,
         } => Box::new(SyslogReceiver {
             host,
             address: address.clone(),
             name: name.clone(),
             ca: ca.clone(),
-            svid: shows_svid.then(|| Arc::new(own.clone()) as Arc<dyn SvidSource>),
+            svid: presents_svid.then(|| Arc::new(own.clone()) as Arc<dyn SvidSource>),
             server: config.name.clone(),
         }),
         SinkTarget::Http {
@@ -82,7 +82,7 @@ fn build(
         }),
     };
     let name = sink.target.name();
-    let refused = context.metrics.audit_sinks.refused(&name);
+    let refused = context.metrics.audit_sinks.placeholder_counter(&name);
     let disk = Arc::clone(&context.host.disk);
     let clock = Arc::clone(&context.host.clock);
     let data = &config.data_dir;

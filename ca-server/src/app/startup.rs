@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::create_cluster::{FIRST_SERVER_ID, FirstServer, NewCluster};
 use super::error::StartError;
 use super::identity_files::{ClusterMembership, IdentityFiles, PeerKey};
-use super::jobs::OwnRecord;
+use super::jobs::OwnServerRecord;
 use super::listeners::Listeners;
 use super::peer_tls::{PeerCredentials, PeerTls};
 use crate::cluster::join::{JoinTarget, request_admission};
@@ -30,7 +30,7 @@ use crate::config::{Config, JoinConfig};
 use crate::state::{FORMAT_NEWEST, State};
 
 /// How long a server keeps asking to be admitted by a cluster that does not answer.
-const JOIN_PATIENCE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Between two such questions.
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
 
@@ -83,7 +83,7 @@ impl ServerStartup {
     pub(super) async fn join_cluster(
         &mut self,
         how: &JoinConfig,
-        record: &OwnRecord,
+        record: &OwnServerRecord,
     ) -> Result<(), StartError> {
         let read = |path: &PathBuf| {
             let content = self.host.disk.read(path);
@@ -138,7 +138,7 @@ impl ServerStartup {
         target: &JoinTarget,
         request: JoinRequest,
     ) -> Result<JoinResponse, StartError> {
-        let patience = Instant::now() + JOIN_PATIENCE;
+        let patience = Instant::now() + JOIN_TIMEOUT;
         loop {
             let refused = match request_admission(&self.host, target, request.clone()).await {
                 Ok(answer) => return Ok(answer),
@@ -158,7 +158,7 @@ impl ServerStartup {
     /// Opens the log, and creates the cluster if there is none.
     pub(super) async fn open_consensus(
         &mut self,
-        record: &OwnRecord,
+        record: &OwnServerRecord,
     ) -> Result<Consensus, StartError> {
         let known = self.identity_files.membership().cloned();
         let cluster_id = match &known {
@@ -204,7 +204,7 @@ impl ServerStartup {
     pub(super) async fn create_cluster_if_needed(
         &mut self,
         consensus: &Consensus,
-        record: &OwnRecord,
+        record: &OwnServerRecord,
     ) -> Result<(), StartError> {
         let known = self
             .identity_files
@@ -289,7 +289,7 @@ impl ServerStartup {
     fn bad_identity(&self, what: &str) -> StartError {
         let problem = format!("{what} cannot be used");
         StartError::File {
-            path: self.identity_files.data().join("server.json"),
+            path: self.identity_files.data_dir().join("server.json"),
             problem,
         }
     }

@@ -23,7 +23,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 use super::upstream::{self, UpstreamAuthority, UpstreamError};
-use crate::state::new_authority_life;
+use crate::state::new_authority_lifetime;
 
 /// What is signed to prove that a server can use a key.
 const PROOF_CONTEXT: &[u8] = b"mintmark-authority-proof-v1\0";
@@ -85,7 +85,7 @@ pub fn create_authority(
     plan: &NewAuthoritySpec<'_>,
     entropy: &dyn Entropy,
 ) -> Result<NewAuthority, LifecycleError> {
-    let life = new_authority_life(plan.settings, plan.kind);
+    let life = new_authority_lifetime(plan.settings, plan.kind);
     let validity = Validity::issued_at(plan.now, life);
     let hybrid = plan.kind == AuthorityKind::X509 && plan.settings.pq() == PqMode::Hybrid;
     let key = match (plan.kind, plan.settings.jwt_key()) {

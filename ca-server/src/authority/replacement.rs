@@ -59,7 +59,7 @@ pub async fn start_replacement(
     match guard.consensus.read(running) {
         Some((true, false)) => return Ok(false),
         Some((true, true)) => {
-            steer_replacement(guard, actor, Order::Continue, idempotency).await?;
+            control_replacement(guard, actor, Order::Continue, idempotency).await?;
             return Ok(false);
         }
         // The state refuses a different one, and says which there is.
@@ -81,7 +81,7 @@ pub async fn start_replacement(
 ///
 /// # Errors
 /// When there is none, or the cluster does not take it.
-pub async fn steer_replacement(
+pub async fn control_replacement(
     guard: &RequestGuard,
     actor: Actor,
     order: Order,

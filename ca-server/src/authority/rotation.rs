@@ -45,13 +45,13 @@ use super::upstream::{UpstreamError, UpstreamSetting};
 use crate::state::authority_kind_name;
 
 /// How often the job looks, when nothing wakes it.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two looks that changes of the state cause.
 const WAKE_PAUSE: Duration = Duration::from_millis(20);
 /// How long a step has to be due before a server that does not lead takes it.
-const PATIENCE: Duration = Duration::from_secs(15);
+const FOLLOWER_TAKEOVER_DELAY: Duration = Duration::from_secs(15);
 /// First and longest pause after a failure.
-const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// How often what has expired is dropped from the state.
 const PRUNE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -106,7 +106,8 @@ impl AuthorityRotation {
             upstream,
             loop_waker: wake.clone(),
         }));
-        let schedule = PeriodicSchedule::new(PERIOD, wake.clone(), tasks.cancellation_token());
+        let schedule =
+            PeriodicSchedule::new(CHECK_INTERVAL, wake.clone(), tasks.cancellation_token());
         tasks.spawn("rotation", rotation.clone().run(schedule));
         let (mut applied, token) = (
             rotation.0.consensus.watch_position(),
@@ -176,7 +177,7 @@ struct StepAttempt {
 
 impl StepAttempt {
     fn new() -> Self {
-        let backoff = Backoff::new(RETRY.0, RETRY.1);
+        let backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
         Self {
             since: Instant::now(),
             not_before: None,
@@ -245,7 +246,7 @@ impl RotationJob {
     /// Tries a step, if it is this server's turn.
     async fn attempt(&self, step: &RotationStep, attempt: &mut StepAttempt) {
         let leads = self.consensus.role() == RaftRole::Leader;
-        if !attempt.may_try() || (!leads && attempt.since.elapsed() < PATIENCE) {
+        if !attempt.may_try() || (!leads && attempt.since.elapsed() < FOLLOWER_TAKEOVER_DELAY) {
             return;
         }
         let outcome = self.perform(step).await;

@@ -91,9 +91,9 @@ impl StatementDraft {
 
 /// The last statement without a nonce, and what it says.
 #[derive(Debug, Default)]
-pub struct SharedStatement(Mutex<Option<(Statement, GetStatementResponse)>>);
+pub struct StatementCache(Mutex<Option<(Statement, GetStatementResponse)>>);
 
-impl SharedStatement {
+impl StatementCache {
     /// Signs a draft, unless that was done with the same content before.
     ///
     /// # Errors

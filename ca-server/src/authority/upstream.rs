@@ -35,7 +35,7 @@ use thiserror::Error;
 /// Certificates above the cluster's own authority, the root included.
 pub const UPSTREAM_CHAIN_MAX: usize = 4;
 /// Life of an authority that is made to see whether it can be.
-const REHEARSED_LIFE: Duration = Duration::from_hours(1);
+const TRIAL_AUTHORITY_TTL: Duration = Duration::from_hours(1);
 
 /// Why an upstream signs nothing.
 #[derive(Debug, Error)]
@@ -121,7 +121,7 @@ pub async fn sign(
 ///
 /// # Errors
 /// Why it cannot be used.
-pub async fn rehearse(
+pub async fn sign_trial_authority(
     upstream: &dyn UpstreamAuthority,
     trust_domain: &TrustDomain,
     entropy: &dyn Entropy,
@@ -136,7 +136,7 @@ pub async fn rehearse(
         public_key_spki: key.native().spki_der().to_vec(),
         alternative_spki: None,
         serial: Serial::draw(entropy),
-        validity: Validity::issued_at(now, REHEARSED_LIFE),
+        validity: Validity::issued_at(now, TRIAL_AUTHORITY_TTL),
         subject: CaSubject::default(),
     };
     sign(upstream, request, &key, entropy, now).await

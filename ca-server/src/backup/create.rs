@@ -28,7 +28,7 @@ const LEAVES_BYTES: usize = 256 * 1024;
 /// Average size of a leaf, which only the progress display needs.
 const LEAF_BYTES: u64 = 350;
 /// Pieces that wait for a slow reader.
-const WAITING_MAX: usize = 4;
+const QUEUED_PIECES_MAX: usize = 4;
 
 /// Why there is no backup.
 #[derive(Debug, Error)]
@@ -101,7 +101,7 @@ impl BackupSource {
         let keys = copy.data_keys(&self.context.keyring)?;
         self.note(&actor, &recipients, false).await?;
         let encryptor = Encryptor::new(&recipients, &*self.context.host.entropy)?;
-        let (send, pieces) = mpsc::channel(WAITING_MAX);
+        let (send, pieces) = mpsc::channel(QUEUED_PIECES_MAX);
         let making = BackupInProgress {
             source: self.clone(),
             encryptor,

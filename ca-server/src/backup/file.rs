@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mintmark_runtime::disk::Disk;
 
 /// Bytes that are written at once: each time the disk is waited for.
-const WAITING_MAX: usize = 8 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Ends the name of a backup that is not whole.
 pub const PARTIAL_SUFFIX: &str = ".part";
@@ -54,7 +54,7 @@ impl NewBackupFile {
     /// What the disk says.
     pub async fn write(&mut self, data: &[u8]) -> io::Result<()> {
         self.waiting.extend_from_slice(data);
-        if self.waiting.len() < WAITING_MAX {
+        if self.waiting.len() < BUFFERED_BYTES_MAX {
             return Ok(());
         }
         self.flush().await

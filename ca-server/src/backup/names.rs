@@ -118,7 +118,7 @@ pub struct LegacyBackups {
 }
 
 /// How far two times may differ: clocks are never exactly equal, and a server may have waited for the log.
-const TOLERANCE: Duration = Duration::from_secs(30);
+const TIME_TOLERANCE: Duration = Duration::from_secs(30);
 
 impl LegacyBackups {
     /// Nothing is known of any.
@@ -140,8 +140,8 @@ impl LegacyBackups {
         }
         let asked = SearchRequest {
             actions: vec!["backup.create".to_owned()],
-            since_ms: made_at.saturating_sub(TOLERANCE).unix_millis(),
-            until_ms: made_at.saturating_add(TOLERANCE).unix_millis(),
+            since_ms: made_at.saturating_sub(TIME_TOLERANCE).unix_millis(),
+            until_ms: made_at.saturating_add(TIME_TOLERANCE).unix_millis(),
             ..SearchRequest::default()
         };
         let mut found = pin!(self.log.find(asked.into(), false));

@@ -22,15 +22,18 @@ use crate::job_failures::ServerJob;
 use crate::server_context::ServerContext;
 
 /// How often it is looked whether one is due.
-const PERIOD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// After a failure.
-const PAUSE: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Makes backups until the server ends. The time of the last one is in its name, so a restart changes nothing.
 pub async fn run_scheduled_backups(context: ServerContext, config: BackupConfig) {
     let disk = Arc::clone(&context.host.disk);
-    let mut schedule =
-        PeriodicSchedule::new(PERIOD, LoopWaker::new(), context.tasks.cancellation_token());
+    let mut schedule = PeriodicSchedule::new(
+        CHECK_INTERVAL,
+        LoopWaker::new(),
+        context.tasks.cancellation_token(),
+    );
     let mut older = LegacyBackups::new(&context);
     while schedule.next().await {
         let node_id = context.keyring.node_id();
@@ -66,7 +69,7 @@ pub async fn run_scheduled_backups(context: ServerContext, config: BackupConfig)
                 let why = format!("{path}: {reason}");
                 context.job_failures.record_failure(ServerJob::Backup, why);
                 tokio::select! {
-                    () = tokio::time::sleep(PAUSE) => {}
+                    () = tokio::time::sleep(RETRY_DELAY) => {}
                     () = context.tasks.cancellation_token().cancelled_owned() => {}
                 }
             }

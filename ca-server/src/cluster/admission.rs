@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use mintmark_attestation::server_pod::ServerPodVerifier;
-use mintmark_consensus::Proposed;
+use mintmark_consensus::AppliedProposal;
 use mintmark_identity::entropy::draw_token;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::trust_domain_key_pin;
@@ -59,7 +59,7 @@ pub async fn create_server_token(
     }
     let ttl_seconds = ttl.as_secs();
     let asked_for = Allowed::AdmitServer(approval::AdmitServer { ttl_seconds });
-    let actor = guard.allow_once(actor, asked_for).await?;
+    let actor = guard.authorize_once(actor, asked_for).await?;
     let (alias, pin) = guard.consensus.read(server_identity)?;
     let token = draw_token(&*guard.host.entropy);
     let now = guard.host.clock.now();
@@ -210,7 +210,9 @@ pub async fn admit_server(
                 ..AdmitServer::default()
             };
             let admit = command::Body::AdmitServer(admit);
-            guard.propose_for(caller, admit, |_| String::new()).await?
+            guard
+                .propose_for_anonymous(caller, admit, |_| String::new())
+                .await?
         }
     };
     let node_id = admitted.result.node_id;
@@ -240,7 +242,7 @@ async fn admit_pod(
     pods: Option<&ServerPodVerifier>,
     server: &Server,
     token: &str,
-) -> Result<Proposed, ApiError> {
+) -> Result<AppliedProposal, ApiError> {
     let refused = |detail: String| ApiError::Refused {
         refusal: Refusal::NotAuthorized,
         detail,

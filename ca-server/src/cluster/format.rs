@@ -20,12 +20,13 @@ use crate::request::error::ApiError;
 use crate::state::{FORMAT_NEWEST, State};
 
 /// How often the leader looks.
-const PERIOD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an operator can go back to the build before. A new leader counts from the start.
-const WAY_BACK: Duration = Duration::from_secs(24 * 3600);
+const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 pub fn start_raising_format(consensus: Consensus, tasks: &Tasks) {
-    let mut schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), tasks.cancellation_token());
+    let mut schedule =
+        PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), tasks.cancellation_token());
     tasks.spawn("format", async move {
         let mut upgraded: Option<Instant> = None;
         while schedule.next().await {
@@ -41,7 +42,7 @@ pub fn start_raising_format(consensus: Consensus, tasks: &Tasks) {
                 upgraded = None;
                 continue;
             }
-            if upgraded.get_or_insert_with(Instant::now).elapsed() < WAY_BACK {
+            if upgraded.get_or_insert_with(Instant::now).elapsed() < ROLLBACK_WINDOW {
                 continue;
             }
             let actor = Actor::server(consensus.node_id());

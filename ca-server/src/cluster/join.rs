@@ -39,7 +39,7 @@ use tonic::transport::Channel;
 /// whether its clock is right.
 const STATEMENT_AGE_MAX: Duration = Duration::from_secs(300);
 /// Time for one request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Address and pinned key of the cluster to join.
 #[derive(Debug, Clone)]
@@ -76,7 +76,7 @@ pub enum JoinError {
     },
     /// The membership that it offers is not one in the cluster of the pinned key.
     #[error("{address} does not admit this server: {reason}")]
-    Place { address: String, reason: String },
+    InvalidMembership { address: String, reason: String },
     /// The statement is signed well and is not an answer to us.
     #[error("the statement of {address} cannot be trusted: {reason}")]
     Answer { address: String, reason: String },
@@ -131,7 +131,7 @@ fn check_place(
     answer: &JoinResponse,
     now: Timestamp,
 ) -> Result<(), JoinError> {
-    let refused = |reason: String| JoinError::Place {
+    let refused = |reason: String| JoinError::InvalidMembership {
         address: target.address.to_string(),
         reason,
     };
@@ -275,7 +275,7 @@ async fn request_within<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, JoinError> {
     let late = || Err(tonic::Status::deadline_exceeded("no answer in time"));
-    let answer = tokio::time::timeout(REQUEST_LIMIT, call)
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, call)
         .await
         .unwrap_or_else(|_| late());
     answer
@@ -412,7 +412,10 @@ mod tests {
             ),
         ] {
             let refused = check(&bad).unwrap_err();
-            assert!(matches!(refused, JoinError::Place { .. }), "{why}");
+            assert!(
+                matches!(refused, JoinError::InvalidMembership { .. }),
+                "{why}"
+            );
         }
     }
 

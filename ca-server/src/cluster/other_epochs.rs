@@ -25,14 +25,17 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 
 /// How often it is looked.
-const PERIOD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Looks until the server ends.
 pub async fn watch_for_other_epochs(context: ServerContext) {
-    let mut schedule =
-        PeriodicSchedule::new(PERIOD, LoopWaker::new(), context.tasks.cancellation_token());
+    let mut schedule = PeriodicSchedule::new(
+        CHECK_INTERVAL,
+        LoopWaker::new(),
+        context.tasks.cancellation_token(),
+    );
     let mut suspected = Vec::new();
     while schedule.next().await {
         let answering = context.consensus.reachable_members();
@@ -119,7 +122,7 @@ impl EpochSearch {
                 pin: self.pin,
                 trust_domain: self.trust_domain.clone(),
             };
-            let answer = tokio::time::timeout(PATIENCE, join::fetch_epoch(host, &door)).await;
+            let answer = tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch(host, &door)).await;
             let (epoch, log_key) = answer.ok()?.ok()?;
             // Two servers that went on separately began the same epoch, each with a log of its own.
             let is_other = epoch != self.epoch || log_key != self.log_key;

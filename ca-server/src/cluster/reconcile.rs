@@ -17,7 +17,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use crate::state::State;
 
 /// How often the job looks when nothing changes.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two looks that changes cause.
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
 /// After a member could not be promoted or taken out yet: what is lacking may be small.
@@ -54,7 +54,7 @@ pub struct CurrentMembership {
     pub members: BTreeMap<u64, String>,
     pub voters: BTreeSet<u64>,
     /// Whether nothing can take that back.
-    pub is_settled: bool,
+    pub is_membership_applied: bool,
 }
 
 /// The next step; one at a time, because Raft changes its membership one step at a time. Who could not be
@@ -66,7 +66,8 @@ pub fn next_step(
     stuck: &BTreeSet<u64>,
 ) -> Option<MembershipStep> {
     let mut leaving = wanted_membership.leaving.iter();
-    let has_left = |node: &&u64| present.is_settled && !present.members.contains_key(node);
+    let has_left =
+        |node: &&u64| present.is_membership_applied && !present.members.contains_key(node);
     if let Some(node) = leaving.find(has_left) {
         return Some(MembershipStep::Forget(*node));
     }
@@ -101,7 +102,8 @@ pub fn next_step(
 
 pub fn start_reconciling_members(consensus: Consensus, tasks: &Tasks) {
     let wake = LoopWaker::new();
-    let mut schedule = PeriodicSchedule::new(PERIOD, wake.clone(), tasks.cancellation_token());
+    let mut schedule =
+        PeriodicSchedule::new(CHECK_INTERVAL, wake.clone(), tasks.cancellation_token());
     let (mut status, mut applied) = (consensus.watch_status(), consensus.watch_position());
     let changed = async move || {
         tokio::select! {
@@ -137,14 +139,14 @@ pub fn start_reconciling_members(consensus: Consensus, tasks: &Tasks) {
 /// Takes the step that is due, if this server leads; gives it back if it could not be taken.
 async fn take_step(consensus: &Consensus, stuck: &BTreeSet<u64>) -> Option<MembershipStep> {
     let status = consensus.watch_status().borrow().clone();
-    if status.role != RaftRole::Leader || status.joint {
+    if status.role != RaftRole::Leader || status.is_joint_consensus {
         return None;
     }
     let wanted = consensus.read(wanted);
     let present = CurrentMembership {
         members: status.members,
         voters: status.voters,
-        is_settled: status.is_settled,
+        is_membership_applied: status.is_membership_applied,
     };
     let step = next_step(&wanted, &present, stuck)?;
     let outcome = match &step {
@@ -219,7 +221,7 @@ mod tests {
         CurrentMembership {
             members: nodes(members),
             voters: voters.iter().copied().collect(),
-            is_settled: true,
+            is_membership_applied: true,
         }
     }
 
@@ -271,7 +273,7 @@ mod tests {
     #[test]
     fn a_server_is_forgotten_only_once_its_leaving_is_settled() {
         let mut present = present(&[1], &[1]);
-        present.is_settled = false;
+        present.is_membership_applied = false;
         assert_eq!(next(&wanted(&[1], &[2]), &present), None);
     }
 

@@ -20,7 +20,7 @@ use crate::request::error::ApiError;
 use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, State};
 
 /// How long a caller waits until the server has left. With most of the others there it takes a moment.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes a server out, and waits a while until it has left; false if it has not yet. A server whose keys somebody else
 /// may have is `compromised`, which can also be said when it has left.
@@ -55,7 +55,7 @@ pub async fn remove_server(
     let body = command::Body::RemoveServer(body);
     guard.propose(actor, body, idempotency).await?;
     let left = wait_until_forgotten(&guard.consensus, node_id);
-    Ok(tokio::time::timeout(PATIENCE, left).await.is_ok())
+    Ok(tokio::time::timeout(REMOVAL_TIMEOUT, left).await.is_ok())
 }
 
 fn is_voter(guard: &RequestGuard, node_id: u64) -> bool {

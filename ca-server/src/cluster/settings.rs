@@ -26,7 +26,7 @@ const COMMAND: &str = "mintmark cluster settings";
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// How long keys for services outside last when nobody says.
-const JWT_KEY_LIFE_USUAL: Duration = Duration::from_hours(90 * 24);
+const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
 /// How long something is kept that is never erased.
 pub const FOREVER: &str = "forever";
 
@@ -67,7 +67,7 @@ struct ProviderUpdate {
 }
 
 /// The claim in which most providers name groups.
-const GROUPS: &str = "groups";
+const DEFAULT_GROUPS_CLAIM: &str = "groups";
 
 impl ProviderUpdate {
     fn read(wire: &ChangeSettingsRequest) -> Result<Self, ApiError> {
@@ -99,7 +99,7 @@ impl ProviderUpdate {
             issuer: or(&self.issuer, before.issuer),
             client_id: or(&self.client_id, before.client_id),
             groups_claim: match claim.is_empty() {
-                true => GROUPS.to_owned(),
+                true => DEFAULT_GROUPS_CLAIM.to_owned(),
                 false => claim,
             },
             second_factor_acr: list(&self.second_factor_acr, before.second_factor_acr),
@@ -204,7 +204,7 @@ impl SettingsUpdate {
 impl SettingsUpdate {
     fn jwt_key_life(&self, key: JwtKey, before: &Settings) -> u64 {
         let wanted = self.jwt_key_life_seconds;
-        let usual = JWT_KEY_LIFE_USUAL.as_secs();
+        let usual = DEFAULT_JWT_KEY_LIFE.as_secs();
         match (key, wanted.unwrap_or(before.jwt_key_life_seconds)) {
             (JwtKey::ShortLived, _) => wanted.unwrap_or_default(),
             (_, 0) => usual,
@@ -231,7 +231,7 @@ pub async fn update_settings(
         .applied_to(&before)
         .map_err(|error| ApiError::Refused {
             refusal: Refusal::Invalid,
-            detail: error.with_config_keys(),
+            detail: error.message_with_config_keys(),
         })?;
     if after == before {
         return Ok((before, after));

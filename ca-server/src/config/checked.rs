@@ -163,8 +163,8 @@ pub enum UpstreamChoice {
 impl Config {
     /// Verifies the pods that want to become servers, if any may.
     #[must_use]
-    pub fn server_pods(&self, host: &Host) -> Option<ServerPodVerifier> {
-        self.kubernetes.as_ref()?.server_pods(host)
+    pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {
+        self.kubernetes.as_ref()?.server_pod_verifier(host)
     }
 
     /// The authority above the cluster's own.
@@ -364,7 +364,10 @@ impl RawConfig {
             upstream: None,
         };
         let policy = TtlPolicy::resolve(request);
-        faults.ok_or_add("ttl", policy.map_err(|error| error.with_config_keys()));
+        faults.ok_or_add(
+            "ttl",
+            policy.map_err(|error| error.message_with_config_keys()),
+        );
         request
     }
 

@@ -113,7 +113,7 @@ pub struct SinkConfig {
     /// Which leaves.
     pub actions: ActionFilter,
     /// Whether SPIFFE IDs are replaced by commitments.
-    pub hides_names: bool,
+    pub hides_spiffe_ids: bool,
 }
 
 /// Where a copy is.
@@ -130,7 +130,7 @@ pub enum SinkTarget {
         /// Who vouches for it.
         ca: PathBuf,
         /// Whether this server shows its SVID.
-        shows_svid: bool,
+        presents_svid: bool,
     },
     /// A receiver of JSON over HTTP.
     Http {
@@ -260,7 +260,7 @@ impl SinkConfigReader {
         place: Option<SinkTarget>,
         only: &[String],
         except: &[String],
-        hides_names: bool,
+        hides_spiffe_ids: bool,
         keys: &SinkKeys,
         faults: &mut ConfigFaults,
     ) {
@@ -288,7 +288,7 @@ impl SinkConfigReader {
         self.found.push(SinkConfig {
             target: place,
             actions,
-            hides_names,
+            hides_spiffe_ids,
         });
     }
 }
@@ -318,7 +318,7 @@ impl RawSinkSyslog {
                 "is required: a PEM file with the authority of the receiver's certificate";
             faults.add("audit.syslog.ca", problem);
         }
-        let shows_svid = match self.certificate.as_deref() {
+        let presents_svid = match self.certificate.as_deref() {
             None | Some("svid") => true,
             Some("none") => false,
             Some(other) => {
@@ -340,7 +340,7 @@ impl RawSinkSyslog {
             address,
             name,
             ca: self.ca.clone(),
-            shows_svid,
+            presents_svid,
         })
     }
 }

@@ -21,7 +21,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_WITHDRAWALS, State, StatePosition};
 
 /// The shortest time between two commands.
-const PERIOD: Duration = Duration::from_secs(1);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Acknowledgements in one command.
 const COMMAND_MAX: usize = 2_000;
 /// The longest version that is kept; it comes from the agent.
@@ -57,14 +57,15 @@ impl AcknowledgementQueue {
     #[must_use]
     pub fn start(consensus: Consensus, node_id: u64, tasks: &Tasks) -> Self {
         let acknowledgements = Self::default();
-        let schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), tasks.cancellation_token());
+        let schedule =
+            PeriodicSchedule::new(FLUSH_INTERVAL, LoopWaker::new(), tasks.cancellation_token());
         let run = acknowledgements.clone().run(consensus, node_id, schedule);
         tasks.spawn("acknowledgements", run);
         acknowledgements
     }
 
     /// An agent with a push stream says what it serves.
-    pub fn record_streamed(&self, agent: &SpiffeId, served: ServedVersion, begin: &Begin) {
+    pub fn record_from_stream(&self, agent: &SpiffeId, served: ServedVersion, begin: &Begin) {
         self.put(
             agent,
             Acknowledgement {
@@ -80,7 +81,7 @@ impl AcknowledgementQueue {
     }
 
     /// A polling agent was given the bundle of this sequence.
-    pub fn record_polled(&self, agent: &SpiffeId, sequence: u64) {
+    pub fn record_bundle_polled(&self, agent: &SpiffeId, sequence: u64) {
         self.put(
             agent,
             Acknowledgement {
@@ -91,7 +92,7 @@ impl AcknowledgementQueue {
     }
 
     /// An agent says which bundle it serves.
-    pub fn record_reported(&self, agent: &SpiffeId, sequence: u64) {
+    pub fn record_bundle_reported(&self, agent: &SpiffeId, sequence: u64) {
         self.put(
             agent,
             Acknowledgement {
@@ -250,12 +251,12 @@ mod tests {
         };
         for (recorded, left) in [(true, 1), (false, 2)] {
             let acknowledgements = AcknowledgementQueue::default();
-            acknowledgements.record_polled(&agent("a"), 5);
+            acknowledgements.record_bundle_polled(&agent("a"), 5);
             let served = ServedVersion {
                 bundle_sequence: 5,
                 replaced: None,
             };
-            acknowledgements.record_streamed(&agent("b"), served, &Begin::default());
+            acknowledgements.record_from_stream(&agent("b"), served, &Begin::default());
             let gathered = std::mem::take(&mut *acknowledgements.lock());
             acknowledgements.put_back(gathered, recorded);
             let waiting = acknowledgements.lock();

@@ -62,22 +62,22 @@ const NAMESAKES_MAX: usize = 10;
 /// The agent is ahead of this server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the agent has seen a later position than this server")]
-pub struct AgentAhead;
+pub struct AgentAheadError;
 
 impl AgentSyncState {
     /// The state of an agent that has seen everything up to `resume_from`, and the first update for it.
     ///
     /// # Errors
-    /// [`AgentAhead`] when this server has not applied that much.
+    /// [`AgentAheadError`] when this server has not applied that much.
     pub fn resume(
         state: &State,
         agent: &SpiffeId,
         resume_from: Option<StatePosition>,
         now: Timestamp,
-    ) -> Result<(Self, AgentUpdate), AgentAhead> {
+    ) -> Result<(Self, AgentUpdate), AgentAheadError> {
         let applied = state.position();
         if resume_from.is_some_and(|seen| seen > applied) {
-            return Err(AgentAhead);
+            return Err(AgentAheadError);
         }
         let changes = resume_from.and_then(|seen| AgentChanges::since(state, agent, seen, now));
         let mut told = Self::default();

@@ -21,7 +21,7 @@ use crate::server_context::ServerContext;
 use crate::state::{FORMAT_WITHDRAWALS, State};
 
 /// How often it is tried until it has succeeded.
-const PERIOD: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Begins the federations of the configuration that the cluster has never had.
 pub async fn begin_configured_federations(
@@ -29,7 +29,7 @@ pub async fn begin_configured_federations(
     mut domains: Vec<ConfiguredDomain>,
 ) {
     let token = context.tasks.cancellation_token();
-    let mut schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), token);
+    let mut schedule = PeriodicSchedule::new(RETRY_INTERVAL, LoopWaker::new(), token);
     while !domains.is_empty() && schedule.next().await {
         let knows_commands = |state: &State| state.format_version() >= FORMAT_WITHDRAWALS;
         // Only then is it certain that a federation is new.

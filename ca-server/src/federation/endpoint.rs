@@ -38,7 +38,7 @@ pub fn start_bundle_endpoint(
         None => server_certificate_resolver(Arc::new(context.own_svid.clone())),
         Some(files) => {
             let host = url.as_str().parse::<WebAddress>();
-            let host = host.map(|address| address.place().host().to_owned());
+            let host = host.map(|address| address.host_and_port().host().to_owned());
             let options = WebCertificateOptions {
                 files: files.clone(),
                 host: Some(host.unwrap_or_default()),

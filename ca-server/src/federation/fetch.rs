@@ -45,7 +45,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub enum FetchError {
     /// This machine cannot ask.
     #[error("{url} cannot be asked")]
-    Unable {
+    ClientSetup {
         url: EndpointUrl,
         /// Why not.
         source: BoxError,
@@ -110,9 +110,9 @@ impl BundleFetcher {
         &self,
         trust_domain: &TrustDomain,
         endpoint: &BundleEndpoint,
-        vouching: Option<Arc<Bundle>>,
+        endpoint_trust_bundle: Option<Arc<Bundle>>,
     ) -> Result<FetchedBundle, FetchError> {
-        let tls = Arc::new(self.tls(endpoint, vouching)?);
+        let tls = Arc::new(self.tls(endpoint, endpoint_trust_bundle)?);
         let mut url = endpoint.url.clone();
         let mut redirects = Vec::new();
         loop {
@@ -137,10 +137,10 @@ impl BundleFetcher {
     fn tls(
         &self,
         endpoint: &BundleEndpoint,
-        vouching: Option<Arc<Bundle>>,
+        endpoint_trust_bundle: Option<Arc<Bundle>>,
     ) -> Result<ClientConfig, FetchError> {
         let clock = Arc::clone(&self.host.clock);
-        let unable = |source: BoxError| FetchError::Unable {
+        let unable = |source: BoxError| FetchError::ClientSetup {
             url: endpoint.url.clone(),
             source,
         };
@@ -160,11 +160,12 @@ impl BundleFetcher {
                 web_client_config(clock, trust).map_err(|error| unable(error.into()))
             }
             EndpointProfile::HttpsSpiffe(id) => {
-                let vouching = vouching.filter(|bundle| !bundle.x509.is_empty());
-                let vouching =
-                    vouching.ok_or_else(|| FetchError::NoBundle(id.trust_domain().clone()))?;
+                let endpoint_trust_bundle =
+                    endpoint_trust_bundle.filter(|bundle| !bundle.x509.is_empty());
+                let endpoint_trust_bundle = endpoint_trust_bundle
+                    .ok_or_else(|| FetchError::NoBundle(id.trust_domain().clone()))?;
                 let policy = BundleTrustPolicy {
-                    bundles: Arc::new(Arc::new(BundleSet::from_iter([vouching]))),
+                    bundles: Arc::new(Arc::new(BundleSet::from_iter([endpoint_trust_bundle]))),
                     policy: VerificationPolicy::default(),
                     authorizer: Authorizer::exactly(id.clone()),
                 };
@@ -179,7 +180,7 @@ impl BundleFetcher {
         url: &EndpointUrl,
         tls: &Arc<ClientConfig>,
     ) -> Result<Response<Bytes>, FetchError> {
-        let unable = |source: BoxError| FetchError::Unable {
+        let unable = |source: BoxError| FetchError::ClientSetup {
             url: url.clone(),
             source,
         };
@@ -198,7 +199,7 @@ impl BundleFetcher {
         let client = HttpClient {
             network,
             target: DialTarget::Tcp {
-                address: address.place().clone(),
+                address: address.host_and_port().clone(),
                 tls: Some(Arc::new(move || Arc::clone(&tls))),
             },
             timeout: TIMEOUT,

@@ -14,7 +14,7 @@ use crate::state::State;
 
 /// The invitation to this endpoint; `None` before there is an authority.
 #[must_use]
-pub fn write_invitation(state: &State, endpoint: &BundleEndpoint) -> Option<Invitation> {
+pub fn build_invitation(state: &State, endpoint: &BundleEndpoint) -> Option<Invitation> {
     let bundle = state
         .trust_bundle()
         .filter(|bundle| !bundle.x509.is_empty())?;

@@ -17,7 +17,7 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::federation::{BundleEndpoint, BundleFreshness, next_fetch_delay};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundleFetch, Refusal, command};
-use mintmark_runtime::backoff::fraction;
+use mintmark_runtime::backoff::random_fraction;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use thiserror::Error;
@@ -28,11 +28,11 @@ use super::fetch::{BundleFetcher, FetchError, FetchedBundle};
 use crate::state::State;
 
 /// How often it is looked whether a fetch is due.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Endpoints that are asked at the same time.
 const CONCURRENT_MAX: usize = 8;
 /// A new leader asks all of them within this time.
-const FIRST_SPREAD: Duration = Duration::from_secs(3);
+const FIRST_FETCH_JITTER_MAX: Duration = Duration::from_secs(3);
 /// That an endpoint has answered is written down this often, if it has nothing new.
 const RECORD_PERIOD: Duration = Duration::from_secs(60);
 
@@ -67,7 +67,7 @@ struct FetchTarget {
     endpoint: BundleEndpoint,
     revision: u64,
     known: Option<Arc<Bundle>>,
-    vouching: Option<Arc<Bundle>>,
+    endpoint_trust_bundle: Option<Arc<Bundle>>,
     fetched_at: Timestamp,
     problem: String,
 }
@@ -75,7 +75,7 @@ struct FetchTarget {
 impl FetchTarget {
     fn from_state(state: &State, trust_domain: &TrustDomain) -> Option<Self> {
         let known = state.federated_domain(trust_domain)?;
-        let vouching =
+        let endpoint_trust_bundle =
             known
                 .endpoint_domain()
                 .and_then(|domain| match state.trust_domain() == Some(domain) {
@@ -88,7 +88,7 @@ impl FetchTarget {
             endpoint: known.endpoint()?.clone(),
             revision: state.federation_revision(known),
             known: known.bundle().cloned(),
-            vouching,
+            endpoint_trust_bundle,
             fetched_at: Timestamp::from_unix_millis(record.fetched_at_ms),
             problem: record.problem.clone(),
         })
@@ -113,7 +113,11 @@ impl BundleRefresher {
         let target = target.ok_or_else(|| RefreshError::NoEndpoint(trust_domain.clone()))?;
         let fetched = self
             .fetcher
-            .fetch(trust_domain, &target.endpoint, target.vouching.clone())
+            .fetch(
+                trust_domain,
+                &target.endpoint,
+                target.endpoint_trust_bundle.clone(),
+            )
             .await;
         let outcome = match fetched {
             Ok(fetched) => self.take(&target, &fetched).await,
@@ -186,7 +190,7 @@ impl BundleRefresher {
                 .filter_map(|one| one.bundle().cloned());
             others.chain(state.trust_bundle()).collect()
         });
-        if let Some(other) = others.sharing_authority_with(bundle) {
+        if let Some(other) = others.domain_sharing_authority_with(bundle) {
             tracing::warn!(%trust_domain, %other, "two trust domains have the same authority: each can name identities of the other one");
         }
     }
@@ -226,7 +230,7 @@ impl BundleRefresher {
 
     /// Asks every endpoint when it is due, while this server leads.
     pub async fn run(self, token: CancellationToken) {
-        let mut schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), token.clone());
+        let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), token.clone());
         let mut plans = BTreeMap::<TrustDomain, FetchPlan>::new();
         while schedule.next().await {
             if self.consensus.role() != RaftRole::Leader {
@@ -274,7 +278,7 @@ impl BundleRefresher {
                 FetchPlan {
                     revision,
                     failures: 0,
-                    next: now.checked_add(fraction(FIRST_SPREAD, draw)),
+                    next: now.checked_add(random_fraction(FIRST_FETCH_JITTER_MAX, draw)),
                 }
             });
         }

@@ -56,7 +56,7 @@ pub struct FederationSettings {
     /// Where others fetch our bundle.
     pub offered_endpoint: Option<OfferedEndpoint>,
     /// How theirs are fetched.
-    pub fetching: FetchSettings,
+    pub fetch_settings: FetchSettings,
     pub domains: Vec<ConfiguredDomain>,
 }
 
@@ -106,7 +106,7 @@ impl RawFederation {
         let domains = self.domain.iter();
         FederationSettings {
             offered_endpoint: self.check_endpoint(fault),
-            fetching: FetchSettings {
+            fetch_settings: FetchSettings {
                 ca: self.ca.clone(),
                 allows_private_addresses: self.private_addresses,
                 allows_redirects: self.redirects.unwrap_or(true),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use mintmark_consensus::{Consensus, ProposeError, Proposed};
+use mintmark_consensus::{AppliedProposal, Consensus, ProposeError};
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, Intent, IssueBatch, ItemResult, Refusal, command,
 };
@@ -30,7 +30,7 @@ pub const BATCH_INTENTS_MAX: usize = 256;
 pub const BATCH_WAIT_MAX: Duration = Duration::from_millis(3);
 /// How often other tasks have their turn before a command is made: a connection reads a request, and the request
 /// is prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
-const TURNS: usize = 3;
+const YIELDS_BEFORE_BATCH: usize = 3;
 /// Commands under way at once; more would only queue in front of the disk.
 const IN_FLIGHT_MAX: usize = 8;
 /// Requests that may wait to be put into a command; beyond, callers are refused.
@@ -245,7 +245,7 @@ impl BatchWorker {
             // With nothing under way, waiting would only add latency. Otherwise company makes fewer and larger
             // commands.
             if !pending.is_empty() && in_flight.len() < IN_FLIGHT_MAX && (idle || waited || full) {
-                for _ in 0..TURNS {
+                for _ in 0..YIELDS_BEFORE_BATCH {
                     tokio::task::yield_now().await;
                     self.take_waiting(&mut pending);
                 }
@@ -328,7 +328,7 @@ fn next_batch(pending: &mut VecDeque<IntentGroup>) -> Vec<IntentGroup> {
 }
 
 /// Gives each job its part of the result. A caller that has gone is not an error.
-fn distribute(batch: Vec<IntentGroup>, sent: usize, result: Result<Proposed, ProposeError>) {
+fn distribute(batch: Vec<IntentGroup>, sent: usize, result: Result<AppliedProposal, ProposeError>) {
     let result = match result {
         Ok(proposed) => check(proposed.result, sent),
         Err(error) => Err(CommitError::Propose(error)),

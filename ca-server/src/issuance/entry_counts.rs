@@ -13,7 +13,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use tokio::time::Instant;
 
 /// For how long a number is good enough.
-const GOOD_FOR: Duration = Duration::from_secs(60);
+const COUNT_TTL: Duration = Duration::from_secs(60);
 /// Most agents whose numbers are kept. If there are more, counting starts again.
 const AGENTS_MAX: usize = 16_384;
 
@@ -28,7 +28,7 @@ impl EntryCounts {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = lock().get(agent).copied();
         if let Some((count, at)) = known
-            && now.saturating_duration_since(at) < GOOD_FOR
+            && now.saturating_duration_since(at) < COUNT_TTL
         {
             return count;
         }

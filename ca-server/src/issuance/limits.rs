@@ -27,7 +27,7 @@ pub const SUSTAINED_CERTIFICATE_RATE: u32 = 10;
 /// The same of tokens: as many as one entry may have.
 pub const SUSTAINED_TOKEN_RATE: u32 = JWT_PER_ENTRY_RATE.per_second;
 /// The shortest certificates live for a second, and are renewed before half of it is over.
-const LASTING_PER_ENTRY: u32 = 3;
+const SUSTAINED_RATE_PER_ENTRY: u32 = 3;
 /// Reports of one agent.
 pub const REPORT_RATE: Rate = Rate {
     burst: 50,
@@ -47,7 +47,7 @@ pub const JWT_PER_ENTRY_RATE: Rate = Rate {
 pub fn sustained_rate(entries: usize, least: u32) -> u32 {
     let entries = u32::try_from(entries).unwrap_or(u32::MAX);
     let lasting = entries
-        .saturating_mul(LASTING_PER_ENTRY)
+        .saturating_mul(SUSTAINED_RATE_PER_ENTRY)
         .saturating_add(least);
     lasting.min(X509_PER_AGENT_RATE.per_second)
 }

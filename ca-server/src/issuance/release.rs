@@ -221,7 +221,7 @@ pub fn sign_x509(
     let prepared = committed.into_prepared();
     let der = prepared
         .tbs
-        .sign_before_chain_check(&prepared.issuing_authority.key)
+        .sign_without_native_check(&prepared.issuing_authority.key)
         .map_err(|error| ReleaseError::Sign(error.to_string()))?;
     let wrong = |what: &str| ReleaseError::SelfCheck(what.to_owned());
     let hash = svid_hash_of_certificate(&der)

@@ -291,7 +291,7 @@ impl ResolvedSubject {
 
     /// The subject of a token, and who acts for it.
     #[must_use]
-    pub fn token_parties(&self) -> (SpiffeId, Option<SpiffeId>) {
+    pub fn token_subject_and_actor(&self) -> (SpiffeId, Option<SpiffeId>) {
         let own = self.spiffe_id.clone();
         match self.on_behalf_of.clone() {
             Some(person) => (person, Some(own)),

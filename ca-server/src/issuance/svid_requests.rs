@@ -32,10 +32,10 @@ use crate::policy::{AgentCaller, Permit};
 pub enum SvidRequestError {
     /// The caller asks too often.
     #[error("too many requests; wait {} ms", .0.as_millis())]
-    TooOften(Duration),
+    RateLimited(Duration),
     /// More at once than [`SVID_BATCH_MAX`].
     #[error("the batch is larger than {SVID_BATCH_MAX}")]
-    TooMany,
+    BatchTooLarge,
     /// The signing request is not acceptable.
     #[error("the certificate signing request is not acceptable")]
     Csr(#[from] CsrError),
@@ -56,7 +56,7 @@ pub enum SvidRequestError {
 
 /// An entry that an agent wants an SVID for.
 #[derive(Debug, Clone, Copy)]
-pub struct WantedEntry<'a> {
+pub struct RequestedEntry<'a> {
     pub entry_id: &'a str,
     /// The revision that the agent has seen, where its protocol says.
     pub revision: Option<u64>,
@@ -64,7 +64,7 @@ pub struct WantedEntry<'a> {
     pub on_behalf_of: &'a str,
 }
 
-impl WantedEntry<'_> {
+impl RequestedEntry<'_> {
     fn subject(self, agent: &AgentCaller) -> Result<SvidSubject, SvidRequestError> {
         let id = EntryId::parse(self.entry_id).map_err(|error| SvidRequestError::Invalid {
             field: "entry_id",
@@ -122,12 +122,12 @@ impl SvidRequests {
     pub async fn issue_x509_by_entry(
         &self,
         permit: Permit,
-        items: impl ExactSizeIterator<Item = (WantedEntry<'_>, &[u8])>,
+        items: impl ExactSizeIterator<Item = (RequestedEntry<'_>, &[u8])>,
     ) -> Result<Vec<Result<SignedX509, SvidRequestError>>, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
         let count = items.len();
         if count > SVID_BATCH_MAX {
-            return Err(SvidRequestError::TooMany);
+            return Err(SvidRequestError::BatchTooLarge);
         }
         self.take_certificates(&agent, count)?;
         let mut failed: Vec<Option<SvidRequestError>> = Vec::with_capacity(count);
@@ -165,16 +165,16 @@ impl SvidRequests {
     pub async fn issue_jwt_by_entry(
         &self,
         permit: Permit,
-        wanted_entry: WantedEntry<'_>,
+        requested_entry: RequestedEntry<'_>,
         audience: &[String],
     ) -> Result<SignedJwt, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
-        let subject = wanted_entry.subject(&agent)?;
+        let subject = requested_entry.subject(&agent)?;
         // Not from what certificates are taken from: tokens never hold up a renewal.
-        let key = format!("{} {}", agent.id, wanted_entry.entry_id);
+        let key = format!("{} {}", agent.id, requested_entry.entry_id);
         self.tokens
             .take(&key, 1)
-            .map_err(SvidRequestError::TooOften)?;
+            .map_err(SvidRequestError::RateLimited)?;
         self.take_lasting(&self.tokens_of_agent, SUSTAINED_TOKEN_RATE, &agent, 1)?;
         self.mint_jwt(permit, subject, audience).await
     }
@@ -304,7 +304,7 @@ impl SvidRequests {
     ) -> Result<(), SvidRequestError> {
         let count_entries = || self.issuer.count_entries(&agent.id);
         let lasting = sustained_rate(self.entries.get_or_count(&agent.id, count_entries), least);
-        let taken = limiter.take_sustained(agent.id.as_str(), count, lasting);
-        taken.map_err(SvidRequestError::TooOften)
+        let taken = limiter.take_at_rate(agent.id.as_str(), count, lasting);
+        taken.map_err(SvidRequestError::RateLimited)
     }
 }

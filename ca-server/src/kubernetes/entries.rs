@@ -45,15 +45,15 @@ use crate::state::{ENTRY_BATCH_MAX, State};
 /// Where the resources are.
 const GROUP: &str = "/apis/spire.spiffe.io/v1alpha1";
 /// Owners whose entries are compared and written together.
-const OWNERS_AT_ONCE: usize = 200;
+const OWNERS_PER_BATCH: usize = 200;
 /// Changes that are taken over together, if they are there already.
-const CHANGES_AT_ONCE: usize = 1_000;
+const CHANGES_PER_BATCH: usize = 1_000;
 /// How often resources are told what became of them.
 const STATUS_PERIOD: Duration = Duration::from_secs(2);
 /// How often everything is looked at again.
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
 /// Before another try when the cluster did not take a change.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Keeps the entries of one cluster in line with its resources.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl EntryReconciler {
             let domain = |state: &State| state.trust_domain().cloned();
             match self.context.consensus.read(domain) {
                 Some(domain) => break domain,
-                None => tokio::time::sleep(PAUSE).await,
+                None => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
         let (cluster, settings) = (self.cluster.clone(), self.settings.clone());
@@ -124,7 +124,7 @@ impl EntryReconciler {
                 Some(change) = changes.next() => {
                     view.update(change);
                     let more = std::iter::from_fn(|| changes.next().now_or_never().flatten());
-                    more.take(CHANGES_AT_ONCE).for_each(|change| view.update(change));
+                    more.take(CHANGES_PER_BATCH).for_each(|change| view.update(change));
                 }
                 _ = tell.tick() => if is_checked {
                     let (api, host) = (&self.api, &self.context.host);
@@ -137,7 +137,7 @@ impl EntryReconciler {
             }
             if !is_checked {
                 is_checked = true;
-                self.mark_all(&mut view);
+                self.mark_all_dirty(&mut view);
             }
             while !view.dirty.is_empty() {
                 self.bring_in_line(&mut view, &mut outcomes).await;
@@ -173,18 +173,18 @@ impl EntryReconciler {
         all
     }
 
-    fn mark_all(&self, view: &mut KubernetesView) {
+    fn mark_all_dirty(&self, view: &mut KubernetesView) {
         let owners = self.context.consensus.read(|state| {
             let entries = state.entries().map(|entry| view.owner_of(&entry.id));
             entries.flatten().collect::<Vec<_>>()
         });
-        view.mark_all(owners);
+        view.mark_all_dirty(owners);
     }
 
     /// Looks at some owners, and changes what is not as it should be.
     async fn bring_in_line(&self, view: &mut KubernetesView, outcomes: &mut OutcomesByOwner) {
         let mut plans = BTreeMap::new();
-        while plans.len() < OWNERS_AT_ONCE
+        while plans.len() < OWNERS_PER_BATCH
             && let Some(owner) = view.dirty.pop_first()
         {
             let plan = view.plan(&owner);
@@ -194,7 +194,7 @@ impl EntryReconciler {
             let mut changes = EntryChanges::default();
             let powers = match self.settings.allow_roles {
                 true => BTreeSet::new(),
-                false => state.ways_to_power(),
+                false => state.privileged_ids_and_ancestors(),
             };
             for (owner, plan) in &mut plans {
                 changes.add(state, view, owner, plan, &powers);
@@ -207,7 +207,7 @@ impl EntryReconciler {
                 let error = describe_with_causes(&error);
                 tracing::debug!(error, "entries of Kubernetes resources are not changed yet");
                 view.dirty.extend(plans.into_keys());
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 return;
             }
         };

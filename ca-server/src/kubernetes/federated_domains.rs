@@ -28,7 +28,7 @@ use crate::state::{FederatedTrustDomain, State};
 
 const PATH: &str = "/apis/spire.spiffe.io/v1alpha1/clusterfederatedtrustdomains";
 /// How often everything is looked at again.
-const PERIOD: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Federates as the resources of one cluster say.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl FederationReconciler {
             stream_objects::<FederatedDomainResource>(host, &self.api, PATH, "", what);
         let mut known: Option<BTreeMap<String, FederatedDomainResource>> = None;
         let mut told = BTreeMap::new();
-        let mut look = tokio::time::interval(PERIOD);
+        let mut look = tokio::time::interval(RESYNC_INTERVAL);
         loop {
             tokio::select! {
                 Some(change) = changes.next() => update(&mut known, change),

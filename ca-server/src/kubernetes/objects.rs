@@ -76,7 +76,7 @@ impl Pod {
 
     /// What entries go by, for a pod on the node with this UID; `None` if the node could have no agent.
     #[must_use]
-    pub fn on_node(
+    pub fn to_pod_on_node(
         &self,
         node_uid: &str,
         cluster: &ClusterName,

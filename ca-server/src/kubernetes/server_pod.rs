@@ -33,11 +33,11 @@ use crate::state::State;
 /// Key of the ConfigMap: the hash of the trust-domain key, by which a new server recognises the cluster.
 pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 /// How long a new server waits for the first one. Volumes can take minutes.
-const FIND_PATIENCE: Duration = Duration::from_secs(240);
+const FIND_CLUSTER_TIMEOUT: Duration = Duration::from_secs(240);
 /// Between two looks.
 const FIND_PAUSE: Duration = Duration::from_secs(1);
 /// How long a server waits until it has left. The chart gives its pod more time than this.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(60);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -81,7 +81,7 @@ pub async fn find_cluster(host: &Host, config: &Config) -> Result<Option<JoinCon
             Ok(None) => format!("{set}-0 has not created the cluster yet: look at its log"),
             Err(error) => describe_with_causes(&error),
         };
-        if began.elapsed() > FIND_PATIENCE {
+        if began.elapsed() > FIND_CLUSTER_TIMEOUT {
             return Err(StartError::UnknownCluster(problem));
         }
         tokio::time::sleep(FIND_PAUSE).await;
@@ -167,7 +167,7 @@ impl ServerPod {
             "there are to be fewer servers: this one waits until the cluster has removed it"
         );
         let leaving = wait_until_forgotten(consensus, consensus.node_id());
-        let has_left = tokio::time::timeout(LEAVE_PATIENCE, leaving).await.is_ok();
+        let has_left = tokio::time::timeout(LEAVE_TIMEOUT, leaving).await.is_ok();
         if !has_left {
             tracing::warn!(
                 "the cluster has not removed this server, which ends now; `mintmark cluster status` shows whether the \

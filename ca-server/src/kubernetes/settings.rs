@@ -144,7 +144,7 @@ impl RawServerPods {
 impl KubernetesSettings {
     /// Verifies the pods that want to become servers, if any may.
     #[must_use]
-    pub fn server_pods(&self, host: &Host) -> Option<ServerPodVerifier> {
+    pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {
         let set = self.servers.as_ref()?.stateful_set.clone();
         Some(ServerPodVerifier::new(host, self.access.clone(), set))
     }

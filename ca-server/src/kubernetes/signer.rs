@@ -36,15 +36,15 @@ use crate::server_context::ServerContext;
 use crate::state::{NearMatch, PodOnNode, State};
 
 /// Requests that are answered at the same time. All pods of a node may ask at once.
-const AT_ONCE: usize = 64;
+const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// How often entries are looked for that are for pods that wait.
-const LOOK_FOR_ENTRIES: Duration = Duration::from_millis(500);
+const ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Selectors that the nearest entry may need besides those of a pod.
-const MISSING_MAX: usize = 3;
+const MISSING_SELECTORS_MAX: usize = 3;
 
 /// Why a request is not answered, or not yet.
 #[derive(Debug, Error)]
-pub enum NoCertificate {
+pub enum PodCertificateError {
     /// Kubernetes deletes the request together with its pod.
     #[error("the pod is gone, or is another one")]
     PodGone,
@@ -61,7 +61,7 @@ pub enum NoCertificate {
     Issue(#[source] IssueError),
 }
 
-impl NoCertificate {
+impl PodCertificateError {
     /// The word that Kubernetes shows beside the message.
     fn event_reason(&self) -> &'static str {
         match self {
@@ -116,10 +116,10 @@ impl PodCertificateSigner {
         let mut open = OpenRequests::default();
         let mut answers = FuturesUnordered::new();
         let mut events = FuturesUnordered::new();
-        let mut look = tokio::time::interval(LOOK_FOR_ENTRIES);
+        let mut look = tokio::time::interval(ENTRY_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            while answers.len() < AT_ONCE
+            while answers.len() < CONCURRENT_REQUESTS_MAX
                 && let Some(request) = open.take_due(Instant::now())
             {
                 answers.push(async move {
@@ -137,7 +137,7 @@ impl PodCertificateSigner {
                 },
                 Some(()) = events.next() => {}
                 _ = look.tick() => {
-                    open.look_for_entries(Instant::now(), |pod| self.has_entry(pod));
+                    open.wake_requests_with_entries(Instant::now(), |pod| self.has_entry(pod));
                 }
             }
         }
@@ -149,7 +149,7 @@ impl PodCertificateSigner {
         consensus.read(|state| state.entry_for_pod(pod, now).is_some())
     }
 
-    async fn answer(&self, request: &CertificateRequest) -> Result<(), NoCertificate> {
+    async fn answer(&self, request: &CertificateRequest) -> Result<(), PodCertificateError> {
         let csr = match VerifiedCsr::verify(&request.csr()?) {
             Ok(csr) => csr,
             Err(error) => {
@@ -178,11 +178,11 @@ impl PodCertificateSigner {
                     .consensus
                     .read(|state| explain_entries(state, &pod));
                 let pod = Box::new(pod);
-                return Err(NoCertificate::NoEntry { pod, advice });
+                return Err(PodCertificateError::NoEntry { pod, advice });
             }
             Err(error) => {
                 metrics.count_issued("x509", false);
-                return Err(NoCertificate::Issue(error));
+                return Err(PodCertificateError::Issue(error));
             }
         };
         metrics.count_issued("x509", true);
@@ -195,7 +195,7 @@ impl PodCertificateSigner {
         &self,
         request: &CertificateRequest,
         answer: RequestAnswer,
-    ) -> Result<(), NoCertificate> {
+    ) -> Result<(), PodCertificateError> {
         let path = request.status_path();
         let object = request.with_answer(answer);
         match self.api.replace::<IgnoredAny>(&path, &object).await {
@@ -206,33 +206,36 @@ impl PodCertificateSigner {
     }
 
     /// The pod that a request is for, if it is as the request says.
-    async fn find_pod(&self, request: &CertificateRequest) -> Result<PodOnNode, NoCertificate> {
+    async fn find_pod(
+        &self,
+        request: &CertificateRequest,
+    ) -> Result<PodOnNode, PodCertificateError> {
         let (namespace, spec) = (&request.metadata.namespace, &request.spec);
         if !is_object_name(namespace) || !is_object_name(&spec.pod_name) {
-            return Err(NoCertificate::PodGone);
+            return Err(PodCertificateError::PodGone);
         }
         let path = format!("/api/v1/namespaces/{namespace}/pods/{}", spec.pod_name);
         let pod: Pod = match self.api.get(&path).await {
-            Err(error) if error.is_missing() => return Err(NoCertificate::PodGone),
+            Err(error) if error.is_missing() => return Err(PodCertificateError::PodGone),
             pod => pod?,
         };
         let is_same = pod.metadata.uid == spec.pod_uid
             && pod.spec.node_name == spec.node_name
             && pod.spec.service_account_name == spec.service_account_name;
         if !is_same || !pod.is_alive() {
-            return Err(NoCertificate::PodGone);
+            return Err(PodCertificateError::PodGone);
         }
         let domain = self
             .context
             .consensus
             .read(|state| state.trust_domain().cloned());
-        let domain = domain.ok_or(NoCertificate::Issue(IssueError::NotReady))?;
-        let pod = pod.on_node(&spec.node_uid, &self.cluster, &domain);
-        pod.ok_or(NoCertificate::PodGone)
+        let domain = domain.ok_or(PodCertificateError::Issue(IssueError::NotReady))?;
+        let pod = pod.to_pod_on_node(&spec.node_uid, &self.cluster, &domain);
+        pod.ok_or(PodCertificateError::PodGone)
     }
 
     /// Tells whoever looks at the pod why it has to wait.
-    async fn explain(&self, request: Arc<CertificateRequest>, problem: NoCertificate) {
+    async fn explain(&self, request: Arc<CertificateRequest>, problem: PodCertificateError) {
         let pod = ObjectMetadata {
             name: request.spec.pod_name.clone(),
             namespace: request.metadata.namespace.clone(),
@@ -256,7 +259,7 @@ impl PodCertificateSigner {
 
 /// Why no entry is for a pod, and what would help.
 fn explain_entries(state: &State, pod: &PodOnNode) -> String {
-    let near = state.explain_selectors(&pod.selectors, |_| true, MISSING_MAX, 1);
+    let near = state.explain_selectors(&pod.selectors, |_| true, MISSING_SELECTORS_MAX, 1);
     let is_telling = |text: &String| text.starts_with("k8s:ns:") || text.starts_with("k8s:sa:");
     let own = pod.selectors.iter().map(ToString::to_string);
     let own: Vec<_> = own.filter(is_telling).collect();

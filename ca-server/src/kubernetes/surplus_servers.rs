@@ -24,9 +24,9 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 
 /// How often it is looked how many servers there should be. Their pods wait for it when they end.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The ConfigMap is written again after this time: somebody may have changed it.
-const AGAIN: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the cluster in line with a StatefulSet.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl ServerPodReconciler {
             let key = self.context.consensus.read(key).unwrap_or_default();
             let is_written = written
                 .as_ref()
-                .is_some_and(|(last, at)| *last == key && at.elapsed() < AGAIN);
+                .is_some_and(|(last, at)| *last == key && at.elapsed() < REPUBLISH_INTERVAL);
             let mut outcome = Ok(());
             if !is_written && !key.is_empty() {
                 outcome = self
@@ -75,7 +75,7 @@ impl ServerPodReconciler {
                 );
             }
             told = problem;
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

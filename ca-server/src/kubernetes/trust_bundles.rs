@@ -29,9 +29,9 @@ use crate::state::State;
 /// Where all of them are.
 const PATH: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
 /// How often it is looked whether a bundle has changed.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bundles are written again after this time: somebody may have changed or deleted them.
-const AGAIN: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest pause after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Name in the metrics.
@@ -74,29 +74,30 @@ impl TrustBundlePublisher {
     /// Writes bundles for ever.
     pub async fn run(&self) {
         let mut published: Option<(WantedBundles, Instant)> = None;
-        let mut backoff = Backoff::new(PERIOD, PAUSE_MAX);
+        let mut backoff = Backoff::new(CHECK_INTERVAL, PAUSE_MAX);
         let mut told = String::new();
         loop {
             let wanted = self.context.consensus.read(|state| self.wanted(state));
-            let is_done =
-                |(last, at): &(WantedBundles, Instant)| *last == wanted && at.elapsed() < AGAIN;
+            let is_done = |(last, at): &(WantedBundles, Instant)| {
+                *last == wanted && at.elapsed() < REPUBLISH_INTERVAL
+            };
             // After an election this server may know old ones for a moment.
             let is_idle = wanted.is_empty() || published.as_ref().is_some_and(is_done);
             if is_idle || self.context.consensus.read_index().await.is_err() {
-                tokio::time::sleep(PERIOD).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
             let wanted = self.context.consensus.read(|state| self.wanted(state));
             let metrics = &self.context.metrics.publication;
             match self.publish(&wanted).await {
                 Ok(()) => {
-                    metrics.published(PUBLISHER, self.context.host.clock.now());
+                    metrics.record_success(PUBLISHER, self.context.host.clock.now());
                     published = Some((wanted, Instant::now()));
                     backoff.reset();
                     told.clear();
                 }
                 Err(error) => {
-                    metrics.failed(PUBLISHER);
+                    metrics.record_failure(PUBLISHER);
                     let problem = describe_with_causes(&error);
                     if problem != told {
                         tracing::warn!(
@@ -225,10 +226,12 @@ mod tests {
         let path = format!("{PATH}/example.org:spiffe.partner.test:bundle");
         let deleted = async {
             while cluster.objects.get(&path).is_some() {
-                tokio::time::sleep(PERIOD).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
-        tokio::time::timeout(AGAIN, deleted).await.unwrap();
+        tokio::time::timeout(REPUBLISH_INTERVAL, deleted)
+            .await
+            .unwrap();
         let own = format!("{PATH}/example.org:spiffe:bundle");
         assert!(cluster.objects.get(&own).is_some());
     }

@@ -355,12 +355,12 @@ impl Permit {
     /// was given shows nothing.
     #[must_use]
     pub fn view<'a>(&self, state: &'a State) -> StateView<'a> {
-        StateView::new(state, self.reach(state, Permission::Read))
+        StateView::new(state, self.permitted_scopes(state, Permission::Read))
     }
 
     /// Where the caller may do something of this kind, by the same state.
     #[must_use]
-    pub fn reach(&self, state: &State, permission: Permission) -> PermittedScopes {
+    pub fn permitted_scopes(&self, state: &State, permission: Permission) -> PermittedScopes {
         match &self.permit_basis {
             PermitBasis::Standing => PermittedScopes::everywhere(),
             PermitBasis::Roles(RoleHolder { id, key }) => {

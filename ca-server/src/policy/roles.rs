@@ -56,7 +56,7 @@ macro_rules! actions {
 
             /// What kind of act it is for operators, if they may do it at all.
             #[must_use]
-            pub const fn act(self) -> Option<Permission> {
+            pub const fn permission(self) -> Option<Permission> {
                 match self { $(Self::$variant => actions!(@act $($act)?),)* }
             }
         }
@@ -358,7 +358,7 @@ impl Action {
     /// Whether an admin can do it from afar once others have approved it. Each of these leads to a command that `apply()`
     /// takes only then.
     #[must_use]
-    pub fn can_be_requested(self) -> bool {
+    pub fn can_run_by_approval(self) -> bool {
         matches!(
             self,
             Self::CreateServerToken
@@ -385,7 +385,7 @@ impl Action {
     /// The roles of operators that may, in words.
     #[must_use]
     pub fn allowed_operator_roles(self) -> String {
-        let may = |role: &role::OperatorRole| self.act().is_some_and(|act| role.allows(act));
+        let may = |role: &role::OperatorRole| self.permission().is_some_and(|act| role.allows(act));
         let names: Vec<_> = role::OperatorRole::ALL.into_iter().filter(may).collect();
         match names.as_slice() {
             [] => "none".to_owned(),

@@ -405,7 +405,7 @@ fn only_admins_ask_for_what_is_for_the_private_socket_and_only_while_others_appr
     };
     let local = Action::ALL
         .iter()
-        .filter(|action| action.roles() == [CallerRole::Local] && action.act().is_none());
+        .filter(|action| action.roles() == [CallerRole::Local] && action.permission().is_none());
     for action in local {
         let is_allowed = |role, on| decide(&caller(role, on), *action).is_ok();
         assert!(!is_allowed(OperatorRole::Admin, false), "{action:?}");
@@ -422,10 +422,10 @@ fn only_admins_ask_for_what_is_for_the_private_socket_and_only_while_others_appr
             Action::GetDebugInfo,
             Action::ReadSecret,
         ];
-        let can_be_requested = !stays_local.contains(action);
+        let can_run_by_approval = !stays_local.contains(action);
         assert_eq!(
             is_allowed(OperatorRole::Admin, true),
-            can_be_requested,
+            can_run_by_approval,
             "{action:?}"
         );
     }
@@ -615,7 +615,7 @@ fn the_state_takes_from_admins_and_operators_what_the_api_offers_them_and_nothin
         };
         let for_admins = action.is_some_and(|action| action.roles().contains(&CallerRole::Admin));
         assert_eq!(is_taken(admin_actor("/ops")), for_admins, "{body:?}");
-        let for_roles = action.is_some_and(|action| action.act().is_some());
+        let for_roles = action.is_some_and(|action| action.permission().is_some());
         assert_eq!(is_taken(operator_actor(1)), for_roles, "{body:?}");
         assert!(is_taken(local_actor()), "{body:?}");
     }

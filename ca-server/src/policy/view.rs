@@ -166,7 +166,7 @@ impl<'a> StateView<'a> {
     }
 
     /// Agents in sight that joined with the same name as this one.
-    pub fn namesakes(
+    pub fn node_name_conflicts(
         &self,
         agent: &SpiffeId,
         now: Timestamp,

@@ -20,9 +20,9 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 
 /// How often it is looked whether the bundle is another one.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same bundle is published again after this time: somebody may have changed or deleted it.
-const AGAIN: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 /// Pauses after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -39,7 +39,7 @@ pub fn start_publication(places: &BundlePublication, context: &ServerContext, ta
 /// Publishes the bundle until the server ends.
 async fn run(context: ServerContext, publisher: Arc<dyn BundlePublisher>) {
     let token = context.tasks.cancellation_token();
-    let mut schedule = PeriodicSchedule::new(PERIOD, LoopWaker::new(), token.clone());
+    let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), token.clone());
     let mut progress = PublicationProgress::default();
     while schedule.next().await {
         let present = context.consensus.read(State::trust_bundle);
@@ -61,13 +61,13 @@ async fn run(context: ServerContext, publisher: Arc<dyn BundlePublisher>) {
         match outcome {
             Ok(()) => {
                 let now = context.host.clock.now();
-                metrics.published(publisher.name(), now);
+                metrics.record_success(publisher.name(), now);
                 progress.succeeded(bundle, Instant::now());
             }
             Err(error) => {
-                metrics.failed(publisher.name());
+                metrics.record_failure(publisher.name());
                 let entropy = context.host.entropy.as_ref();
-                progress.failed(&error, Instant::now(), entropy);
+                progress.record_failure(&error, Instant::now(), entropy);
             }
         }
     }
@@ -101,7 +101,7 @@ impl PublicationProgress {
             return false;
         };
         let is_done = |(last, at): &(Arc<Bundle>, Instant)| {
-            last == present && now.saturating_duration_since(*at) < AGAIN
+            last == present && now.saturating_duration_since(*at) < REPUBLISH_INTERVAL
         };
         self.not_before.is_none_or(|then| then <= now) && !self.last.as_ref().is_some_and(is_done)
     }
@@ -116,7 +116,7 @@ impl PublicationProgress {
         };
     }
 
-    fn failed(&mut self, error: &PublishError, now: Instant, entropy: &dyn Entropy) {
+    fn record_failure(&mut self, error: &PublishError, now: Instant, entropy: &dyn Entropy) {
         let pause = self.backoff.next_delay(draw_u64(entropy));
         self.not_before = now.checked_add(pause);
         let reason = describe_with_causes(error);

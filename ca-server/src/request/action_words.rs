@@ -87,7 +87,10 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
 fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
     let mut lines = vec![match &body.rule {
         None => "stop asking for approvals: one person can do everything again".to_owned(),
-        Some(rule) => format!("change what critical actions need to {}", rule_words(rule)),
+        Some(rule) => format!(
+            "change what critical actions need to {}",
+            describe_rule(rule)
+        ),
     }];
     if !body.page.is_empty() {
         lines.push(format!(
@@ -120,7 +123,7 @@ fn policy(text: &str) -> Vec<String> {
 
 /// A rule in words.
 #[must_use]
-pub fn rule_words(rule: &ApprovalRule) -> String {
+pub fn describe_rule(rule: &ApprovalRule) -> String {
     let needs = match rule.approvals {
         0 => format!("a delay of {}", duration(rule.delay_seconds)),
         1 => "the approval of another person".to_owned(),
@@ -457,7 +460,10 @@ mod tests {
         let mut explained = 0;
         for body in commands().filter(|body| !is_part(body)).map(filled) {
             let class = command_class(&body);
-            let is_critical = !matches!(class, CommandClass::Free | CommandClass::Internal);
+            let is_critical = !matches!(
+                class,
+                CommandClass::NoApprovalNeeded | CommandClass::Internal
+            );
             let words = describe_action(&encode_action(body.clone()));
             assert_eq!(words.is_some(), is_critical, "{body:?}");
             explained += usize::from(is_critical);

@@ -13,7 +13,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use http::HeaderMap;
-use mintmark_consensus::Proposed;
+use mintmark_consensus::AppliedProposal;
 use mintmark_identity::approval::RequestId;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
@@ -35,19 +35,19 @@ pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
 
 tokio::task_local! {
     /// What the call that is worked on says about approvals.
-    static CALL: CallTerms;
+    static CALL: ApprovalHeaders;
 }
 
 /// What a call says about the request that it may become.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CallTerms {
+pub struct ApprovalHeaders {
     /// The idempotency key, which is the id of the request.
     pub key: Option<[u8; 16]>,
     pub reason: String,
     pub emergency: bool,
 }
 
-impl CallTerms {
+impl ApprovalHeaders {
     fn from_headers(headers: &HeaderMap) -> Self {
         let key = headers.get(IDEMPOTENCY_HEADER);
         let key = key.and_then(|key| <[u8; 16] as hex::FromHex>::from_hex(key).ok());
@@ -72,19 +72,19 @@ impl CallTerms {
 }
 
 /// Works on a request where it is known what it says about approvals.
-pub async fn with_call_terms(request: Request, next: Next) -> Response {
-    let terms = CallTerms::from_headers(request.headers());
+pub async fn with_approval_headers(request: Request, next: Next) -> Response {
+    let terms = ApprovalHeaders::from_headers(request.headers());
     terms.scope(next.run(request)).await
 }
 
 impl RequestGuard {
     /// Asks for an action in the name of the caller. Returns what the cluster said to it once it was approved.
-    pub(super) async fn propose_by_request(
+    pub(super) async fn propose_with_approval(
         &self,
         actor: Actor,
         action: Body,
         idempotency: Option<[u8; 16]>,
-    ) -> Result<Proposed, ApiError> {
+    ) -> Result<AppliedProposal, ApiError> {
         let (mut proposed, request) = self.request(actor, action, idempotency).await?;
         let result = |state: &State| state.request_result(&request);
         proposed.result = self.consensus.read(result);
@@ -97,10 +97,10 @@ impl RequestGuard {
     ///
     /// # Errors
     /// [`ApiError::ApprovalNeeded`] until then.
-    pub async fn allow_once(&self, actor: Actor, action: Allowed) -> Result<Actor, ApiError> {
+    pub async fn authorize_once(&self, actor: Actor, action: Allowed) -> Result<Actor, ApiError> {
         let action = Some(action);
         let body = Body::AllowOnce(AllowOnce { action });
-        let actor = Box::pin(self.ask_policy(actor, &body, None)).await?;
+        let actor = Box::pin(self.evaluate_site_policy(actor, &body, None)).await?;
         let needs_approval = |state: &State| state.needs_approval(&actor, &body);
         if !self.consensus.read(needs_approval) {
             return Ok(actor);
@@ -115,9 +115,13 @@ impl RequestGuard {
     /// The same for a permit.
     ///
     /// # Errors
-    /// As for [`Self::allow_once`].
-    pub async fn allow_once_by(&self, permit: Permit, action: Allowed) -> Result<Permit, ApiError> {
-        let actor = self.allow_once(permit.actor().clone(), action).await?;
+    /// As for [`Self::authorize_once`].
+    pub async fn authorize_once_with_permit(
+        &self,
+        permit: Permit,
+        action: Allowed,
+    ) -> Result<Permit, ApiError> {
+        let actor = self.authorize_once(permit.actor().clone(), action).await?;
         Ok(permit.with_allowed_actor(actor))
     }
 
@@ -150,9 +154,9 @@ impl RequestGuard {
         actor: Actor,
         action: Body,
         idempotency: Option<[u8; 16]>,
-    ) -> Result<(Proposed, ActionRequest), ApiError> {
+    ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
         let terms = CALL.try_with(Clone::clone).unwrap_or_default();
-        let terms = CallTerms {
+        let terms = ApprovalHeaders {
             key: idempotency.or(terms.key),
             ..terms
         };
@@ -167,8 +171,8 @@ impl RequestGuard {
         &self,
         actor: Actor,
         action: Body,
-        terms: CallTerms,
-    ) -> Result<(Proposed, ActionRequest), ApiError> {
+        terms: ApprovalHeaders,
+    ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
         let known = match terms.key {
             None => None,
             Some(key) => self.find_repeated(key, &actor, &action).await?,
@@ -206,7 +210,7 @@ impl RequestGuard {
             }
             state => Err(ApiError::RequestEnded {
                 request: request.id,
-                how: ending(state),
+                how: describe_final_state(state),
             }),
         }
     }
@@ -262,7 +266,7 @@ fn without_drawn(entry: &Entry) -> Entry {
 
 /// How a request has ended of which nothing comes.
 #[must_use]
-pub fn ending(state: RequestState) -> &'static str {
+pub fn describe_final_state(state: RequestState) -> &'static str {
     match state {
         RequestState::Denied => "was denied or withdrawn",
         RequestState::Expired => "has expired, because too few people approved it in time",
@@ -282,7 +286,10 @@ mod tests {
     #[test]
     fn a_call_says_why_and_whether_it_is_urgent() {
         let mut headers = HeaderMap::new();
-        assert_eq!(CallTerms::from_headers(&headers), CallTerms::default());
+        assert_eq!(
+            ApprovalHeaders::from_headers(&headers),
+            ApprovalHeaders::default()
+        );
         headers.insert(IDEMPOTENCY_HEADER, "07".repeat(16).parse().unwrap());
         headers.insert(EMERGENCY_HEADER, "yes".parse().unwrap());
         for reason in [
@@ -290,7 +297,7 @@ mod tests {
             STANDARD_NO_PAD.encode("clé volée"),
         ] {
             headers.insert(REASON_HEADER, reason.parse().unwrap());
-            let terms = CallTerms::from_headers(&headers);
+            let terms = ApprovalHeaders::from_headers(&headers);
             assert_eq!(terms.reason, "clé volée");
             assert!(terms.emergency && terms.key == Some([7; 16]));
         }

@@ -46,7 +46,7 @@ struct CachedIdentity {
 }
 
 /// How long a refusal is repeated without another check.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const REFUSAL_CACHE_TTL: Duration = Duration::from_secs(1);
 
 impl ConnectionIdentity {
     /// What a connection shows to a cluster that obeys these.
@@ -73,8 +73,9 @@ impl ConnectionIdentity {
         };
         let source = address.ip().to_string();
         let holds = |svid: &&Arc<VerifiedX509Svid>| svid.chain_validity.contains(now);
-        let is_recent =
-            |(_, at): &&(Caller, Timestamp)| *at <= now && now < at.saturating_add(REFUSED_FOR);
+        let is_recent = |(_, at): &&(Caller, Timestamp)| {
+            *at <= now && now < at.saturating_add(REFUSAL_CACHE_TTL)
+        };
         let who = if let Some(svid) = known.svid.as_ref().filter(holds) {
             UnresolvedCaller::Svid(Arc::clone(svid), source)
         } else {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// After reading the state, a caller rests this many times as long, so that it reads for at most a quarter of the
 /// time.
-const REST: u32 = 3;
+const COOLDOWN_FACTOR: u32 = 3;
 
 /// How many queues are kept before those that nobody needs are removed.
 const QUEUES_MIN: usize = 64;
@@ -87,7 +87,7 @@ impl CallerTurn {
 impl Drop for CallerTurn {
     fn drop(&mut self) {
         let now = Instant::now();
-        let rest = self.looked.saturating_mul(REST);
+        let rest = self.looked.saturating_mul(COOLDOWN_FACTOR);
         *self.rests_until = now.checked_add(rest).unwrap_or(now);
     }
 }

@@ -28,7 +28,7 @@ impl RequestGuard {
     ) -> Result<(), ApiError> {
         let is_operator = policy::decide(caller, Action::GetLogInfo).is_ok();
         if !is_operator && request.metadata().contains_key(CONSISTENCY_HEADER) {
-            self.count_report(caller)?;
+            self.rate_limit_report(caller)?;
         }
         self.wait_until_fresh(request).await
     }

@@ -21,7 +21,7 @@ use crate::policy::{AccessDenied, Action, Caller, CallerIdentity};
 use crate::state::refusal_code;
 
 /// Over how long refusals of one kind are counted together.
-const PERIOD: Duration = Duration::from_secs(60);
+const AGGREGATION_WINDOW: Duration = Duration::from_secs(60);
 /// Kinds that are told apart in one period, of callers with an identity and of those without: with its sum
 /// each may cost two leaves. The rest is counted in one.
 const KINDS_MAX: usize = 32;
@@ -148,7 +148,7 @@ impl DenialRecorder {
     }
 
     /// Notes that the site's policy refused what somebody wanted. `action` is what the leaf of the command would be called.
-    pub fn record_by_policy(&self, spiffe_id: &str, action: &str) {
+    pub fn record_policy_denial(&self, spiffe_id: &str, action: &str) {
         self.note(&DenialGroup {
             is_stranger: false,
             action: action.to_owned(),
@@ -214,7 +214,7 @@ impl DenialWriter {
         mut refusals: mpsc::Receiver<(bool, RecordDenial)>,
         token: tokio_util::sync::CancellationToken,
     ) {
-        let mut period = tokio::time::interval(PERIOD);
+        let mut period = tokio::time::interval(AGGREGATION_WINDOW);
         period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let due = tokio::select! {

@@ -255,7 +255,7 @@ impl ApiError {
             Self::Keyring(error) => keyring_codes(error),
             Self::Attestation(error) => attestation_codes(error),
             Self::SignIn(error) => sign_in_codes(error),
-            Self::ProgramToken(error) if error.is_for_lack_of_keys() => {
+            Self::ProgramToken(error) if error.is_issuer_keys_unavailable() => {
                 (code::ISSUER_SILENT, Grpc::Unavailable)
             }
             Self::ProgramToken(_) => (code::TOKEN_REFUSED, Grpc::PermissionDenied),
@@ -397,8 +397,8 @@ impl From<ApiError> for Status {
 impl From<SvidRequestError> for ApiError {
     fn from(error: SvidRequestError) -> Self {
         match error {
-            SvidRequestError::TooOften(wait) => Self::RateLimited { wait },
-            SvidRequestError::TooMany => Self::TooLarge {
+            SvidRequestError::RateLimited(wait) => Self::RateLimited { wait },
+            SvidRequestError::BatchTooLarge => Self::TooLarge {
                 what: "the batch",
                 limit: SVID_BATCH_MAX,
             },

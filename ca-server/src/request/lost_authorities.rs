@@ -23,7 +23,7 @@ const STATEMENT_MAX: usize = 512 * 1024;
 /// Most authorities that are looked at in one request.
 const AUTHORITIES_MAX: usize = 64;
 /// The longest signature or certificate with it.
-const PART_MAX: usize = 32 * 1024;
+const SIGNATURE_OR_CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
 
 /// What the state has to say about a statement that somebody shows.
 struct OwnCluster {
@@ -68,7 +68,10 @@ fn has_sane_size(shown: &GetStatementResponse) -> bool {
         &shown.alternative_signature,
         &shown.trust_domain_key_certificate,
     ];
-    shown.statement.len() <= STATEMENT_MAX && parts.iter().all(|part| part.len() <= PART_MAX)
+    shown.statement.len() <= STATEMENT_MAX
+        && parts
+            .iter()
+            .all(|part| part.len() <= SIGNATURE_OR_CERTIFICATE_BYTES_MAX)
 }
 
 impl RequestGuard {

@@ -20,7 +20,7 @@ impl RequestGuard {
     ///
     /// # Errors
     /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if the policy has an error.
-    pub async fn ask_policy(
+    pub async fn evaluate_site_policy(
         &self,
         actor: Actor,
         action: &Body,
@@ -78,7 +78,7 @@ impl RequestGuard {
         };
         if decided.is_err() {
             let action = question.events.first().map_or("", |event| &event.action);
-            self.denials.record_by_policy(&actor.spiffe_id, action);
+            self.denials.record_policy_denial(&actor.spiffe_id, action);
         }
         decided
     }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::policy::Action;
 
 /// Between two leaves of one kind.
-const PERIOD: Duration = Duration::from_secs(60);
+const RECORD_INTERVAL: Duration = Duration::from_secs(60);
 /// Uses that wait to be written.
 const QUEUE_MAX: usize = 64;
 
@@ -51,7 +51,7 @@ async fn write(
 ) {
     let mut written: BTreeMap<Action, Instant> = BTreeMap::new();
     while let Some(Some(action)) = token.run_until_cancelled(uses.recv()).await {
-        let is_told = |at: &Instant| at.elapsed() < PERIOD;
+        let is_told = |at: &Instant| at.elapsed() < RECORD_INTERVAL;
         if written.get(&action).is_some_and(is_told) {
             continue;
         }

@@ -29,7 +29,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use crate::state::{ENTRY_BATCH_MAX, State, WITHHELD_FOR, operator_name_record};
+use crate::state::{ENTRY_BATCH_MAX, LOCKOUT_DURATION, State, operator_name_record};
 
 /// One denial, as a leaf of the audit log tells it.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -210,7 +210,7 @@ impl FromStr for DenialKind {
 
 /// How a denial is repeated.
 #[derive(Debug, Clone, PartialEq)]
-pub enum RepeatStep {
+pub enum DenialReplayStep {
     /// By this command.
     Command(Body),
     /// With others of its kind, or as the new epoch begins.
@@ -218,7 +218,7 @@ pub enum RepeatStep {
     /// The state has nothing that it could take away.
     Nothing,
     /// A person has to, after this command if there is one.
-    ByHand(Option<Body>),
+    Manual(Option<Body>),
 }
 
 /// Denials that are repeated together, and those with which the new epoch begins.
@@ -233,18 +233,23 @@ pub struct PendingDenials {
 
 impl PendingDenials {
     /// How to repeat a denial in this state.
-    pub fn repeat(&mut self, denial: &LostDenial, state: &State, now: Timestamp) -> RepeatStep {
+    pub fn repeat(
+        &mut self,
+        denial: &LostDenial,
+        state: &State,
+        now: Timestamp,
+    ) -> DenialReplayStep {
         let subject = denial.subject.as_str();
         match denial.action.as_str() {
             "agent.ban" | "agent.evict" => self.agent(denial, state),
             "entry.delete" if has_entry(state, subject) => {
                 self.entries.push(subject.to_owned());
-                RepeatStep::Later
+                DenialReplayStep::Later
             }
             "entry.update" => changed_entry(denial, state),
             "authority.taint" if state.authority(subject).is_some() => {
                 let authority_id = subject.to_owned();
-                RepeatStep::Command(Body::TaintAuthority(TaintAuthority {
+                DenialReplayStep::Command(Body::TaintAuthority(TaintAuthority {
                     authority_id,
                     ..TaintAuthority::default()
                 }))
@@ -252,7 +257,7 @@ impl PendingDenials {
             // One that is unknown here must not come back when somebody vouches for it.
             "authority.taint" | "authority.revoke" => {
                 self.authorities.push(subject.to_owned());
-                RepeatStep::Later
+                DenialReplayStep::Later
             }
             "grant.update" | "grant.end" => changed_grant(denial, state, now),
             "operator.suspend" | "operator.erase-name" => operator(denial, state),
@@ -260,7 +265,7 @@ impl PendingDenials {
             "authenticator.withdraw" => withdrawn_authenticator(subject, state),
             "key.rotate" | "key.revoke" => revoked_key(subject, state),
             "issuer.update" | "issuer.remove" => token_issuer(denial, state),
-            "federation.remove" => RepeatStep::Command(ended_federation(subject)),
+            "federation.remove" => DenialReplayStep::Command(ended_federation(subject)),
             "federation.update" => changed_federation(denial, state),
             "secret.rotate" | "secret.delete" => secret(denial, state),
             "secret.withdraw" => withdrawn_secret(subject, state),
@@ -270,15 +275,15 @@ impl PendingDenials {
             | "settings.change"
             | "witnesses.change"
             | "approvals.change"
-            | "policy.change" => RepeatStep::ByHand(None),
-            _ => RepeatStep::Nothing,
+            | "policy.change" => DenialReplayStep::Manual(None),
+            _ => DenialReplayStep::Nothing,
         }
     }
 
-    fn agent(&mut self, denial: &LostDenial, state: &State) -> RepeatStep {
+    fn agent(&mut self, denial: &LostDenial, state: &State) -> DenialReplayStep {
         // The log hides the name of an agent that had yet to join; there was no SVID to deny.
         let Ok(agent) = SpiffeId::parse(&denial.subject) else {
-            return RepeatStep::Nothing;
+            return DenialReplayStep::Nothing;
         };
         let (agent_id, is_ban) = (denial.subject.clone(), denial.action == "agent.ban");
         let is_known = state.agent_record(&agent).is_some();
@@ -287,9 +292,9 @@ impl PendingDenials {
             self.agents.push(agent_id.clone());
         }
         match (is_known, is_ban) {
-            (false, _) => RepeatStep::Later,
-            (true, true) => RepeatStep::Command(Body::BanAgent(BanAgent { agent_id })),
-            (true, false) => RepeatStep::Command(Body::EvictAgent(EvictAgent { agent_id })),
+            (false, _) => DenialReplayStep::Later,
+            (true, true) => DenialReplayStep::Command(Body::BanAgent(BanAgent { agent_id })),
+            (true, false) => DenialReplayStep::Command(Body::EvictAgent(EvictAgent { agent_id })),
         }
     }
 
@@ -311,10 +316,10 @@ fn has_entry(state: &State, id: &str) -> bool {
 
 /// The log does not have the whole new version. Until somebody gives it, only those have the identity who had it before
 /// and after the change; and power over the cluster is not given back on the chance that it stayed.
-fn changed_entry(denial: &LostDenial, state: &State) -> RepeatStep {
+fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let id = EntryId::parse(&denial.subject).ok();
     let Some(old) = id.and_then(|id| state.entry(&id)) else {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     };
     let mut new = old.clone();
     (new.admin, new.downstream) = (false, false);
@@ -322,22 +327,22 @@ fn changed_entry(denial: &LostDenial, state: &State) -> RepeatStep {
     new.selectors
         .extend(selectors.filter_map(|selector| selector.parse::<Selector>().ok()));
     if new == *old {
-        return RepeatStep::ByHand(None);
+        return DenialReplayStep::Manual(None);
     }
     let update = Update {
         entry: Some((&new).into()),
         expected_revision: 0,
     };
-    RepeatStep::ByHand(Some(Body::UpdateEntries(UpdateEntries {
+    DenialReplayStep::Manual(Some(Body::UpdateEntries(UpdateEntries {
         updates: vec![update],
     })))
 }
 
-fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> RepeatStep {
+fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> DenialReplayStep {
     let id = id_in(&denial.subject);
     let old = id.parse::<GrantId>().ok().and_then(|id| state.grant(&id));
     let Some(old) = old else {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     };
     let change = denial.grant.as_ref();
     let change = change.filter(|_| denial.action == "grant.update");
@@ -345,15 +350,15 @@ fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> RepeatSt
     let is_alike = |new: &Grant| new.role == old.role && old.scope.contains_scope(&new.scope);
     match new.filter(|new| is_alike(new) && new.is_live(now)) {
         // The change only gave more time, so there is nothing to take away.
-        Some(new) if new.scope == old.scope && new.outlasts(old) => RepeatStep::Nothing,
+        Some(new) if new.scope == old.scope && new.outlasts(old) => DenialReplayStep::Nothing,
         Some(mut new) if old.outlasts(&new) => {
             // An earlier review may have come with a later end, which is no denial.
             new.until = new.until.into_iter().chain(old.until).min();
             let grant = Some((&new).into());
-            RepeatStep::Command(Body::PutGrant(PutGrant { grant }))
+            DenialReplayStep::Command(Body::PutGrant(PutGrant { grant }))
         }
         // Others have it now, or it gives something else: nobody can tell what is left of the old one.
-        _ => RepeatStep::Command(Body::EndGrant(EndGrant { id: id.to_owned() })),
+        _ => DenialReplayStep::Command(Body::EndGrant(EndGrant { id: id.to_owned() })),
     }
 }
 
@@ -371,102 +376,104 @@ fn after(old: &Grant, change: &GrantChange) -> Option<Grant> {
     (sha256.as_slice() == change.grant_sha256).then_some(new)
 }
 
-fn operator(denial: &LostDenial, state: &State) -> RepeatStep {
+fn operator(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let id = id_in(&denial.subject).to_owned();
     let Ok(known) = id.parse::<OperatorId>() else {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     };
     if denial.action == "operator.erase-name" {
         return match state.vault_record(&operator_name_record(&known)) {
-            Some(_) => RepeatStep::Command(Body::EraseOperatorName(EraseOperatorName { id })),
-            None => RepeatStep::Nothing,
+            Some(_) => DenialReplayStep::Command(Body::EraseOperatorName(EraseOperatorName { id })),
+            None => DenialReplayStep::Nothing,
         };
     }
     match state.operator(&known) {
-        Some(_) => RepeatStep::Command(Body::SetOperatorState(SetOperatorState {
+        Some(_) => DenialReplayStep::Command(Body::SetOperatorState(SetOperatorState {
             id,
             suspended: true,
         })),
         // The next sign-in gives this person another id.
-        None => RepeatStep::ByHand(None),
+        None => DenialReplayStep::Manual(None),
     }
 }
 
 /// A rule keeps an operator out for an hour, which begins again with the restore.
-fn withheld_access(denial: &LostDenial, state: &State, now: Timestamp) -> RepeatStep {
+fn withheld_access(denial: &LostDenial, state: &State, now: Timestamp) -> DenialReplayStep {
     let operator_id = id_in(&denial.subject).to_owned();
     let is_known = operator_id
         .parse::<OperatorId>()
         .is_ok_and(|id| state.operator(&id).is_some());
-    if !is_known || now >= denial.at.saturating_add(WITHHELD_FOR) {
-        return RepeatStep::Nothing;
+    if !is_known || now >= denial.at.saturating_add(LOCKOUT_DURATION) {
+        return DenialReplayStep::Nothing;
     }
-    RepeatStep::Command(Body::WithholdAccess(WithholdAccess {
+    DenialReplayStep::Command(Body::WithholdAccess(WithholdAccess {
         operator_id,
         rule: "restore".to_owned(),
     }))
 }
 
-fn withdrawn_authenticator(subject: &str, state: &State) -> RepeatStep {
+fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
     let id = id_in(subject).to_owned();
     let mut all = state.authenticators();
     match all.any(|one| one.id == id && one.withdrawn_at_ms == 0) {
-        true => RepeatStep::Command(Body::WithdrawAuthenticator(WithdrawAuthenticator { id })),
-        false => RepeatStep::Nothing,
+        true => {
+            DenialReplayStep::Command(Body::WithdrawAuthenticator(WithdrawAuthenticator { id }))
+        }
+        false => DenialReplayStep::Nothing,
     }
 }
 
 /// The log does not have the new version of an issuer. Until somebody gives it, none of its tokens count.
-fn token_issuer(denial: &LostDenial, state: &State) -> RepeatStep {
+fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     if !state.token_issuers().any(|issuer| issuer.name == name) {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     }
     let removal = Body::RemoveTokenIssuer(RemoveTokenIssuer { name });
     match denial.action.as_str() {
-        "issuer.update" => RepeatStep::ByHand(Some(removal)),
-        _ => RepeatStep::Command(removal),
+        "issuer.update" => DenialReplayStep::Manual(Some(removal)),
+        _ => DenialReplayStep::Command(removal),
     }
 }
 
 /// Also a key that only got a new secret: the old one may have leaked, and nobody has the new one.
-fn revoked_key(subject: &str, state: &State) -> RepeatStep {
+fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
     let id = id_in(subject).to_owned();
     let is_known = id
         .parse::<OperatorId>()
         .is_ok_and(|id| state.api_key(&id).is_some());
     match is_known {
-        true => RepeatStep::Command(Body::RevokeApiKey(RevokeApiKey { id })),
-        false => RepeatStep::Nothing,
+        true => DenialReplayStep::Command(Body::RevokeApiKey(RevokeApiKey { id })),
+        false => DenialReplayStep::Nothing,
     }
 }
 
 /// The log does not have the new value, and the old one may have leaked. Until somebody stores it again, nobody gets the
 /// secret.
-fn secret(denial: &LostDenial, state: &State) -> RepeatStep {
+fn secret(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     let is_known = SecretName::parse(&name).is_ok_and(|name| state.secret(&name).is_some());
     if !is_known {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     }
     let deletion = Body::DeleteSecret(DeleteSecret { name });
     match denial.action.as_str() {
-        "secret.rotate" => RepeatStep::ByHand(Some(deletion)),
-        _ => RepeatStep::Command(deletion),
+        "secret.rotate" => DenialReplayStep::Manual(Some(deletion)),
+        _ => DenialReplayStep::Command(deletion),
     }
 }
 
 /// The subject is `secret/NAME/ENTRY`.
-fn withdrawn_secret(subject: &str, state: &State) -> RepeatStep {
+fn withdrawn_secret(subject: &str, state: &State) -> DenialReplayStep {
     let Some((name, entry_id)) = id_in(subject).split_once('/') else {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     };
     let secret = SecretName::parse(name).ok();
     let secret = secret.and_then(|name| state.secret(&name));
     if !secret.is_some_and(|secret| secret.entry_ids.contains(entry_id)) {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     }
-    RepeatStep::Command(Body::ChangeSecretAccess(ChangeSecretAccess {
+    DenialReplayStep::Command(Body::ChangeSecretAccess(ChangeSecretAccess {
         name: name.to_owned(),
         entry_id: entry_id.to_owned(),
         allow: false,
@@ -484,10 +491,10 @@ fn ended_federation(subject: &str) -> Body {
 
 /// The log does not have the new bundle, and the old one may have a key that was withdrawn: until somebody federates again,
 /// nobody of that trust domain is believed.
-fn changed_federation(denial: &LostDenial, state: &State) -> RepeatStep {
+fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let domain = TrustDomain::parse(&denial.subject).ok();
     let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {
-        return RepeatStep::Nothing;
+        return DenialReplayStep::Nothing;
     };
     let endpoint = old.record().endpoint.clone().unwrap_or_default();
     let is_same = denial.federation.as_ref().is_some_and(|new| {
@@ -496,8 +503,8 @@ fn changed_federation(denial: &LostDenial, state: &State) -> RepeatStep {
             && new.bundle_sha256 == bundle.as_slice()
     });
     match is_same {
-        true => RepeatStep::Nothing,
-        false => RepeatStep::ByHand(Some(ended_federation(&denial.subject))),
+        true => DenialReplayStep::Nothing,
+        false => DenialReplayStep::Manual(Some(ended_federation(&denial.subject))),
     }
 }
 

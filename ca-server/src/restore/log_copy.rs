@@ -213,7 +213,7 @@ pub struct LostPeriod {
     /// Time of its last leaf: what was denied later is lost all the same.
     pub until: Option<Timestamp>,
     /// Whether it has leaves of the same log that were known before.
-    pub is_of_log: bool,
+    pub overlaps_known_log: bool,
     /// The X.509 authority that signed last.
     pub activated: Option<ActivatedAuthority>,
     /// Everything that may be a denial, or undo one, by its place in the log.
@@ -239,13 +239,13 @@ pub fn read_log_copy(
         }
         copy.take(line, known)?;
     }
-    let is_of_log = compared.values().any(|is_same| *is_same);
+    let overlaps_known_log = compared.values().any(|is_same| *is_same);
     if let Some((leaf, _)) = compared.first_key_value()
-        && !is_of_log
+        && !overlaps_known_log
     {
         return Err(LogCopyError::OtherLog { leaf: *leaf });
     }
-    copy.finish(known, is_of_log)
+    copy.finish(known, overlaps_known_log)
 }
 
 /// The same for a cluster that runs, whose leaves `known` gives. From the first that differs on, the copy tells of a time
@@ -308,7 +308,7 @@ impl LogCopyReader {
         Ok(())
     }
 
-    fn finish(self, known: u64, is_of_log: bool) -> Result<LostPeriod, LogCopyError> {
+    fn finish(self, known: u64, overlaps_known_log: bool) -> Result<LostPeriod, LogCopyError> {
         let end = self.last.as_ref().map(|(last, _)| last.saturating_add(1));
         if end.is_none_or(|end| end < known) {
             let last = self.last.map_or(0, |(last, _)| last);
@@ -321,7 +321,7 @@ impl LogCopyReader {
         let events = self.lost.into_iter();
         Ok(LostPeriod {
             until: self.last.and_then(|(_, time)| time.parse().ok()),
-            is_of_log,
+            overlaps_known_log,
             activated: self.activated,
             events: events
                 .filter_map(|(index, event)| Some((index, event?)))

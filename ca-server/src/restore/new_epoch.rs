@@ -28,7 +28,7 @@ use mintmark_vault::trust_domain_key::TrustDomainKey;
 use mintmark_vault::wrap::WrapContext;
 use mintmark_vault::{Vault, open_record, seal_record};
 
-use super::denials::{LostDenial, PendingDenials, RepeatStep};
+use super::denials::{DenialReplayStep, LostDenial, PendingDenials};
 use super::{RestoreError, RestoreReport};
 use crate::app::identity_files::{ClusterMembership, IdentityFiles, PeerKey};
 use crate::authority::log_key::generate_log_key;
@@ -140,7 +140,7 @@ impl NewEpoch {
             incarnation: identity_files.incarnation().to_vec(),
             peer_address: text(listen.advertise_peer.as_ref(), &listen.peer),
             api_address: text(listen.advertise_api.as_ref(), &listen.api),
-            peer_spki_sha256: peer_key.verified().spki_sha256().to_vec(),
+            peer_spki_sha256: peer_key.verified_csr().spki_sha256().to_vec(),
             vault_public_key: vault.public_key().as_bytes().to_vec(),
             issuing: true,
             ..Server::default()
@@ -165,7 +165,7 @@ impl NewEpoch {
     }
 
     /// Begins the epoch with data keys that this server's own vault opens.
-    pub fn with_own_keys(self, wrapped: &[WrappedDataKey]) -> Result<Self, RestoreError> {
+    pub fn with_vault_data_keys(self, wrapped: &[WrappedDataKey]) -> Result<Self, RestoreError> {
         let cluster_id = self.replay.state.cluster_id().unwrap_or_default();
         let open = |wrapped: &WrappedDataKey| {
             let key = self.vault.data_key(&cluster_id, wrapped)?;
@@ -176,7 +176,7 @@ impl NewEpoch {
     }
 
     /// Begins the epoch with data keys from a backup.
-    pub fn with_keys<'a>(
+    pub fn with_backup_data_keys<'a>(
         self,
         keys: impl Iterator<Item = (u32, &'a [u8])>,
     ) -> Result<Self, RestoreError> {
@@ -204,7 +204,7 @@ impl NewEpoch {
             epoch,
             node_id: self.server.node_id,
         };
-        let spki = self.peer_key.verified().public_key_spki();
+        let spki = self.peer_key.verified_csr().public_key_spki();
         let certificate = key.certify_peer(&name, spki, entropy);
         self.server.peer_certificate = certificate.map_err(|error| failed(&error))?;
         let (version, newest) = keys
@@ -300,10 +300,12 @@ impl OfflineReplay {
         let mut repeated = 0_usize;
         for denial in lost {
             let is_repeated = match denied.repeat(denial, &self.state, self.now) {
-                RepeatStep::Command(body) => self.apply(body).refusal() == Refusal::Unspecified,
-                RepeatStep::Later => true,
-                RepeatStep::Nothing => false,
-                RepeatStep::ByHand(body) => {
+                DenialReplayStep::Command(body) => {
+                    self.apply(body).refusal() == Refusal::Unspecified
+                }
+                DenialReplayStep::Later => true,
+                DenialReplayStep::Nothing => false,
+                DenialReplayStep::Manual(body) => {
                     if let Some(body) = body {
                         self.apply(body);
                     }

@@ -18,8 +18,8 @@ pub async fn read_survivor(
     identity_files: &IdentityFiles,
 ) -> Result<SalvagedMember, RestoreError> {
     let damaged = || {
-        RestoreError::Place(StartError::File {
-            path: identity_files.data().join("server.json"),
+        RestoreError::DataDirectory(StartError::File {
+            path: identity_files.data_dir().join("server.json"),
             problem: "cluster_id cannot be used".to_owned(),
         })
     };

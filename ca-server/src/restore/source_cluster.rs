@@ -14,7 +14,7 @@ use crate::cluster::join::{JoinTarget, fetch_position};
 use crate::state::State;
 
 /// How long a server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running server whose state is at least as new as the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,17 +30,19 @@ pub async fn find_live_servers(
     state: &State,
     trust_domain: &TrustDomain,
     pin: TrustDomainKeyPin,
-    but: Option<u64>,
+    except_node_id: Option<u64>,
 ) -> Vec<LiveServer> {
     let known = (state.epoch(), state.bundle_sequence());
-    let others = state.servers().filter(|server| Some(server.node_id) != but);
+    let others = state
+        .servers()
+        .filter(|server| Some(server.node_id) != except_node_id);
     let asked = others.map(async |server| {
         let door = JoinTarget {
             address: Address::parse(&server.api_address).ok()?,
             pin,
             trust_domain: trust_domain.clone(),
         };
-        let answer = tokio::time::timeout(PATIENCE, fetch_position(host, &door)).await;
+        let answer = tokio::time::timeout(PROBE_TIMEOUT, fetch_position(host, &door)).await;
         let living = LiveServer {
             name: server.name.clone(),
             address: server.api_address.clone(),

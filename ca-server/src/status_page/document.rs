@@ -288,14 +288,14 @@ fn ending(entry: &ExpiringEntry, domain: &str, now: Timestamp) -> [Cell; 4] {
 fn agent(agent: &AgentRow, domain: &str, now: Timestamp) -> [Cell; 4] {
     let state = if agent.banned {
         ("banned".to_owned(), CellStyle::Bad)
-    } else if agent.svid_ends <= now {
+    } else if agent.svid_expires_at <= now {
         ("no longer renews".to_owned(), CellStyle::Bad)
     } else {
         ("has an SVID".to_owned(), CellStyle::Good)
     };
     let (id, ends) = (
         path(&agent.id, domain),
-        format_relative_time(agent.svid_ends, now),
+        format_relative_time(agent.svid_expires_at, now),
     );
     [plain(id), plain(ends), state, plain(agent.version.as_str())]
 }

@@ -55,7 +55,7 @@ impl PageData {
     ) -> Self {
         let now = context.host.clock.now();
         let status = ClusterService::from(context).status();
-        let listening = context.push_streams.streams();
+        let listening = context.push_streams.open_stream_count();
         context.consensus.read(|state| {
             let authorities = state.all_authorities();
             let ending = state.entries_by_expiry().take(TABLE_ROWS_MAX);

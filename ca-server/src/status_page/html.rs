@@ -11,10 +11,10 @@ use std::fmt::Write as _;
 /// A text longer than this is cut in the middle: the ends of SPIFFE IDs are what tells them apart.
 const LENGTH_MAX: usize = 100;
 /// What remains of its beginning and its end.
-const KEPT: (usize, usize) = (60, 36);
+const HEAD_AND_TAIL_LENGTHS: (usize, usize) = (60, 36);
 /// The same where whole sentences and lists stand.
 const LONG_LENGTH_MAX: usize = 1_000;
-const LONG_KEPT: (usize, usize) = (700, 296);
+const LONG_HEAD_AND_TAIL_LENGTHS: (usize, usize) = (700, 296);
 
 /// A document that is being written.
 #[derive(Debug, Default)]
@@ -29,16 +29,16 @@ impl HtmlWriter {
 
     /// Adds a text of somebody else, such as a name.
     pub fn text(&mut self, text: &str) -> &mut Self {
-        self.text_up_to(text, LENGTH_MAX, KEPT)
+        self.text_up_to(text, LENGTH_MAX, HEAD_AND_TAIL_LENGTHS)
     }
 
     /// The same for a text that may be a list or a sentence.
     pub fn long_text(&mut self, text: &str) -> &mut Self {
-        self.text_up_to(text, LONG_LENGTH_MAX, LONG_KEPT)
+        self.text_up_to(text, LONG_LENGTH_MAX, LONG_HEAD_AND_TAIL_LENGTHS)
     }
 
     /// The same without leaving anything out: for what somebody copies or follows.
-    pub fn whole_text(&mut self, text: &str) -> &mut Self {
+    pub fn untruncated_text(&mut self, text: &str) -> &mut Self {
         text.chars().for_each(|c| self.character(c));
         self
     }
@@ -46,7 +46,7 @@ impl HtmlWriter {
     fn text_up_to(&mut self, text: &str, max: usize, kept: (usize, usize)) -> &mut Self {
         let length = text.chars().count();
         if length <= max {
-            return self.whole_text(text);
+            return self.untruncated_text(text);
         }
         let (beginning, end) = kept;
         text.chars().take(beginning).for_each(|c| self.character(c));

@@ -25,13 +25,13 @@ const AGENTS_MAX: usize = 10_000;
 /// Leaves that are looked at to count issuances.
 const LEAVES_MAX: u64 = 2_000;
 /// Over how long issuances are counted.
-const WINDOW: Duration = Duration::from_secs(60);
+const ISSUANCE_COUNT_WINDOW: Duration = Duration::from_secs(60);
 
 /// One row of the page's table of agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentRow {
     /// When its SVID ends.
-    pub svid_ends: Timestamp,
+    pub svid_expires_at: Timestamp,
     /// Its SPIFFE ID.
     pub id: String,
     /// Its version, as it says.
@@ -94,7 +94,7 @@ fn agents(context: &ServerContext) -> Vec<AgentRow> {
         known.sort_unstable_by_key(|node| (node.svid_not_after_ms, &node.agent_id));
         let first = known.into_iter().take(TABLE_ROWS_MAX);
         let agent = first.map(|node| AgentRow {
-            svid_ends: Timestamp::from_unix_millis(node.svid_not_after_ms),
+            svid_expires_at: Timestamp::from_unix_millis(node.svid_not_after_ms),
             id: node.agent_id.clone(),
             version: node.agent_version.clone(),
             banned: node.banned,
@@ -126,13 +126,15 @@ async fn last_leaves(context: &ServerContext) -> Option<Vec<Leaf>> {
 fn issued_per_minute(leaves: &[Leaf], now: Timestamp) -> u64 {
     let age = |leaf: &Leaf| now.since(Timestamp::from_unix_millis(leaf.time_ms));
     let issued = |leaf: &&Leaf| leaf.issuance.is_some() && leaf.decision == "accepted";
-    let lately = leaves.iter().filter(|leaf| age(leaf) <= WINDOW);
+    let lately = leaves
+        .iter()
+        .filter(|leaf| age(leaf) <= ISSUANCE_COUNT_WINDOW);
     let count = lately.filter(issued).count() as u64;
     let is_cut = leaves.len() as u64 >= LEAVES_MAX;
     match leaves.first().map(age) {
-        Some(span) if is_cut && span < WINDOW => {
+        Some(span) if is_cut && span < ISSUANCE_COUNT_WINDOW => {
             let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1);
-            let window = u64::try_from(WINDOW.as_millis()).unwrap_or(u64::MAX);
+            let window = u64::try_from(ISSUANCE_COUNT_WINDOW.as_millis()).unwrap_or(u64::MAX);
             count
                 .saturating_mul(window)
                 .checked_div(millis)

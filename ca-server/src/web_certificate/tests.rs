@@ -137,12 +137,12 @@ async fn a_broken_pair_that_stays_is_told_once_and_is_a_trouble_until_it_is_mend
             .iter()
             .any(|trouble| trouble.id == "openid-listener")
     };
-    tokio::time::sleep(PERIOD * 10).await;
+    tokio::time::sleep(RELOAD_INTERVAL * 10).await;
     let lines = log.lines();
     let told = lines.iter().filter(|line| line.contains("/web.key: "));
     assert_eq!(told.count(), 1, "{lines:#?}");
     assert!(is_trouble() && shown(&certificate).is_none());
     write_pair(disk, "id.example.org", true);
-    tokio::time::sleep(PERIOD * 2).await;
+    tokio::time::sleep(RELOAD_INTERVAL * 2).await;
     assert!(!is_trouble() && shown(&certificate).is_some());
 }

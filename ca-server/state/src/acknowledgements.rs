@@ -15,13 +15,13 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 use super::State;
 use super::apply_context::ApplyContext;
 use super::authorities::authority_state_name;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Names of missing parties in a result; the count in the detail is of all.
-const MISSING_MAX: usize = 100;
+const MISSING_NAMES_MAX: usize = 100;
 
 /// An authority is replaced by force when this part of its life remains.
-const FORCED_PART: i64 = 6;
+const FORCED_ACTIVATION_DIVISOR: i64 = 6;
 
 /// The counted parties that have not acknowledged this authority: issuing
 /// servers that did not prove that they can use it, and agents with an
@@ -63,7 +63,7 @@ impl State {
     pub fn activation_forced_from(&self, kind: AuthorityKind) -> Option<Timestamp> {
         let active = self.authorities.active(kind)?;
         let life = active.not_after_ms.saturating_sub(active.not_before_ms);
-        let rest = life / FORCED_PART;
+        let rest = life / FORCED_ACTIVATION_DIVISOR;
         Some(Timestamp::from_unix_millis(
             active.not_after_ms.saturating_sub(rest),
         ))
@@ -78,7 +78,7 @@ impl State {
         };
         let life = i128::from(active.not_after_ms) - i128::from(active.not_before_ms);
         let left = i128::from(active.not_after_ms) - i128::from(now.unix_millis());
-        active.tainted || left * i128::from(FORCED_PART) <= life
+        active.tainted || left * i128::from(FORCED_ACTIVATION_DIVISOR) <= life
     }
 
     /// Whether the next one begins without these parties because a server that
@@ -124,7 +124,7 @@ impl State {
                 "",
             );
         }
-        let missing = missing.into_iter().take(MISSING_MAX).collect();
+        let missing = missing.into_iter().take(MISSING_NAMES_MAX).collect();
         Ok(CommandResult {
             missing,
             ..CommandResult::default()
@@ -141,14 +141,14 @@ impl State {
         let from_prepared =
             authority.state() == AuthorityState::Prepared && ground == Ground::ColdStart;
         if authority.state() != AuthorityState::Published && !from_prepared {
-            return Err(Refused::wrong_state(
+            return Err(CommandRefusal::wrong_state(
                 &authority.id,
                 authority_state_name(authority),
                 "activated",
             ));
         }
         if authority.tainted || authority.not_after_ms <= now.unix_millis() {
-            return Err(Refused::tainted_or_expired(&authority.id));
+            return Err(CommandRefusal::tainted_or_expired(&authority.id));
         }
         Ok(())
     }
@@ -162,19 +162,19 @@ impl State {
     ) -> Decision<()> {
         let kind = authority.kind();
         let is_planned = matches!(ground, Ground::Acknowledged | Ground::Deadline);
-        if let Some(end) = self.jwt_key_notice_end(authority)
+        if let Some(end) = self.jwt_key_usable_from(authority)
             && is_planned
             && context.now < end
         {
-            return Err(Refused::published_too_lately(end));
+            return Err(CommandRefusal::published_too_lately(end));
         }
         match ground {
             Ground::Acknowledged if missing.is_empty() => Ok(()),
             Ground::Acknowledged => {
                 let detail = format!("{} parties have not acknowledged the bundle", missing.len());
-                Err(Refused {
-                    missing: missing.iter().take(MISSING_MAX).cloned().collect(),
-                    ..Refused::new(Refusal::NotAcknowledged, detail)
+                Err(CommandRefusal {
+                    missing: missing.iter().take(MISSING_NAMES_MAX).cloned().collect(),
+                    ..CommandRefusal::new(Refusal::NotAcknowledged, detail)
                 })
             }
             Ground::Deadline
@@ -183,14 +183,14 @@ impl State {
             {
                 Ok(())
             }
-            Ground::Deadline => Err(Refused::activated_too_early()),
+            Ground::Deadline => Err(CommandRefusal::activated_too_early()),
             Ground::ColdStart if self.lacks_active_authority(kind, context.now) => Ok(()),
-            Ground::ColdStart => Err(Refused::no_cold_start()),
+            Ground::ColdStart => Err(CommandRefusal::no_cold_start()),
             Ground::Operator => match context.actor.kind() {
                 ActorKind::Local | ActorKind::Admin => Ok(()),
-                _ => Err(Refused::only_operators_override()),
+                _ => Err(CommandRefusal::only_operators_override()),
             },
-            Ground::Unspecified => Err(Refused::invalid("the activation has no ground")),
+            Ground::Unspecified => Err(CommandRefusal::invalid("the activation has no ground")),
         }
     }
 

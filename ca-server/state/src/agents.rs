@@ -28,7 +28,7 @@ use super::event::Event;
 use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
 use super::join_tokens::join_token_hash;
 use super::multimap::SortedMultimap;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// What the path of every agent that joined by token contains, before the token.
 pub(super) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
@@ -37,7 +37,7 @@ pub(super) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
 pub(super) const JOIN_TOKEN_METHOD: &str = "join_token";
 
 /// An agent that was silent for longer has to attest again.
-pub const RESUME_SILENCE_MAX: Duration = Duration::from_secs(30 * 86_400);
+pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// Selectors of one node; attestors yield a few dozen.
 const NODE_SELECTORS_MAX: usize = 1_024;
@@ -166,7 +166,7 @@ impl State {
         let prefix = format!("/spire/agent/{}/", body.attestation_type);
         if !agent.path().starts_with(&prefix) {
             let detail = format!("{agent} is not the ID of an agent attested by this method");
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         let key = parse_sha256("csr_spki_sha256", &body.csr_spki_sha256)?;
         let selectors = node_selectors(body)?;
@@ -175,16 +175,16 @@ impl State {
             .get(&agent)
             .is_some_and(|node| node.record.banned)
         {
-            return Err(Refused::agent_banned(agent));
+            return Err(CommandRefusal::agent_banned(agent));
         }
         if let Some(banned) = self.banned_agent_of_certificate(&selectors) {
-            return Err(Refused::agent_banned(banned));
+            return Err(CommandRefusal::agent_banned(banned));
         }
         self.check_token_use(&agent, body, &key, now)?;
         self.check_reattestation(&agent, &key)?;
         match self.nodes.get(&agent) {
             Some(_) => self.check_quorum_for_renewal(now)?,
-            None => self.check_quorum_for_new(now)?,
+            None => self.check_quorum_for_new_identity(now)?,
         }
         Ok(CheckedAttestation {
             agent,
@@ -267,7 +267,7 @@ impl State {
         if node.record.can_reattest || node.record.key_spki_sha256 == key {
             return Ok(());
         }
-        Err(Refused::agent_attested_once(agent))
+        Err(CommandRefusal::agent_attested_once(agent))
     }
 
     /// Every rule about a resume, with the agent and the key that it proved; changes nothing.
@@ -283,11 +283,11 @@ impl State {
         }
         let record = self.active_agent(&agent)?;
         if proven != *record.key_spki_sha256 && proven != *record.pending_key_spki_sha256 {
-            return Err(Refused::not_the_last_key(agent));
+            return Err(CommandRefusal::not_the_last_key(agent));
         }
         let last_seen = record.last_issued_at_ms.max(record.attested_at_ms);
-        if now.since(Timestamp::from_unix_millis(last_seen)) > RESUME_SILENCE_MAX {
-            return Err(Refused::agent_silent(agent));
+        if now.since(Timestamp::from_unix_millis(last_seen)) > RESUME_OFFLINE_MAX {
+            return Err(CommandRefusal::agent_silent(agent));
         }
         Ok((agent, proven))
     }
@@ -334,7 +334,7 @@ impl State {
     ) -> Decision<CommandResult> {
         let agent = self.parse_agent_id(&body.agent_id)?;
         let Some(record) = self.nodes.get_mut(&agent) else {
-            return Err(Refused::no_agent(agent));
+            return Err(CommandRefusal::no_agent(agent));
         };
         record.banned = true;
         record.current_serial.clear();
@@ -358,7 +358,7 @@ impl State {
     ) -> Decision<CommandResult> {
         let agent = self.parse_agent_id(&body.agent_id)?;
         if self.nodes.get(&agent).is_none() {
-            return Err(Refused::no_agent(agent));
+            return Err(CommandRefusal::no_agent(agent));
         }
         // Before the record goes, because the path is a secret again after it.
         let subject = body.agent_id.clone();
@@ -366,7 +366,7 @@ impl State {
         self.delete_token_aliases(context, &agent);
         self.tokens.expire_for_agent(&agent, context.now);
         let node = self.nodes.remove(&agent).map(|node| node.record);
-        self.deny_agent_return(&agent, context.now);
+        self.deny_agent_readmission(&agent, context.now);
         if self.format_version() >= FORMAT_PENDING_AGENTS {
             self.use_pending_id_in_entries(context, &agent);
         }
@@ -382,7 +382,7 @@ impl State {
         body: &AcknowledgeBundle,
     ) -> Decision<CommandResult> {
         if body.acknowledgements.len() > ACKNOWLEDGEMENT_BATCH_MAX {
-            return Err(Refused::too_many_acknowledgements(
+            return Err(CommandRefusal::too_many_acknowledgements(
                 ACKNOWLEDGEMENT_BATCH_MAX,
             ));
         }
@@ -421,7 +421,7 @@ impl State {
                 "bundle {} does not exist yet; the newest is {newest}",
                 item.sequence
             );
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         let replaces = self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT;
         let names_hosts = self.format_version() >= FORMAT_WITHDRAWALS;
@@ -456,19 +456,20 @@ impl State {
     /// The record of an agent that is attested and not banned.
     pub(super) fn active_agent(&self, agent: &SpiffeId) -> Decision<&AttestedNode> {
         let Some(node) = self.nodes.get(agent) else {
-            return Err(Refused::agent_not_attested(agent));
+            return Err(CommandRefusal::agent_not_attested(agent));
         };
         if node.record.banned {
-            return Err(Refused::agent_banned(agent));
+            return Err(CommandRefusal::agent_banned(agent));
         }
         Ok(&node.record)
     }
 
     /// Parses the ID of an agent of this trust domain.
     pub(super) fn parse_agent_id(&self, text: &str) -> Decision<SpiffeId> {
-        let id = SpiffeId::parse(text).map_err(|error| Refused::invalid(error.to_string()))?;
+        let id =
+            SpiffeId::parse(text).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         if !id.is_agent() || !id.is_member_of(self.require_trust_domain()?) {
-            return Err(Refused::invalid(format!(
+            return Err(CommandRefusal::invalid(format!(
                 "{id} is not an agent of this trust domain"
             )));
         }
@@ -485,10 +486,10 @@ pub(super) fn promote_pending_svid(record: &mut AttestedNode) {
 
 fn node_selectors(body: &AttestNode) -> Decision<Selectors> {
     if body.selectors.len() > NODE_SELECTORS_MAX {
-        return Err(Refused::too_many_selectors(NODE_SELECTORS_MAX));
+        return Err(CommandRefusal::too_many_selectors(NODE_SELECTORS_MAX));
     }
     selectors_from_state("selectors", &body.selectors)
-        .map_err(|error| Refused::invalid(error.explain()))
+        .map_err(|error| CommandRefusal::invalid(error.explain()))
 }
 
 fn resume_method() -> Attestation {

@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateApiKey, RevokeApiK
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Keys of one cluster.
 pub const API_KEYS_MAX: usize = 10_000;
@@ -36,20 +36,21 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_governance_enabled()?;
         let wire = body.key.as_ref();
-        let wire = wire.ok_or_else(|| Refused::invalid("the command has no key"))?;
-        let mut key = ApiKey::try_from(wire).map_err(|error| Refused::invalid(error.explain()))?;
+        let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no key"))?;
+        let mut key =
+            ApiKey::try_from(wire).map_err(|error| CommandRefusal::invalid(error.explain()))?;
         for secret in &mut key.secrets {
             secret.created_at = context.now;
         }
         key.validate().map_err(|error| broken(&error))?;
         if key.secrets.len() != 1 {
-            return Err(Refused::invalid("a new key has one secret"));
+            return Err(CommandRefusal::invalid("a new key has one secret"));
         }
         if self.api_keys.contains_key(&key.id) || self.operators.contains_key(&key.id) {
-            return Err(Refused::id_taken());
+            return Err(CommandRefusal::id_taken());
         }
         if self.api_keys.len() >= API_KEYS_MAX {
-            return Err(Refused::api_keys_full(API_KEYS_MAX));
+            return Err(CommandRefusal::api_keys_full(API_KEYS_MAX));
         }
         let subject = api_key_leaf_subject(&key.id.to_string());
         self.api_keys.insert(key.id, key);
@@ -64,9 +65,9 @@ impl State {
     ) -> Decision<CommandResult> {
         let id = self.key_named(&body.id)?;
         let wire = body.secret.as_ref();
-        let wire = wire.ok_or_else(|| Refused::invalid("the command has no secret"))?;
+        let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no secret"))?;
         let secret = HashedSecret::try_from(wire);
-        let secret = secret.map_err(|error| Refused::invalid(error.explain()))?;
+        let secret = secret.map_err(|error| CommandRefusal::invalid(error.explain()))?;
         let next = HashedSecret {
             created_at: context.now,
             ..secret
@@ -98,10 +99,10 @@ impl State {
     fn key_named(&self, id: &str) -> Decision<OperatorId> {
         self.check_governance_enabled()?;
         let parsed = id.parse::<OperatorId>();
-        let parsed = parsed.map_err(|error| Refused::invalid(error.to_string()))?;
+        let parsed = parsed.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         match self.api_keys.contains_key(&parsed) {
             true => Ok(parsed),
-            false => Err(Refused::no_api_key(id)),
+            false => Err(CommandRefusal::no_api_key(id)),
         }
     }
 
@@ -114,7 +115,7 @@ impl State {
         let Some(key) = key else {
             return match shown.next() {
                 None => Ok(()),
-                Some(_) => Err(Refused::api_key_unknown()),
+                Some(_) => Err(CommandRefusal::api_key_unknown()),
             };
         };
         let is_shown = shown.all(|selector| Some(selector) == own.as_ref())
@@ -122,7 +123,7 @@ impl State {
         let until = key.valid_until(now).filter(|_| is_shown);
         match until.is_some_and(|until| operator.session_until <= until) {
             true => Ok(()),
-            false => Err(Refused::api_key_unknown()),
+            false => Err(CommandRefusal::api_key_unknown()),
         }
     }
 
@@ -133,11 +134,11 @@ impl State {
     }
 }
 
-fn broken(error: &ApiKeyError) -> Refused {
+fn broken(error: &ApiKeyError) -> CommandRefusal {
     match error {
-        ApiKeyError::Overlap { until } => Refused::api_key_has_two_secrets(until),
-        ApiKeyError::Life => Refused::api_key_life(),
-        _ => Refused::invalid(error.to_string()),
+        ApiKeyError::Overlap { until } => CommandRefusal::api_key_has_two_secrets(until),
+        ApiKeyError::Life => CommandRefusal::api_key_life(),
+        _ => CommandRefusal::invalid(error.to_string()),
     }
 }
 

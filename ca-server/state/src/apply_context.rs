@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::Actor;
 
 use super::event::Event;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// How far the issuing server's clock may be from command time, in either direction.
 pub const ISSUANCE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
@@ -79,6 +79,7 @@ pub(super) fn leaf_with_subject(context: &ApplyContext<'_>, action: &str, subjec
 
 /// The array in a byte field that has to hold a SHA-256 digest.
 pub(super) fn parse_sha256(field: &str, bytes: &[u8]) -> Decision<[u8; 32]> {
-    <[u8; 32]>::try_from(bytes)
-        .map_err(|_| Refused::invalid(format!("{field} must have 32 bytes, not {}", bytes.len())))
+    <[u8; 32]>::try_from(bytes).map_err(|_| {
+        CommandRefusal::invalid(format!("{field} must have 32 bytes, not {}", bytes.len()))
+    })
 }

@@ -42,21 +42,21 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::command::refused_command_leaf;
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused, put_into_words};
+use super::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
 /// The most approvals that a rule may demand.
 pub const APPROVALS_MAX: u32 = 5;
 /// How long an action may be delayed instead: nobody stops one in less time, or waits for one longer.
-pub const DELAYS: std::ops::RangeInclusive<Duration> =
+pub const APPROVAL_DELAY_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_mins(1)..=Duration::from_hours(24);
 /// For how long a request can be approved. With a delay it is the time after it.
-pub const REQUEST_LIFE: Duration = Duration::from_hours(8);
+pub const REQUEST_TTL: Duration = Duration::from_hours(8);
 /// Somebody else has to confirm an emergency in this time.
-pub const CONFIRMATION_LIMIT: Duration = Duration::from_hours(24);
+pub const EMERGENCY_CONFIRMATION_TIMEOUT: Duration = Duration::from_hours(24);
 /// How long requests are kept that have ended, to be shown and verified.
-const KEPT_FOR: Duration = Duration::from_hours(90 * 24);
+const ENDED_REQUEST_RETENTION: Duration = Duration::from_hours(90 * 24);
 /// How many of them at most.
-const KEPT_MAX: usize = 500;
+const ENDED_REQUESTS_MAX: usize = 500;
 
 /// The rule, and all requests.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -111,7 +111,7 @@ impl Approvals {
     }
 
     /// Notes that a grant was changed, which gives its role to others or gives it anew.
-    pub(super) fn note_new_holders(&mut self, old: &Grant, new: &Grant, now: Timestamp) {
+    pub(super) fn record_grant_change(&mut self, old: &Grant, new: &Grant, now: Timestamp) {
         if !old.is_live(now) || (&old.who, old.role) != (&new.who, new.role) {
             self.new_holders.insert(new.id, now);
         }
@@ -153,7 +153,7 @@ impl Approvals {
     fn forget_surplus(&mut self) {
         let ended = self.requests.iter().filter(|(_, one)| !is_unsettled(one));
         let mut ended: Vec<_> = ended.map(|(id, one)| (one.ended_at_ms, *id)).collect();
-        let surplus = ended.len().saturating_sub(KEPT_MAX);
+        let surplus = ended.len().saturating_sub(ENDED_REQUESTS_MAX);
         if surplus > 0 {
             ended.sort_unstable();
         }
@@ -232,7 +232,7 @@ impl State {
         if let Some(rule) = &body.rule {
             check_rule(rule)?;
             if rule.demands_authenticators && page.is_none() {
-                return Err(Refused::no_approval_page());
+                return Err(CommandRefusal::no_approval_page());
             }
         }
         // They were made for another rule.
@@ -250,7 +250,10 @@ impl State {
         for id in ids {
             self.end_in_time(context, &id);
         }
-        let kept_since = context.now.saturating_sub(KEPT_FOR).unix_millis();
+        let kept_since = context
+            .now
+            .saturating_sub(ENDED_REQUEST_RETENTION)
+            .unix_millis();
         let requests = &mut self.approvals.requests;
         requests.retain(|_, one| is_unsettled(one) || one.ended_at_ms > kept_since);
         self.approvals.forget_surplus();
@@ -266,7 +269,7 @@ impl State {
             end(request, RequestState::Expired, context.now);
             "request.expire"
         } else if request.state() == RequestState::Open && has_come(request.due_at_ms) {
-            return self.carry_out(context, id);
+            return self.execute_request(context, id);
         } else if !request.overdue && has_come(request.confirm_by_ms) {
             request.overdue = true;
             "request.unconfirmed"
@@ -311,19 +314,19 @@ fn check_rule(rule: &ApprovalRule) -> Decision<()> {
     let delay = Duration::from_secs(rule.delay_seconds);
     let is_complete = match (rule.approvals, rule.delay_seconds) {
         (1..=APPROVALS_MAX, 0) => true,
-        (0, 1..) => DELAYS.contains(&delay),
+        (0, 1..) => APPROVAL_DELAY_RANGE.contains(&delay),
         _ => false,
     };
     if is_complete {
         return Ok(());
     }
-    Err(Refused::invalid(format!(
+    Err(CommandRefusal::invalid(format!(
         "a rule needs 1 to {APPROVALS_MAX} approvals, or a delay between 1 minute and 24 hours"
     )))
 }
 
 fn parse_page(text: &str) -> Decision<ApprovalPage> {
-    ApprovalPage::parse(text).map_err(|error| Refused::invalid(error.to_string()))
+    ApprovalPage::parse(text).map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 fn rule_subject(body: &ChangeApprovalRule) -> String {
@@ -406,7 +409,7 @@ impl State {
     #[must_use]
     pub fn request_result(&self, request: &ActionRequest) -> CommandResult {
         let mut result = CommandResult::decode(&*request.result).unwrap_or_default();
-        put_into_words(&mut result, self.format_version());
+        expand_refusal_reasons(&mut result, self.format_version());
         result
     }
 }
@@ -435,7 +438,7 @@ fn is_person(operator: &Operator) -> bool {
 }
 
 /// What the log calls an action that is allowed once, and what that is about.
-pub(super) fn allowed_action(allowed: &AllowOnce) -> (&'static str, &str) {
+pub(super) fn audit_action_and_subject(allowed: &AllowOnce) -> (&'static str, &str) {
     match &allowed.action {
         Some(Allowed::Mint(mint)) => ("svid.mint", &mint.spiffe_id),
         Some(Allowed::AdmitServer(_)) => ("server.admit", ""),

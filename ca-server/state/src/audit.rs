@@ -22,7 +22,7 @@ use super::State;
 use super::agents::JOIN_TOKEN_PATH_PREFIX;
 use super::apply_context::ApplyContext;
 use super::join_tokens::AGENT_ID_SELECTOR;
-use super::refusals::{Refused, refusal_code};
+use super::refusals::{CommandRefusal, refusal_code};
 
 /// Version of the leaf format.
 const LEAF_VERSION: u32 = 1;
@@ -35,10 +35,10 @@ pub const LEAF_LENGTH_MAX: usize = 1_023;
 pub const RECENT_ROOTS_MAX: usize = 4_096;
 
 /// Longest action and reason; ours are shorter, a proposer's are cut.
-const WORD_MAX: usize = 96;
+const ACTION_OR_REASON_LENGTH_MAX: usize = 96;
 
 /// Items that a list of a leaf keeps while anything else can still be shortened.
-const LISTED_MIN: usize = 4;
+const LIST_ITEMS_MIN: usize = 4;
 
 /// Strings longer than this are committed before shorter ones are.
 const COMMITMENT_LENGTH: usize = "sha256:".len() + 64;
@@ -113,7 +113,7 @@ impl State {
         &mut self,
         context: &mut ApplyContext<'_>,
         leaf: Leaf,
-        refused: &Refused,
+        refused: &CommandRefusal,
     ) -> u64 {
         if !refused.is_audited() {
             return 0;
@@ -224,10 +224,10 @@ fn digests(leaf: &mut Leaf) -> Vec<&mut Vec<u8>> {
 /// Canonical bytes: the message with ascending fields and defaults left out,
 /// shortened until it fits.
 fn canonical(mut leaf: Leaf) -> Vec<u8> {
-    clip(&mut leaf.action, WORD_MAX);
-    clip(&mut leaf.reason, WORD_MAX);
+    clip(&mut leaf.action, ACTION_OR_REASON_LENGTH_MAX);
+    clip(&mut leaf.reason, ACTION_OR_REASON_LENGTH_MAX);
     if let Some(part) = &mut leaf.approval {
-        clip(&mut part.action, WORD_MAX);
+        clip(&mut part.action, ACTION_OR_REASON_LENGTH_MAX);
     }
     for bytes in digests(&mut leaf) {
         if bytes.len() > 32 {
@@ -236,7 +236,7 @@ fn canonical(mut leaf: Leaf) -> Vec<u8> {
     }
     // Four names of missing parties, or four selectors, say more than one long identity;
     // after that identities count for more. The leaf has the number of all.
-    shorten_list(&mut leaf, LISTED_MIN);
+    shorten_list(&mut leaf, LIST_ITEMS_MIN);
     while leaf.encoded_len() > LEAF_LENGTH_MAX {
         let longest = identities(&mut leaf)
             .into_iter()

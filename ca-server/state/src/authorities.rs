@@ -24,11 +24,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX};
-use super::authority_life::new_authority_life;
+use super::authority_life::new_authority_lifetime;
 use super::bundles::check_bundle_authority;
 use super::event::{Event, StatePosition};
 use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Longest id: 64 hex digits would be a SHA-256, and ours are shorter.
 const AUTHORITY_ID_MAX: usize = 128;
@@ -184,40 +184,40 @@ impl State {
         let settings = self.require_settings()?;
         let hybrid = settings.pq() == PqMode::Hybrid;
         if asked.kind() == AuthorityKind::X509 && asked.hybrid != hybrid {
-            return Err(Refused::other_kind_of_key());
+            return Err(CommandRefusal::other_kind_of_key());
         }
         if !asked.upstream_chain.is_empty() && self.format_version() < FORMAT_EPOCHS {
-            return Err(Refused::no_upstream_yet());
+            return Err(CommandRefusal::no_upstream_yet());
         }
         check_bundle_authority(asked)?;
-        let validity_max = millis(new_authority_life(settings, asked.kind()))
+        let validity_max = millis(new_authority_lifetime(settings, asked.kind()))
             + millis(SVID_BACKDATE)
             + millis(ISSUANCE_CLOCK_SKEW_MAX);
         let begin = i128::from(asked.not_before_ms);
         let end = i128::from(asked.not_after_ms);
         let now_ms = i128::from(now.unix_millis());
         if begin > now_ms + millis(ISSUANCE_CLOCK_SKEW_MAX) || end <= now_ms {
-            return Err(Refused::authority_not_valid_now());
+            return Err(CommandRefusal::authority_not_valid_now());
         }
         if end - begin > validity_max {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the authority would live longer than ca_ttl",
             ));
         }
         for other in self.authorities.iter() {
             if other.id == asked.id || other.public_key_spki == asked.public_key_spki {
-                return Err(Refused::authority_exists(&other.id));
+                return Err(CommandRefusal::authority_exists(&other.id));
             }
             let on_its_way = matches!(
                 other.state(),
                 AuthorityState::Prepared | AuthorityState::Published
             );
             if other.kind() == asked.kind() && on_its_way && !other.tainted {
-                return Err(Refused::authority_on_its_way(&other.id));
+                return Err(CommandRefusal::authority_on_its_way(&other.id));
             }
         }
         if body.cold_start && !self.lacks_active_authority(asked.kind(), now) {
-            return Err(Refused::no_cold_start());
+            return Err(CommandRefusal::no_cold_start());
         }
         Ok(())
     }
@@ -228,12 +228,12 @@ impl State {
         body: &ProveAuthority,
     ) -> Decision<CommandResult> {
         if body.signature.is_empty() || body.signature.len() > PROOF_MAX {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the proof has no signature, or too long a one",
             ));
         }
         if self.server(body.node_id).is_none() {
-            return Err(Refused::no_server(body.node_id));
+            return Err(CommandRefusal::no_server(body.node_id));
         }
         let mut authority = self.require_authority(&body.authority_id)?;
         if !matches!(
@@ -241,7 +241,7 @@ impl State {
             // An active one too: a server that joined later has yet to show that it can sign.
             AuthorityState::Prepared | AuthorityState::Published | AuthorityState::Active
         ) {
-            return Err(Refused::authority_is_over());
+            return Err(CommandRefusal::authority_is_over());
         }
         if let Err(place) = authority.proven_by.binary_search(&body.node_id) {
             authority.proven_by.insert(place, body.node_id);
@@ -297,7 +297,7 @@ impl State {
             }
             AuthorityState::Old => {
                 let last = Timestamp::from_unix_millis(authority.last_svid_not_after_ms);
-                return Err(Refused::authority_has_valid_svids(last));
+                return Err(CommandRefusal::authority_has_valid_svids(last));
             }
             _ => return Err(wrong_state(&authority, "retired")),
         }
@@ -313,7 +313,7 @@ impl State {
     ) -> Decision<CommandResult> {
         let mut authority = self.require_authority(&body.authority_id)?;
         if authority.tainted || !is_pending_or_in_bundle(&authority) {
-            return Err(Refused {
+            return Err(CommandRefusal {
                 refusal: Refusal::AuthorityState,
                 ..wrong_state(&authority, "tainted")
             });
@@ -423,31 +423,35 @@ impl State {
 
     pub(super) fn require_authority(&self, id: &str) -> Decision<Authority> {
         let found = self.authorities.get(id).cloned();
-        found.ok_or_else(Refused::no_authority)
+        found.ok_or_else(CommandRefusal::no_authority)
     }
 }
 
 pub(super) fn check_new_authority(asked: &Authority) -> Decision<()> {
     if asked.id.is_empty() || asked.id.len() > AUTHORITY_ID_MAX {
-        return Err(Refused::invalid("the authority's id is empty or too long"));
+        return Err(CommandRefusal::invalid(
+            "the authority's id is empty or too long",
+        ));
     }
     if asked.kind() == AuthorityKind::Unspecified {
-        return Err(Refused::invalid("the authority has no kind"));
+        return Err(CommandRefusal::invalid("the authority has no kind"));
     }
     let has_certificate = !asked.certificate.is_empty();
     if has_certificate != (asked.kind() == AuthorityKind::X509) {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "an X.509 authority has a certificate, and only one has",
         ));
     }
     if asked.hybrid && asked.kind() != AuthorityKind::X509 {
-        return Err(Refused::invalid("only an X.509 authority is a hybrid pair"));
+        return Err(CommandRefusal::invalid(
+            "only an X.509 authority is a hybrid pair",
+        ));
     }
     let chain = &asked.upstream_chain;
     let is_bounded =
         chain.len() <= UPSTREAM_MAX && chain.iter().all(|one| one.len() <= AUTHORITY_PART_MAX);
     if !chain.is_empty() && (asked.kind() != AuthorityKind::X509 || !is_bounded) {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "the certificates above the authority are too many or too long",
         ));
     }
@@ -455,7 +459,7 @@ pub(super) fn check_new_authority(asked: &Authority) -> Decision<()> {
         || asked.public_key_spki.len() > AUTHORITY_PART_MAX
         || asked.certificate.len() > AUTHORITY_PART_MAX
     {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "the authority's key or certificate has no sane length",
         ));
     }
@@ -465,26 +469,26 @@ pub(super) fn check_new_authority(asked: &Authority) -> Decision<()> {
 fn check_revocable(authority: &Authority) -> Decision<()> {
     let state = authority_state_name(authority);
     if !is_pending_or_in_bundle(authority) {
-        Err(Refused {
+        Err(CommandRefusal {
             refusal: Refusal::AuthorityState,
             ..wrong_state(authority, "revoked")
         })
     } else if !authority.tainted {
         // Tainting first makes agents replace what the authority signed.
-        Err(Refused::not_tainted(&authority.id, state))
+        Err(CommandRefusal::not_tainted(&authority.id, state))
     } else if authority.state() == AuthorityState::Active {
         // Nothing in the bundle could verify the next SVIDs.
-        Err(Refused::authority_in_use(&authority.id, state))
+        Err(CommandRefusal::authority_in_use(&authority.id, state))
     } else {
         Ok(())
     }
 }
 
-fn wrong_state(authority: &Authority, wish: &str) -> Refused {
+fn wrong_state(authority: &Authority, wish: &str) -> CommandRefusal {
     let state = authority_state_name(authority);
     match authority.tainted {
-        true => Refused::tainted_in_wrong_state(&authority.id, state, wish),
-        false => Refused::wrong_state(&authority.id, state, wish),
+        true => CommandRefusal::tainted_in_wrong_state(&authority.id, state, wish),
+        false => CommandRefusal::wrong_state(&authority.id, state, wish),
     }
 }
 

@@ -12,12 +12,12 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, JwtKey, Sett
 
 /// How long keys last that sign tokens for services outside, at least and at most. Each is published for days before it
 /// signs.
-pub const JWT_KEY_LIFE: RangeInclusive<Duration> =
+pub const JWT_KEY_LIFETIME_RANGE: RangeInclusive<Duration> =
     Duration::from_hours(7 * 24)..=Duration::from_hours(366 * 24);
 
 /// How long an authority lasts that is made now.
 #[must_use]
-pub fn new_authority_life(settings: &Settings, kind: AuthorityKind) -> Duration {
+pub fn new_authority_lifetime(settings: &Settings, kind: AuthorityKind) -> Duration {
     let seconds = match kind {
         AuthorityKind::Jwt if settings.jwt_key() != JwtKey::ShortLived => {
             settings.jwt_key_life_seconds

@@ -20,7 +20,7 @@ use super::apply_context::ApplyContext;
 use super::authorities::{Authorities, is_in_bundle};
 use super::event::Event;
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Bits of a sequence number below the epoch.
 const COUNTER_BITS: u32 = 40;
@@ -104,16 +104,17 @@ fn sequence(epoch: u64, counter: u64) -> u64 {
 /// Checks that an authority can stand in a bundle: its certificate is a signing
 /// certificate for its key, or its key signs tokens.
 pub(super) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
-    let refuse = |error: mintmark_proto::convert::ConvertError| Refused::invalid(error.explain());
+    let refuse =
+        |error: mintmark_proto::convert::ConvertError| CommandRefusal::invalid(error.explain());
     if authority.kind() != AuthorityKind::X509 {
         return JwtAuthority::try_from(authority).map(drop).map_err(refuse);
     }
     BundleCertificate::try_from(authority).map_err(refuse)?;
     let own = BundleCertificate::parse(&authority.certificate);
-    let anchor = own.map_err(|error| Refused::invalid(error.to_string()))?;
+    let anchor = own.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
     match Jwk::from_spki(&authority.public_key_spki) {
         Ok(key) if key == *anchor.public_key() => Ok(()),
-        _ => Err(Refused::invalid(
+        _ => Err(CommandRefusal::invalid(
             "the certificate is not one of the authority's key",
         )),
     }
@@ -141,13 +142,13 @@ impl State {
     #[must_use]
     pub fn trust_from_authorities(
         &self,
-        counts: impl Fn(&Authority) -> bool,
+        is_included: impl Fn(&Authority) -> bool,
         vouched: &[Authority],
     ) -> Option<ClusterTrust> {
         let mut bundle = Bundle::empty(self.trust_domain()?.clone());
         let known = self
             .authorities(AuthorityKind::X509)
-            .filter(|one| counts(one));
+            .filter(|one| is_included(one));
         let vouched = vouched
             .iter()
             .filter(|one| one.kind() == AuthorityKind::X509);
@@ -189,7 +190,7 @@ impl State {
             cluster.bundle.change_count.saturating_add(1),
         );
         let present = &cluster.bundle.trust;
-        let is_same = next.trust.has_authorities_of(present);
+        let is_same = next.trust.has_same_authorities(present);
         if next.trust.bundle().differs_from(present.bundle()) || is_told && !is_same {
             cluster.bundle = next;
             context.emit(Event::BundleChanged);

@@ -12,7 +12,7 @@ use mintmark_proto::mintmark::state::v1::Checkpoint;
 use super::State;
 use super::apply_context::{ApplyContext, parse_sha256};
 use super::event::Event;
-use super::refusals::{Decision, Refused, not_initialized_refusal};
+use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
     /// Leaves no leaf when it is accepted: the tree would grow for being signed.
@@ -35,24 +35,28 @@ impl State {
         let last = self.latest_checkpoint().map_or(0, |last| last.size);
         if asked.size <= last {
             let detail = format!("a checkpoint of {last} leaves is signed already");
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         match self.audit.root_at_size(asked.size) {
             Some(known) if known == root => {}
-            Some(_) => return Err(Refused::invalid("the tree had another root at that size")),
+            Some(_) => {
+                return Err(CommandRefusal::invalid(
+                    "the tree had another root at that size",
+                ));
+            }
             None if asked.size > self.audit_size() => {
-                return Err(Refused::invalid("the tree is not that large"));
+                return Err(CommandRefusal::invalid("the tree is not that large"));
             }
             None => {
                 let detail = "the root at that size is no longer remembered";
-                return Err(Refused::new(Refusal::Stale, detail));
+                return Err(CommandRefusal::new(Refusal::Stale, detail));
             }
         }
         let verifier = self.log_verifier().ok_or_else(not_initialized_refusal)?;
         let opened = mintmark_tlog::Checkpoint::open(&asked.note, verifier)
-            .map_err(|error| Refused::invalid(error.to_string()))?;
+            .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         if opened.size != asked.size || opened.root != root {
-            return Err(Refused::invalid("the note is about another tree"));
+            return Err(CommandRefusal::invalid("the note is about another tree"));
         }
         Ok(())
     }

@@ -20,14 +20,16 @@ use super::State;
 use super::agents::attestation_leaf;
 use super::api_keys::api_key_leaf_subject;
 use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::approvals::{allowed_action, authenticator_leaf_subject, request_leaf_subject};
+use super::approvals::{
+    audit_action_and_subject, authenticator_leaf_subject, request_leaf_subject,
+};
 use super::audit::DECISION_DENIED;
 use super::format::{FORMAT_NEWEST, FORMAT_WITHDRAWALS};
 use super::grants::grant_leaf_subject;
 use super::incidents::incident_leaf_subject;
 use super::join_tokens::join_token_leaf_subject;
 use super::operators::{operator_leaf_subject, operator_state_action};
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 use super::replacement::refused_replacement_leaf;
 use super::reports::report_leaf_subject;
 use super::secrets::{secret_access_action, secret_access_leaf_subject, secret_leaf_subject};
@@ -91,7 +93,7 @@ impl State {
             Body::BeginEpoch(body) => self.begin_epoch(context, body),
             Body::HoldIssuing(body) => self.hold_issuing(context, body),
             Body::AdoptAgent(body) => self.adopt_agent(context, body),
-            Body::NoteBackup(body) => self.note_backup(context, body),
+            Body::NoteBackup(body) => self.record_backup(context, body),
             Body::AdoptAuthorities(body) => self.adopt_authorities(context, body),
             Body::ReplaceAuthorities(body) => self.replace_authorities(context, body),
             Body::ControlReplacement(body) => self.control_replacement(context, body),
@@ -117,7 +119,7 @@ impl State {
             Body::OpenRequest(body) => self.open_request(context, body),
             Body::ApproveAction(body) => self.approve_action(context, body),
             Body::DenyAction(body) => self.deny_action(context, body),
-            Body::AllowOnce(_) => Err(Refused::invalid("this stands in requests only")),
+            Body::AllowOnce(_) => Err(CommandRefusal::invalid("this stands in requests only")),
             Body::AddAuthenticator(body) => self.add_authenticator(context, body),
             Body::WithdrawAuthenticator(body) => self.withdraw_authenticator(context, body),
             Body::ChangePolicy(body) => self.change_policy(context, body),
@@ -150,7 +152,7 @@ impl State {
         if self.needs_approval(actor, body) {
             return match context.approval {
                 Some(_) => Ok(()),
-                None => Err(Refused::approval_needed()),
+                None => Err(CommandRefusal::approval_needed()),
             };
         }
         let allowed = match actor.kind() {
@@ -161,8 +163,8 @@ impl State {
             }
             Kind::Admin => {
                 let offered = match self.format_version() {
-                    ..FORMAT_WITHDRAWALS => is_for_admins(body) || was_for_admins(body),
-                    _ => is_for_admins(body),
+                    ..FORMAT_WITHDRAWALS => is_admin_command(body) || was_for_admins(body),
+                    _ => is_admin_command(body),
                 };
                 offered && self.is_admin(now, &actor.spiffe_id)
             }
@@ -187,7 +189,7 @@ impl State {
             return Ok(());
         }
         let detail = "the caller may not do this";
-        Err(Refused::new(Refusal::NotAuthorized, detail))
+        Err(CommandRefusal::new(Refusal::NotAuthorized, detail))
     }
 
     /// Whether an entry that has not expired makes this identity an operator's.
@@ -246,7 +248,7 @@ impl State {
 
 /// Commands that an SVID marked `admin` sends. The others are for the private socket, or come from jobs and agents. The
 /// API offers the same: a test in `ca-server`'s `policy` compares the two.
-pub(super) fn is_for_admins(body: &Body) -> bool {
+pub(super) fn is_admin_command(body: &Body) -> bool {
     matches!(
         body,
         Body::CreateEntries(_)
@@ -439,7 +441,7 @@ pub(super) fn refused_command_leaf(context: &ApplyContext<'_>, body: &Body) -> L
         Body::ApproveAction(body) => plain("request.approve", &request_leaf_subject(&body.id)),
         Body::DenyAction(body) => plain("request.deny", &request_leaf_subject(&body.id)),
         Body::AllowOnce(body) => {
-            let (action, subject) = allowed_action(body);
+            let (action, subject) = audit_action_and_subject(body);
             plain(action, subject)
         }
         // Which one it would have been, the state alone tells.

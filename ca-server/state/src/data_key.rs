@@ -16,7 +16,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::Event;
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 use super::vault::check_wrapped_key;
 
 /// Records in one command: there are a handful, and each is a few kilobytes.
@@ -69,7 +69,11 @@ pub fn next_data_key_step(state: &State) -> Option<DataKeyStep> {
     if !names.is_empty() {
         return Some(DataKeyStep::ResealRecords { names });
     }
-    if state.vault.wrapped().any(|key| key.version < version) {
+    if state
+        .vault
+        .all_wrapped_keys()
+        .any(|key| key.version < version)
+    {
         return Some(DataKeyStep::DropOldVersions {
             before_version: version,
         });
@@ -83,7 +87,7 @@ impl State {
     /// Version of the data key that records are sealed under now; 0 when there is none.
     #[must_use]
     pub fn data_key_version(&self) -> u32 {
-        let versions = self.vault.wrapped().map(|key| key.version);
+        let versions = self.vault.all_wrapped_keys().map(|key| key.version);
         versions.max().unwrap_or(0)
     }
 
@@ -112,21 +116,26 @@ impl State {
         let has_older = self
             .vault_records()
             .any(|record| record.data_key_version < version);
-        if has_older || self.vault.wrapped().any(|key| key.version < version) {
-            return Err(Refused::old_data_key_in_use());
+        if has_older
+            || self
+                .vault
+                .all_wrapped_keys()
+                .any(|key| key.version < version)
+        {
+            return Err(CommandRefusal::old_data_key_in_use());
         }
         for key in &body.keys {
             check_wrapped_key(key)?;
             if key.version != version.saturating_add(1) {
                 let detail = format!("the present data key has version {version}");
-                return Err(Refused::new(Refusal::Stale, detail));
+                return Err(CommandRefusal::new(Refusal::Stale, detail));
             }
         }
         let given: BTreeSet<u64> = body.keys.iter().map(|key| key.node_id).collect();
         let members: BTreeSet<u64> = self.vault_members().map(|one| one.node_id).collect();
         if given.is_empty() || given != members {
             let detail = "the data key is not wrapped to the servers that there are now";
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         for key in &body.keys {
             self.vault.put_wrapped_key(key.clone());
@@ -144,7 +153,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
         if body.records.len() > RESEALED_RECORDS_MAX {
-            return Err(Refused::too_many_records(RESEALED_RECORDS_MAX));
+            return Err(CommandRefusal::too_many_records(RESEALED_RECORDS_MAX));
         }
         for record in &body.records {
             self.check_vault_record(record)?;
@@ -172,7 +181,7 @@ impl State {
             .vault_records()
             .any(|record| record.data_key_version < before);
         if is_needed || before > self.data_key_version() {
-            return Err(Refused::data_key_needed());
+            return Err(CommandRefusal::data_key_needed());
         }
         self.vault.drop_wrapped_keys_before(before);
         let subject = format!("data-key/{before}");

@@ -23,7 +23,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Delegations of one person.
 pub const DELEGATIONS_PER_PERSON_MAX: usize = 100;
@@ -118,7 +118,7 @@ impl State {
         let others = self.delegations.of_operator(&id).iter();
         let others = others.filter(|one| one.is_live(person, context.now) && !is_same(one));
         if others.count() >= DELEGATIONS_PER_PERSON_MAX {
-            return Err(Refused::delegations_full(DELEGATIONS_PER_PERSON_MAX));
+            return Err(CommandRefusal::delegations_full(DELEGATIONS_PER_PERSON_MAX));
         }
         self.delegations.retain(&id, |one| !is_same(one));
         self.delegations.0.entry(id).or_default().push(delegation);
@@ -134,21 +134,23 @@ impl State {
         body: &CreateDelegation,
     ) -> Decision<Delegation> {
         let program = SpiffeId::parse(&body.program);
-        let program = program.map_err(|error| Refused::invalid(error.to_string()))?;
+        let program = program.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let audience = Audience::new([body.audience.as_str()]);
-        audience.map_err(|error| Refused::invalid(error.to_string()))?;
+        audience.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let reach = context.roles.scopes_for(Permission::RegisterTemporarily);
         let is_live = |entry: &RegistrationEntry| entry.is_live(context.now);
         let is_served = self.entries.with_spiffe_id(&program).any(is_live);
         if !reach.contains_id(&program) || !is_served {
-            return Err(Refused::no_program(&program));
+            return Err(CommandRefusal::no_program(&program));
         }
         let until = match body.until_ms {
             0 => person.session_until,
             until => person.session_until.min(Timestamp::from_unix_millis(until)),
         };
         if until <= context.now {
-            return Err(Refused::invalid("the delegation would have ended already"));
+            return Err(CommandRefusal::invalid(
+                "the delegation would have ended already",
+            ));
         }
         Ok(Delegation {
             program,
@@ -170,7 +172,7 @@ impl State {
             audience => one.is_for(&body.program, audience),
         };
         if self.delegations.retain(&id, |one| !is_meant(one)) == 0 {
-            return Err(Refused::no_delegation(&body.program));
+            return Err(CommandRefusal::no_delegation(&body.program));
         }
         let leaf = leaf_with_subject(context, "delegation.end", body.program.clone());
         self.append_leaf(context, leaf);
@@ -183,7 +185,7 @@ impl State {
         let id = actor.and_then(|actor| SpiffeId::parse(&actor.spiffe_id).ok()?.operator());
         let operator = id.and_then(|id| self.operator(&id));
         let person = operator.filter(|operator| operator.person_selector().is_some());
-        person.ok_or_else(Refused::only_people_approve)
+        person.ok_or_else(CommandRefusal::only_people_approve)
     }
 
     /// Refuses a token for a program that acts for somebody who does not let it, or who may not decide about it any more.
@@ -198,7 +200,7 @@ impl State {
         }
         let person = &intent.on_behalf_of;
         let detail = format!("{person} does not let {program} act for them at this service");
-        Err(Refused::new(Refusal::NotAuthorized, detail))
+        Err(CommandRefusal::new(Refusal::NotAuthorized, detail))
     }
 
     fn is_delegated(&self, now: Timestamp, intent: &Intent, program: &SpiffeId) -> Option<bool> {

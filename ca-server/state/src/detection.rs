@@ -1,8 +1,8 @@
 //! What detection rules have read and found, and whom they keep out for an hour.
 //!
 //! Responsible for: recording each finding once, whichever server leads; withdrawing access by a rule.
-//! Always holds: a rule only withdraws, from one operator at a time and at most [`WITHHELD_MAX`] times in
-//! [`WITHHELD_FOR`], after which the operator can sign in again: a false alarm must not become the outage.
+//! Always holds: a rule only withdraws, from one operator at a time and at most [`LOCKOUTS_MAX`] times in
+//! [`LOCKOUT_DURATION`], after which the operator can sign in again: a false alarm must not become the outage.
 //! Not here: the rules (`mintmark_audit::detection`).
 
 use std::time::Duration;
@@ -18,12 +18,12 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::format::FORMAT_WITHDRAWALS;
 use super::operators::operator_leaf_subject;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// How long a rule withdraws access.
-pub const WITHHELD_FOR: Duration = Duration::from_hours(1);
+pub const LOCKOUT_DURATION: Duration = Duration::from_hours(1);
 /// How often rules may do that within this time.
-pub const WITHHELD_MAX: usize = 3;
+pub const LOCKOUTS_MAX: usize = 3;
 /// Findings in one command.
 pub const FINDINGS_MAX: usize = 100;
 
@@ -45,7 +45,7 @@ struct WithheldAccess {
 
 impl WithheldAccess {
     fn until(&self) -> Timestamp {
-        self.since.saturating_add(WITHHELD_FOR)
+        self.since.saturating_add(LOCKOUT_DURATION)
     }
 }
 
@@ -78,7 +78,7 @@ impl DetectionProgress {
     }
 
     /// Until when rules keep this operator out, if they do.
-    pub(super) fn withheld_until(
+    pub(super) fn locked_out_until(
         &self,
         operator: &OperatorId,
         now: Timestamp,
@@ -88,7 +88,7 @@ impl DetectionProgress {
         ends.filter(|end| now < *end).max()
     }
 
-    pub(super) fn end_withholding(&mut self, operator: &OperatorId) {
+    pub(super) fn end_lockout(&mut self, operator: &OperatorId) {
         for one in &mut self.withheld {
             one.ended |= one.operator == *operator;
         }
@@ -109,7 +109,7 @@ impl State {
         let (seen, size) = (self.detection.next_leaf, self.audit.frontier.size());
         if body.findings.len() > FINDINGS_MAX || body.next_leaf <= seen || body.next_leaf > size {
             // Another leader was faster, or this one reads what was never written.
-            return Err(Refused::invalid("the leaves were read already"));
+            return Err(CommandRefusal::invalid("the leaves were read already"));
         }
         self.detection.next_leaf = body.next_leaf;
         for finding in &body.findings {
@@ -130,17 +130,17 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         self.check_governance_enabled()?;
         let id = body.operator_id.parse::<OperatorId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let now = context.now;
         let withheld = self.detection.withheld.iter();
         let lately = withheld.filter(|one| now < one.until()).count();
         // A person who repeats what a restore has lost is no rule.
         let is_rule = context.actor.kind() != Kind::Local;
-        if is_rule && lately >= WITHHELD_MAX {
-            return Err(Refused::withheld_often(WITHHELD_MAX));
+        if is_rule && lately >= LOCKOUTS_MAX {
+            return Err(CommandRefusal::withheld_often(LOCKOUTS_MAX));
         }
         let Some(operator) = self.operators.get_mut(&id) else {
-            return Err(Refused::no_operator(id));
+            return Err(CommandRefusal::no_operator(id));
         };
         operator.session_until = operator.session_until.min(now);
         self.void_requests_of(&id, now);
@@ -169,7 +169,7 @@ impl State {
 
     /// Until when detection rules keep this operator out, if they do.
     #[must_use]
-    pub fn access_withheld_until(&self, id: &OperatorId, now: Timestamp) -> Option<Timestamp> {
-        self.detection.withheld_until(id, now)
+    pub fn operator_locked_out_until(&self, id: &OperatorId, now: Timestamp) -> Option<Timestamp> {
+        self.detection.locked_out_until(id, now)
     }
 }

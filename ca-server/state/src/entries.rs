@@ -28,7 +28,7 @@ use super::audit::message_sha256;
 use super::event::Event;
 use super::format::FORMAT_WITHDRAWALS;
 use super::multimap::SortedMultimap;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Entries that one command may carry. A longer request becomes several commands.
 pub const ENTRY_BATCH_MAX: usize = 1_000;
@@ -121,7 +121,7 @@ impl RegistrationEntries {
     }
 
     /// Entries marked `admin` or `downstream`.
-    pub(super) fn marked(&self) -> impl Iterator<Item = &RegistrationEntry> {
+    pub(super) fn admin_or_downstream(&self) -> impl Iterator<Item = &RegistrationEntry> {
         self.admin_or_downstream
             .iter()
             .filter_map(|id| self.get(id))
@@ -169,7 +169,9 @@ impl RegistrationEntries {
         if let Some(parent) = self.by_parent.key(&entry.parent_id) {
             entry.parent_id = parent.clone();
         }
-        entry.spiffe_id = entry.spiffe_id.within(entry.parent_id.trust_domain());
+        entry.spiffe_id = entry
+            .spiffe_id
+            .with_shared_trust_domain(entry.parent_id.trust_domain());
         let id = &entry.id;
         self.by_parent.insert(&entry.parent_id, id);
         self.by_spiffe_id.insert(&entry.spiffe_id, id);
@@ -275,7 +277,7 @@ impl State {
         &self,
         context: &ApplyContext<'_>,
         wire: &Entry,
-    ) -> Result<RegistrationEntry, Box<(Refused, Option<Entry>)>> {
+    ) -> Result<RegistrationEntry, Box<(CommandRefusal, Option<Entry>)>> {
         let checked = self.checked_entry(wire).and_then(|entry| {
             self.check_not_operator_id(&entry.spiffe_id)?;
             self.check_may_register(context, &entry, None)?;
@@ -287,11 +289,11 @@ impl State {
             .find_duplicate(&entry)
             .or_else(|| self.entries.get(&entry.id));
         if let Some(existing) = existing {
-            let refused = Refused::entry_exists(&existing.id);
+            let refused = CommandRefusal::entry_exists(&existing.id);
             let existing = context.can_see(existing).then(|| existing.into());
             return Err(Box::new((refused, existing)));
         }
-        self.check_quorum_for_new(context.now)
+        self.check_quorum_for_new_identity(context.now)
             .map_err(|refused| Box::new((refused, None)))?;
         entry.created_at = context.now.floor_to_second();
         entry.revision = self.entries.deleted_revision_max.saturating_add(1);
@@ -299,12 +301,12 @@ impl State {
     }
 
     fn checked_entry(&self, wire: &Entry) -> Decision<RegistrationEntry> {
-        let mut entry =
-            RegistrationEntry::try_from(wire).map_err(|error| Refused::invalid(error.explain()))?;
+        let mut entry = RegistrationEntry::try_from(wire)
+            .map_err(|error| CommandRefusal::invalid(error.explain()))?;
         self.use_current_agent_ids(&mut entry);
         entry
             .validate(self.require_trust_domain()?)
-            .map_err(|error| Refused::invalid(error.to_string()))?;
+            .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         self.check_token_entry(&entry)?;
         Ok(entry)
     }
@@ -360,7 +362,7 @@ impl State {
         update: &update_entries::Update,
     ) -> ItemResult {
         let wire = update.entry.clone().unwrap_or_default();
-        let witnessed = self.check_quorum_for_new(context.now);
+        let witnessed = self.check_quorum_for_new_identity(context.now);
         let accepted = witnessed
             .and_then(|()| self.acceptable_update(context, &wire, update.expected_revision));
         match accepted {
@@ -390,14 +392,14 @@ impl State {
         let mut entry = self.checked_entry(wire)?;
         let current = self.entries.get(&entry.id);
         let Some(current) = current.filter(|current| context.can_see(current)) else {
-            return Err(Refused::no_entry(&entry.id));
+            return Err(CommandRefusal::no_entry(&entry.id));
         };
         if entry.spiffe_id != current.spiffe_id {
             self.check_not_operator_id(&entry.spiffe_id)?;
         }
         self.check_may_register(context, &entry, Some(current))?;
         if expected != 0 && expected != current.revision {
-            return Err(Refused::entry_changed(
+            return Err(CommandRefusal::entry_changed(
                 &current.id,
                 current.revision,
                 expected,
@@ -406,7 +408,7 @@ impl State {
         if let Some(other) = self.entries.find_duplicate(&entry)
             && other.id != entry.id
         {
-            return Err(Refused::same_entry(&other.id));
+            return Err(CommandRefusal::same_entry(&other.id));
         }
         entry.created_at = current.created_at;
         entry.revision = current.revision.saturating_add(1);
@@ -434,7 +436,7 @@ impl State {
     fn delete_entry_if_allowed(&mut self, context: &mut ApplyContext<'_>, id: &str) -> ItemResult {
         let entry = EntryId::parse(id).ok().and_then(|id| self.entries.get(&id));
         let Some(entry) = entry.filter(|entry| context.can_see(entry)) else {
-            return self.refuse_deletion(context, id, Refused::no_such_entry());
+            return self.refuse_deletion(context, id, CommandRefusal::no_such_entry());
         };
         match self.check_may_delete(context, entry) {
             Ok(()) => self.delete_entry(context, id, ""),
@@ -446,7 +448,7 @@ impl State {
         &mut self,
         context: &mut ApplyContext<'_>,
         id: &str,
-        refused: Refused,
+        refused: CommandRefusal,
     ) -> ItemResult {
         let wire = Entry {
             id: id.to_owned(),
@@ -468,10 +470,10 @@ impl State {
             .ok()
             .filter(|id| self.entries.get(id).is_some());
         if let Some(id) = &known {
-            self.withdraw_secrets(context, id);
+            self.revoke_secret_access(context, id);
         }
         let Some(old) = known.and_then(|id| self.entries.remove(&id)) else {
-            return self.refuse_deletion(context, id, Refused::no_such_entry());
+            return self.refuse_deletion(context, id, CommandRefusal::no_such_entry());
         };
         self.witnesses.remove_unwitnessed_entry(old.id.as_str());
         let wire = Entry::from(&old);
@@ -524,8 +526,10 @@ fn removal(old: RegistrationEntry) -> Event {
 
 fn check_batch(count: usize) -> Decision<()> {
     match count {
-        0 => Err(Refused::invalid("the command names no entry")),
-        _ if count > ENTRY_BATCH_MAX => Err(Refused::too_many_entries(count, ENTRY_BATCH_MAX)),
+        0 => Err(CommandRefusal::invalid("the command names no entry")),
+        _ if count > ENTRY_BATCH_MAX => {
+            Err(CommandRefusal::too_many_entries(count, ENTRY_BATCH_MAX))
+        }
         _ => Ok(()),
     }
 }

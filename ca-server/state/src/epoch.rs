@@ -20,7 +20,7 @@ use mintmark_proto::mintmark::state::v1::{
 };
 
 use super::State;
-use super::agents::{AttestedAgent, JOIN_TOKEN_METHOD, RESUME_SILENCE_MAX};
+use super::agents::{AttestedAgent, JOIN_TOKEN_METHOD, RESUME_OFFLINE_MAX};
 use super::apply_context::{
     ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject, parse_sha256,
 };
@@ -28,7 +28,7 @@ use super::bundles::TrustDomainBundle;
 use super::event::Event;
 use super::format::{FORMAT_EPOCHS, FORMAT_WITHDRAWALS};
 use super::issuance::SERIAL_LENGTH;
-use super::refusals::{Decision, Refused, not_initialized_refusal};
+use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use super::servers::{check_server, first_id_of_epoch};
 use super::settings::{EPOCH_MAX, check_log_key};
 
@@ -84,7 +84,7 @@ impl State {
     /// that asks hears of it later.
     pub(super) fn check_serial_is_unknown(&self, bytes: &[u8]) -> Decision<()> {
         match self.serials.contains(&serial(bytes)?) {
-            true => Err(Refused::svid_known()),
+            true => Err(CommandRefusal::svid_known()),
             false => Ok(()),
         }
     }
@@ -96,7 +96,7 @@ impl State {
         }
         let detail =
             "agents remember a later state than this one; an operator has to confirm the restore";
-        Err(Refused::new(Refusal::Held, detail))
+        Err(CommandRefusal::new(Refusal::Held, detail))
     }
 
     pub(super) fn begin_epoch(
@@ -110,7 +110,7 @@ impl State {
         let log_verifier = check_log_key(&log_key, self.require_trust_domain()?)?;
         let record = body.log_key_record.clone().unwrap_or_default();
         if record.name != log_key.vault_record {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the log's key lies in another vault record",
             ));
         }
@@ -153,15 +153,17 @@ impl State {
     fn check_epoch(&self, context: &ApplyContext<'_>, body: &BeginEpoch) -> Decision<Rebirth> {
         let next = self.epoch().saturating_add(1);
         if body.epoch != next || next > EPOCH_MAX {
-            return Err(Refused::wrong_epoch(next, body.epoch));
+            return Err(CommandRefusal::wrong_epoch(next, body.epoch));
         }
         if body.ground.is_empty() || body.ground.len() > TEXT_MAX {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the epoch has no ground, or too long a one",
             ));
         }
         if body.denied_agents.len() > EPOCH_DENIED_AGENTS_MAX {
-            return Err(Refused::too_many_denied_agents(EPOCH_DENIED_AGENTS_MAX));
+            return Err(CommandRefusal::too_many_denied_agents(
+                EPOCH_DENIED_AGENTS_MAX,
+            ));
         }
         let mut denied_agents = body.denied_agents.clone();
         for agent in &denied_agents {
@@ -237,19 +239,19 @@ impl State {
         let Some(server) = &body.only_server else {
             return match body.wrapped_data_keys.is_empty() {
                 true => Ok(None),
-                false => Err(Refused::invalid("a data key is wrapped for nobody")),
+                false => Err(CommandRefusal::invalid("a data key is wrapped for nobody")),
             };
         };
         check_server(server)?;
         let expected = self.first_server_id(body.epoch);
         if server.node_id != expected {
             let detail = format!("the server's id is {}, not {expected}", server.node_id);
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         for key in &body.wrapped_data_keys {
             super::vault::check_wrapped_key(key)?;
             if key.node_id != server.node_id {
-                return Err(Refused::invalid(
+                return Err(CommandRefusal::invalid(
                     "a data key is wrapped for an unknown server",
                 ));
             }
@@ -304,7 +306,7 @@ impl State {
     /// has a copy of what this state was made from.
     fn mistrust_keys(&mut self, now: Timestamp) {
         self.servers.last_departure_ms = self.authorities.time_after_preparation(now);
-        let data_key = self.vault.wrapped().map(|key| key.version).max();
+        let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
         self.vault.exposed_data_key_version = data_key
             .unwrap_or(0)
             .max(self.vault.exposed_data_key_version);
@@ -368,38 +370,38 @@ impl State {
         parse_sha256("key_spki_sha256", &body.key_spki_sha256)?;
         let serial = serial(&body.serial)?;
         let Some(rebirth) = &self.epochs.rebirth else {
-            return Err(Refused::nothing_lost());
+            return Err(CommandRefusal::nothing_lost());
         };
-        if now.since(Timestamp::from_unix_millis(rebirth.began_at_ms)) > RESUME_SILENCE_MAX {
-            return Err(Refused::restored_long_ago());
+        if now.since(Timestamp::from_unix_millis(rebirth.began_at_ms)) > RESUME_OFFLINE_MAX {
+            return Err(CommandRefusal::restored_long_ago());
         }
         // The server that issued it may have had a clock that was ahead.
         let skew = i64::try_from(ISSUANCE_CLOCK_SKEW_MAX.as_millis()).unwrap_or(i64::MAX);
         if body.issued_at_ms > rebirth.began_at_ms.saturating_add(skew) {
-            return Err(Refused::svid_of_known_time());
+            return Err(CommandRefusal::svid_of_known_time());
         }
         if self.serials.contains(&serial)
             || rebirth.denied_agents.binary_search(&body.agent_id).is_ok()
         {
-            return Err(Refused::agent_denied());
+            return Err(CommandRefusal::agent_denied());
         }
         let known = self.nodes.get(&agent).map(|node| &node.record);
         if known.is_some_and(|record| record.banned) {
-            return Err(Refused::agent_banned(agent));
+            return Err(CommandRefusal::agent_banned(agent));
         }
         if known.is_some_and(|record| {
             record.last_issued_at_ms >= body.issued_at_ms.saturating_add(skew)
         }) {
-            return Err(Refused::newer_svid_known());
+            return Err(CommandRefusal::newer_svid_known());
         }
         if self.format_version() >= FORMAT_WITHDRAWALS {
-            self.check_issued_in_lost_time(body, now)?;
+            self.check_issued_during_data_loss(body, now)?;
         }
         Ok(agent)
     }
 
     /// Remembers that an agent was evicted: an old SVID does not bring it back.
-    pub(super) fn deny_agent_return(&mut self, agent: &SpiffeId, now: Timestamp) {
+    pub(super) fn deny_agent_readmission(&mut self, agent: &SpiffeId, now: Timestamp) {
         if let Some(evictions) = &mut self.evictions {
             evictions.insert(agent, now);
         } else if let Some(rebirth) = &mut self.epochs.rebirth {
@@ -410,7 +412,7 @@ impl State {
         }
     }
 
-    pub(super) fn note_backup(
+    pub(super) fn record_backup(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &NoteBackup,
@@ -421,7 +423,7 @@ impl State {
             || texts.len() > BACKUP_RECIPIENTS_MAX
             || texts.iter().any(|text| text.len() > TEXT_MAX)
         {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the back-up names no recipient, or too many",
             ));
         }
@@ -467,7 +469,7 @@ impl State {
 
 fn serial(bytes: &[u8]) -> Decision<[u8; SERIAL_LENGTH]> {
     let serial = <[u8; SERIAL_LENGTH]>::try_from(bytes);
-    serial.map_err(|_| Refused::invalid("the serial number must be 16 bytes"))
+    serial.map_err(|_| CommandRefusal::invalid("the serial number must be 16 bytes"))
 }
 
 /// An agent that attested in the time that is lost. Of its selectors nothing is known.

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::state::v1 as wire;
 use sha2::{Digest as _, Sha256};
 
 use super::State;
-use super::agents::RESUME_SILENCE_MAX;
+use super::agents::RESUME_OFFLINE_MAX;
 use super::apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 
 /// Evictions that are remembered at once. Each takes about 150 bytes of every server's memory.
@@ -64,7 +64,7 @@ impl Evictions {
 
     /// Drops those after which an agent would have been silent for too long to come back.
     pub(super) fn prune(&mut self, now: Timestamp) {
-        let is_over = |at: Timestamp| now.since(latest_issue(at)) > RESUME_SILENCE_MAX;
+        let is_over = |at: Timestamp| now.since(latest_issue(at)) > RESUME_OFFLINE_MAX;
         while self.by_time.first().is_some_and(|(at, _)| is_over(*at)) {
             self.drop_oldest();
         }

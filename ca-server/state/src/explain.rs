@@ -14,7 +14,7 @@ use super::State;
 
 /// Entries that one question may look at: a selector that everything has would
 /// otherwise make it a scan of all.
-const EXAMINED_MAX: usize = 10_000;
+const EXAMINED_ENTRIES_MAX: usize = 10_000;
 
 /// An entry, and what keeps it from matching.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,13 +34,13 @@ impl State {
     pub fn explain_spiffe_id(
         &self,
         id: &SpiffeId,
-        have: &Selectors,
+        workload_selectors: &Selectors,
         passes: impl Fn(&RegistrationEntry) -> bool,
         limit: usize,
     ) -> Vec<NearMatch<'_>> {
-        let entries = self.entries.with_spiffe_id(id).take(EXAMINED_MAX);
+        let entries = self.entries.with_spiffe_id(id).take(EXAMINED_ENTRIES_MAX);
         let entries = entries.filter(|entry| passes(entry));
-        self.nearest(entries, have, usize::MAX, limit)
+        self.nearest(entries, workload_selectors, usize::MAX, limit)
     }
 
     /// Entries that `passes` lets through and `have` matches, or matches but for at
@@ -48,29 +48,29 @@ impl State {
     #[must_use]
     pub fn explain_selectors(
         &self,
-        have: &Selectors,
+        workload_selectors: &Selectors,
         passes: impl Fn(&RegistrationEntry) -> bool,
         missing_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'_>> {
         let mut seen = BTreeSet::new();
-        let candidates = have
+        let candidates = workload_selectors
             .iter()
             .flat_map(|selector| self.entries.with_selector(selector))
-            .take(EXAMINED_MAX)
+            .take(EXAMINED_ENTRIES_MAX)
             .filter(|entry| passes(entry) && seen.insert(&entry.id));
-        self.nearest(candidates, have, missing_max, limit)
+        self.nearest(candidates, workload_selectors, missing_max, limit)
     }
 
     fn nearest<'a>(
         &'a self,
         entries: impl Iterator<Item = &'a RegistrationEntry>,
-        have: &Selectors,
+        workload_selectors: &Selectors,
         missing_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'a>> {
         let mut found: Vec<_> = entries
-            .map(|entry| (entry.missing(have), entry))
+            .map(|entry| (entry.missing(workload_selectors), entry))
             .filter(|(missing, _)| missing.len() <= missing_max)
             .collect();
         found.sort_by_key(|(missing, entry)| (missing.len(), &entry.id));

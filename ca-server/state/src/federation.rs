@@ -26,7 +26,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::{Event, StatePosition};
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Trust domains that one can federate with at the same time.
 pub const FEDERATED_DOMAINS_MAX: usize = 500;
@@ -35,7 +35,7 @@ pub const FEDERATED_BUNDLE_MAX: usize = 256 * 1024;
 /// Bytes of all bundles. An agent may get them all in one message.
 const FEDERATED_BUNDLES_MAX: usize = 8 * 1024 * 1024;
 /// Ended federations that are remembered, the last ones.
-const ENDED_MAX: usize = 1_000;
+const ENDED_FEDERATIONS_MAX: usize = 1_000;
 /// Longest name of what manages a federation.
 const MANAGER_MAX: usize = 256;
 /// Longest reason why a bundle could not be fetched.
@@ -146,7 +146,7 @@ impl FederatedDomains {
 
     fn remember_end(&mut self, domain: TrustDomain, now: Timestamp) {
         self.ended.insert(domain, now);
-        while self.ended.len() > ENDED_MAX {
+        while self.ended.len() > ENDED_FEDERATIONS_MAX {
             let oldest = self.ended.iter().min_by_key(|(_, at)| **at);
             let Some(oldest) = oldest.map(|(domain, _)| domain.clone()) else {
                 return;
@@ -160,13 +160,17 @@ impl FederatedDomains {
         let has_endpoint = known.is_some_and(|known| known.endpoint.is_some());
         let has_bundle = known.is_some_and(|known| known.bundle.is_some());
         match condition {
-            Condition::NoEndpoint if has_endpoint => Err(Refused::federation_exists(domain)),
-            Condition::Endpoint if !has_endpoint => Err(Refused::no_federation(domain)),
-            Condition::NoBundle if has_bundle => Err(Refused::federated_bundle_exists(domain)),
-            Condition::Bundle if !has_bundle => Err(Refused::no_federated_bundle(domain)),
-            Condition::NeverKnown if known.is_some() => Err(Refused::federation_exists(domain)),
+            Condition::NoEndpoint if has_endpoint => Err(CommandRefusal::federation_exists(domain)),
+            Condition::Endpoint if !has_endpoint => Err(CommandRefusal::no_federation(domain)),
+            Condition::NoBundle if has_bundle => {
+                Err(CommandRefusal::federated_bundle_exists(domain))
+            }
+            Condition::Bundle if !has_bundle => Err(CommandRefusal::no_federated_bundle(domain)),
+            Condition::NeverKnown if known.is_some() => {
+                Err(CommandRefusal::federation_exists(domain))
+            }
             Condition::NeverKnown if self.ended.contains_key(domain) => {
-                Err(Refused::federation_ended(domain))
+                Err(CommandRefusal::federation_ended(domain))
             }
             _ => Ok(()),
         }
@@ -178,13 +182,15 @@ impl FederatedDomains {
             return Ok(());
         }
         if managed_by.len() > MANAGER_MAX {
-            return Err(Refused::invalid("managed_by is too long"));
+            return Err(CommandRefusal::invalid("managed_by is too long"));
         }
         match self.by_name.get(domain) {
             Some(known) if known.record.managed_by != managed_by => {
-                Err(Refused::federation_exists(domain))
+                Err(CommandRefusal::federation_exists(domain))
             }
-            None if self.ended.contains_key(domain) => Err(Refused::federation_ended(domain)),
+            None if self.ended.contains_key(domain) => {
+                Err(CommandRefusal::federation_ended(domain))
+            }
             _ => Ok(()),
         }
     }
@@ -193,13 +199,17 @@ impl FederatedDomains {
     fn check_bundle_size(&self, domain: &TrustDomain, size: usize) -> Decision<()> {
         if size > FEDERATED_BUNDLE_MAX {
             let most = FEDERATED_BUNDLE_MAX;
-            return Err(Refused::federated_bundle_too_large(domain, size, most));
+            return Err(CommandRefusal::federated_bundle_too_large(
+                domain, size, most,
+            ));
         }
         let others = self.by_name.values();
         let others = others.filter(|other| other.trust_domain != *domain);
         let others: usize = others.map(|other| other.record.bundle.len()).sum();
         match others.saturating_add(size) > FEDERATED_BUNDLES_MAX {
-            true => Err(Refused::federated_bundles_full(FEDERATED_BUNDLES_MAX)),
+            true => Err(CommandRefusal::federated_bundles_full(
+                FEDERATED_BUNDLES_MAX,
+            )),
             false => Ok(()),
         }
     }
@@ -210,7 +220,8 @@ fn parse_bundle(domain: &TrustDomain, document: &[u8]) -> Decision<Option<Arc<Bu
         return Ok(None);
     }
     let bundle = Bundle::from_document(domain, document);
-    let (bundle, _) = bundle.map_err(|error| Refused::invalid(format!("bundle: {error}")))?;
+    let (bundle, _) =
+        bundle.map_err(|error| CommandRefusal::invalid(format!("bundle: {error}")))?;
     Ok(Some(bundle.into()))
 }
 
@@ -224,7 +235,7 @@ impl State {
         let domain = self.parse_foreign_domain(&body.trust_domain)?;
         let endpoint = body.endpoint.as_ref().map(BundleEndpoint::try_from);
         let endpoint = endpoint.transpose();
-        let endpoint = endpoint.map_err(|error| Refused::invalid(error.explain()))?;
+        let endpoint = endpoint.map_err(|error| CommandRefusal::invalid(error.explain()))?;
         let domains = &self.federation;
         domains.check_condition(&domain, body.condition())?;
         domains.check_manager(&domain, &body.managed_by)?;
@@ -232,10 +243,10 @@ impl State {
         let bundle = parse_bundle(&domain, &body.bundle)?;
         let known = domains.by_name.get(&domain).cloned();
         if known.is_none() && domains.by_name.len() >= FEDERATED_DOMAINS_MAX {
-            return Err(Refused::federations_full(FEDERATED_DOMAINS_MAX));
+            return Err(CommandRefusal::federations_full(FEDERATED_DOMAINS_MAX));
         }
         if known.is_none() && endpoint.is_none() && bundle.is_none() {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "there is neither an endpoint nor a bundle",
             ));
         }
@@ -291,9 +302,10 @@ impl State {
 
     fn parse_foreign_domain(&self, name: &str) -> Decision<TrustDomain> {
         let domain = TrustDomain::parse(name);
-        let domain = domain.map_err(|error| Refused::invalid(format!("trust_domain: {error}")))?;
+        let domain =
+            domain.map_err(|error| CommandRefusal::invalid(format!("trust_domain: {error}")))?;
         match domain == *self.require_trust_domain()? {
-            true => Err(Refused::invalid(
+            true => Err(CommandRefusal::invalid(
                 "a trust domain does not federate with itself",
             )),
             false => Ok(domain),
@@ -310,11 +322,11 @@ impl State {
         self.federation.check_manager(&domain, &body.managed_by)?;
         let is_known = self.federation.by_name.contains_key(&domain);
         if !is_known && !body.even_unknown {
-            return Err(Refused::no_federation(domain));
+            return Err(CommandRefusal::no_federation(domain));
         }
         let entries = self.entries.federating_with(&domain).count();
         if body.only_unused && entries > 0 {
-            return Err(Refused::federation_in_use(domain, entries));
+            return Err(CommandRefusal::federation_in_use(domain, entries));
         }
         if is_known {
             self.federation.by_name.remove(&domain);
@@ -336,7 +348,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let domain = self.parse_foreign_domain(&body.trust_domain)?;
-        let overtaken = |detail| Refused::new(Refusal::Stale, detail);
+        let overtaken = |detail| CommandRefusal::new(Refusal::Stale, detail);
         let known = self.federation.by_name.get(&domain);
         let known = known.filter(|known| self.federation_revision(known) == body.revision);
         let Some(known) = known else {

@@ -14,7 +14,7 @@ use super::apply_context::ApplyContext;
 use super::authorities::{Authorities, check_new_authority, is_in_bundle};
 use super::bundles::check_bundle_authority;
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Foreign authorities that are known at once, revoked ones included. A SPIRE server has two or three, and a large
 /// installation a hundred.
@@ -96,7 +96,7 @@ impl State {
         let new = self.new_foreign_authorities(body.authorities.clone(), context.now);
         let known = self.authorities.foreign().count();
         if known.saturating_add(new.len()) > FOREIGN_AUTHORITIES_MAX {
-            return Err(Refused::invalid(format!(
+            return Err(CommandRefusal::invalid(format!(
                 "there would be more than {FOREIGN_AUTHORITIES_MAX} authorities of others in the bundle"
             )));
         }

@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, RaiseFormat};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::format::{FORMAT_FIRST, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
-use super::refusals::{Decision, Refused, not_initialized_refusal};
+use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
     /// The format that the cluster keeps to.
@@ -25,7 +25,7 @@ impl State {
         if self.format_version() >= least {
             return Ok(());
         }
-        Err(Refused::needs_format(self.format_version(), least))
+        Err(CommandRefusal::needs_format(self.format_version(), least))
     }
 
     pub(super) fn raise_format(
@@ -35,7 +35,7 @@ impl State {
     ) -> Decision<CommandResult> {
         let cluster = self.cluster.as_mut().ok_or_else(not_initialized_refusal)?;
         if body.format <= cluster.format {
-            return Err(Refused::has_format(cluster.format));
+            return Err(CommandRefusal::has_format(cluster.format));
         }
         let before = std::mem::replace(&mut cluster.format, body.format);
         if before < FORMAT_PENDING_AGENTS && body.format >= FORMAT_PENDING_AGENTS {

@@ -23,7 +23,7 @@ use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::audit::message_sha256;
 use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::multimap::SortedMultimap;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Grants of one cluster.
 pub const GRANTS_MAX: usize = 10_000;
@@ -52,13 +52,13 @@ impl Grants {
     /// Those that somebody who shows this has at `now`.
     pub(super) fn held_by(
         &self,
-        shown: &Selectors,
+        presented: &Selectors,
         now: Timestamp,
     ) -> impl Iterator<Item = &Grant> {
-        let under_first = shown.iter().flat_map(|first| self.by_first.get(first));
+        let under_first = presented.iter().flat_map(|first| self.by_first.get(first));
         under_first
             .filter_map(|id| self.by_id.get(id))
-            .filter(move |grant| grant.is_live(now) && grant.is_held_by(shown))
+            .filter(move |grant| grant.is_live(now) && grant.is_held_by(presented))
     }
 
     /// Stores a grant in place of the one with its id, which is returned.
@@ -95,11 +95,13 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_GRANTS)?;
         if self.grants.enabled_at.is_some() {
-            return Err(Refused::governance_enabled());
+            return Err(CommandRefusal::governance_enabled());
         }
         let mut first = self.acceptable_grant(context, body.first.as_ref())?;
         if first.role != OperatorRole::Admin {
-            return Err(Refused::invalid("the first grant must be an admin's"));
+            return Err(CommandRefusal::invalid(
+                "the first grant must be an admin's",
+            ));
         }
         first.created_at = context.now;
         self.grants.enabled_at = Some(context.now);
@@ -116,7 +118,7 @@ impl State {
         let mut grant = self.acceptable_grant(context, body.grant.as_ref())?;
         let old = self.grants.get(&grant.id);
         if old.is_none() && self.grants.by_id.len() >= GRANTS_MAX {
-            return Err(Refused::grants_full(GRANTS_MAX));
+            return Err(CommandRefusal::grants_full(GRANTS_MAX));
         }
         let keeps = |old: &Grant| {
             grant.role == OperatorRole::Admin && grant.who == old.who && grant.outlasts(old)
@@ -126,7 +128,7 @@ impl State {
         }
         grant.created_at = old.map_or(context.now, |old| old.created_at);
         if let Some(old) = old.filter(|_| self.format_version() >= FORMAT_WITHDRAWALS) {
-            self.approvals.note_new_holders(old, &grant, context.now);
+            self.approvals.record_grant_change(old, &grant, context.now);
         }
         let action = match old {
             Some(_) => "grant.update",
@@ -143,9 +145,9 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_governance_enabled()?;
         let id = body.id.parse::<GrantId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let Some(grant) = self.grants.get(&id) else {
-            return Err(Refused::no_grant(id));
+            return Err(CommandRefusal::no_grant(id));
         };
         self.check_admins_left(context, grant)?;
         self.drop_grant(context, &id, "");
@@ -162,19 +164,19 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         self.check_governance_enabled()?;
         let id = body.id.parse::<GrantId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let Some(old) = self.grants.get(&id) else {
-            return Err(Refused::no_grant(id));
+            return Err(CommandRefusal::no_grant(id));
         };
         if old.until.is_some_and(|end| end <= context.now) {
-            return Err(Refused::grant_over(id));
+            return Err(CommandRefusal::grant_over(id));
         }
         let new = Grant {
             review_by: Some(Timestamp::from_unix_millis(body.review_by_ms)),
             ..old.clone()
         };
         if !new.is_live(context.now) {
-            return Err(Refused::invalid("the next review must be after now"));
+            return Err(CommandRefusal::invalid("the next review must be after now"));
         }
         // A first or an earlier date takes time away, which a restore has to repeat.
         let action = match new.outlasts(old) {
@@ -184,7 +186,7 @@ impl State {
                 "grant.update"
             }
         };
-        self.approvals.note_new_holders(old, &new, context.now);
+        self.approvals.record_grant_change(old, &new, context.now);
         self.store_grant(context, action, new);
         Ok(CommandResult::default())
     }
@@ -204,17 +206,20 @@ impl State {
         context: &ApplyContext<'_>,
         wire: Option<&wire::Grant>,
     ) -> Decision<Grant> {
-        let wire = wire.ok_or_else(|| Refused::invalid("the command has no grant"))?;
-        let grant = Grant::try_from(wire).map_err(|error| Refused::invalid(error.explain()))?;
+        let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no grant"))?;
+        let grant =
+            Grant::try_from(wire).map_err(|error| CommandRefusal::invalid(error.explain()))?;
         let checked = grant.validate();
-        checked.map_err(|error| Refused::invalid(error.to_string()))?;
+        checked.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let domain = self.require_trust_domain()?;
         if let Some(id) = grant.named_ids().find(|id| !id.is_member_of(domain)) {
             let detail = format!("{id} is not in trust domain {domain}");
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         if !grant.is_live(context.now) {
-            return Err(Refused::invalid("the grant would have ended already"));
+            return Err(CommandRefusal::invalid(
+                "the grant would have ended already",
+            ));
         }
         Ok(grant)
     }
@@ -224,7 +229,7 @@ impl State {
         if context.actor.kind() == Kind::Local || !self.grants.is_last_admin(grant, context.now) {
             return Ok(());
         }
-        Err(Refused::last_admin())
+        Err(CommandRefusal::last_admin())
     }
 
     fn store_grant(&mut self, context: &mut ApplyContext<'_>, action: &str, grant: Grant) {
@@ -250,7 +255,7 @@ impl State {
         if self.grants.enabled_at.is_some() {
             return Ok(());
         }
-        Err(Refused::not_governed())
+        Err(CommandRefusal::not_governed())
     }
 }
 

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal};
 use mintmark_proto::mintmark::state::v1::IdempotencyRecord;
 use prost::Message as _;
 
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// How long a result is kept.
 pub const RESULT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
@@ -57,7 +57,7 @@ impl RememberedResults {
         }
         if record.request_sha256 != *request {
             let detail = "the idempotency key belongs to another request";
-            return Err(Refused::new(Refusal::Conflict, detail));
+            return Err(CommandRefusal::new(Refusal::Conflict, detail));
         }
         let result = CommandResult::decode(&*record.result);
         Ok(result.ok().map(|result| CommandResult {

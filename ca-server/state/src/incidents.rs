@@ -16,7 +16,7 @@ use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use super::audit::actor_text;
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Incidents that are remembered.
 pub const INCIDENTS_MAX: usize = 200;
@@ -27,7 +27,7 @@ pub const INCIDENT_TEXT_MAX: usize = 500;
 
 /// Who has to be told of an incident.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DutyKind {
+pub enum NotificationDuty {
     /// The data protection authority: article 33 of the GDPR.
     Gdpr,
     /// Those concerned, and the department of health: 45 CFR 164.404 and 408.
@@ -38,7 +38,7 @@ pub enum DutyKind {
     Contract,
 }
 
-impl DutyKind {
+impl NotificationDuty {
     /// All of them.
     pub const ALL: [Self; 4] = [Self::Gdpr, Self::Hipaa, Self::Cndp, Self::Contract];
 
@@ -104,7 +104,7 @@ impl IncidentList {
             return Ok(());
         }
         let closed = self.incidents.iter().position(|one| one.closed_at_ms != 0);
-        let closed = closed.ok_or_else(|| Refused::incidents_full(INCIDENTS_MAX))?;
+        let closed = closed.ok_or_else(|| CommandRefusal::incidents_full(INCIDENTS_MAX))?;
         self.incidents.remove(closed);
         Ok(())
     }
@@ -121,7 +121,7 @@ impl State {
         check_text(&asked.text)?;
         let latest = context.now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
         if asked.aware_at_ms <= 0 || asked.aware_at_ms > latest.unix_millis() {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "aware_at must be when somebody noticed the incident, and not in the future",
             ));
         }
@@ -155,18 +155,21 @@ impl State {
         let number = body.number;
         let mut all = self.incidents.incidents.iter_mut();
         let incident = all.find(|one| one.number == number);
-        let incident = incident.ok_or_else(|| Refused::no_incident(number))?;
+        let incident = incident.ok_or_else(|| CommandRefusal::no_incident(number))?;
         if incident.closed_at_ms != 0 {
-            return Err(Refused::incident_closed(number));
+            return Err(CommandRefusal::incident_closed(number));
         }
         if body.note.is_empty() && body.done_duty.is_empty() && !body.close {
-            return Err(Refused::invalid("there is nothing to change"));
+            return Err(CommandRefusal::invalid("there is nothing to change"));
         }
         let now_ms = context.now.unix_millis();
         if !body.note.is_empty() {
             check_text(&body.note)?;
             if incident.notes.len() >= INCIDENT_NOTES_MAX {
-                return Err(Refused::incident_notes_full(number, INCIDENT_NOTES_MAX));
+                return Err(CommandRefusal::incident_notes_full(
+                    number,
+                    INCIDENT_NOTES_MAX,
+                ));
             }
         }
         if !body.done_duty.is_empty() {
@@ -174,7 +177,7 @@ impl State {
             let is_open =
                 |duty: &&mut IncidentDuty| duty.name == body.done_duty && duty.done_at_ms == 0;
             let duty = duties.find(is_open);
-            let duty = duty.ok_or_else(|| Refused::no_open_duty(number, &body.done_duty))?;
+            let duty = duty.ok_or_else(|| CommandRefusal::no_open_duty(number, &body.done_duty))?;
             duty.done_at_ms = now_ms;
         }
         if !body.note.is_empty() {
@@ -205,7 +208,7 @@ fn check_text(text: &str) -> Decision<()> {
     if text.trim().is_empty() || text.len() > INCIDENT_TEXT_MAX || text.contains(char::is_control) {
         let detail =
             format!("a text of an incident is one line of at most {INCIDENT_TEXT_MAX} bytes");
-        return Err(Refused::invalid(detail));
+        return Err(CommandRefusal::invalid(detail));
     }
     Ok(())
 }
@@ -215,14 +218,14 @@ fn checked_duties(incident: &Incident) -> Decision<Vec<IncidentDuty>> {
     let mut duties: Vec<IncidentDuty> = Vec::new();
     for asked in &incident.duties {
         let is_new = duties.iter().all(|duty| duty.name != asked.name);
-        if DutyKind::from_name(&asked.name).is_none() || !is_new {
-            let names = DutyKind::ALL.map(DutyKind::name).join(", ");
-            return Err(Refused::invalid(format!(
+        if NotificationDuty::from_name(&asked.name).is_none() || !is_new {
+            let names = NotificationDuty::ALL.map(NotificationDuty::name).join(", ");
+            return Err(CommandRefusal::invalid(format!(
                 "the duties are {names}, each once"
             )));
         }
         if asked.due_at_ms <= incident.aware_at_ms {
-            return Err(Refused::invalid("a deadline must be after aware_at"));
+            return Err(CommandRefusal::invalid("a deadline must be after aware_at"));
         }
         duties.push(IncidentDuty {
             done_at_ms: 0,
@@ -245,13 +248,19 @@ impl State {
     }
 
     /// Deadlines that are still to be met: the incident, the duty, and until when.
-    pub fn open_duties(&self) -> impl Iterator<Item = (u64, DutyKind, Timestamp)> {
+    pub fn pending_notification_duties(
+        &self,
+    ) -> impl Iterator<Item = (u64, NotificationDuty, Timestamp)> {
         let open = self.incidents().filter(|one| one.closed_at_ms == 0);
         open.flat_map(|incident| {
             let duties = incident.duties.iter().filter(|duty| duty.done_at_ms == 0);
             duties.filter_map(move |duty| {
                 let due = Timestamp::from_unix_millis(duty.due_at_ms);
-                Some((incident.number, DutyKind::from_name(&duty.name)?, due))
+                Some((
+                    incident.number,
+                    NotificationDuty::from_name(&duty.name)?,
+                    due,
+                ))
             })
         })
     }

@@ -27,7 +27,7 @@ use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
 use super::authorities::millis;
 use super::delegations::DELEGATED_TOKEN_TTL_MAX;
 use super::format::{FORMAT_LINK_EXPIRY, FORMAT_WITHDRAWALS};
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Intents of one command. Batches close at 256; an agent's request may bring 500.
 pub const INTENT_BATCH_MAX: usize = 1_024;
@@ -97,11 +97,11 @@ impl State {
         body: &IssueBatch,
     ) -> Decision<CommandResult> {
         if body.intents.is_empty() {
-            return Err(Refused::invalid("the batch has no intents"));
+            return Err(CommandRefusal::invalid("the batch has no intents"));
         }
         if body.intents.len() > INTENT_BATCH_MAX {
             let detail = format!("more than {INTENT_BATCH_MAX} intents in one batch");
-            return Err(Refused::new(Refusal::Limit, detail));
+            return Err(CommandRefusal::new(Refusal::Limit, detail));
         }
         self.check_issuance_not_held()?;
         let items = body
@@ -143,9 +143,9 @@ impl State {
     ) -> Decision<AgentSvidChange> {
         check_digests(intent)?;
         let spiffe_id = SpiffeId::parse(&intent.spiffe_id)
-            .map_err(|error| Refused::invalid(error.to_string()))?;
+            .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let Some(subject) = &intent.subject else {
-            return Err(Refused::invalid("the intent has no subject"));
+            return Err(CommandRefusal::invalid("the intent has no subject"));
         };
         check_actor(context, intent, subject)?;
         let subjected = match subject {
@@ -155,7 +155,7 @@ impl State {
             Subject::Server(subject) => self.server_subject(intent, *subject, &spiffe_id),
             Subject::AdminMint(_) => {
                 let minted = self.mint_subject(context, intent, &spiffe_id);
-                minted.and_then(|it| self.check_quorum_for_new(context.now).map(|()| it))
+                minted.and_then(|it| self.check_quorum_for_new_identity(context.now).map(|()| it))
             }
             Subject::Operator(subject) => {
                 x509_only(intent)?;
@@ -179,7 +179,7 @@ impl State {
             }
         }?;
         if !intent.on_behalf_of.is_empty() && !matches!(subject, Subject::Entry(_)) {
-            return Err(Refused::invalid("only workloads act for somebody"));
+            return Err(CommandRefusal::invalid("only workloads act for somebody"));
         }
         self.check_authority(context.now, intent)?;
         check_clock(context.now, intent, subjected.ttl_max)?;
@@ -187,7 +187,7 @@ impl State {
             && self.serials.contains(&serial)
         {
             let detail = "the serial number belongs to an SVID that has not expired";
-            return Err(Refused::new(Refusal::SerialReused, detail));
+            return Err(CommandRefusal::new(Refusal::SerialReused, detail));
         }
         Ok(subjected.handover)
     }
@@ -201,18 +201,23 @@ impl State {
     ) -> Decision<CheckedSubject> {
         let agent = self.parse_agent_id(&intent.requesting_agent)?;
         self.active_agent(&agent)?;
-        let id = EntryId::parse(&*subject.id).map_err(|e| Refused::invalid(e.to_string()))?;
+        let id =
+            EntryId::parse(&*subject.id).map_err(|e| CommandRefusal::invalid(e.to_string()))?;
         let Some(entry) = self.entries.get(&id).filter(|entry| entry.is_live(now)) else {
-            return Err(Refused::no_entry(id));
+            return Err(CommandRefusal::no_entry(id));
         };
         if entry.revision != subject.revision {
-            return Err(Refused::entry_changed(id, entry.revision, subject.revision));
+            return Err(CommandRefusal::entry_changed(
+                id,
+                entry.revision,
+                subject.revision,
+            ));
         }
         // Before that format replicas of an older build decide too.
         let links_end = self.format_version() >= FORMAT_LINK_EXPIRY;
         if !self.is_entry_under_agent(&agent, entry, links_end.then_some(now)) {
             let detail = format!("entry {id} is not under {agent}");
-            return Err(Refused::new(Refusal::NotAuthorized, detail));
+            return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
         check_same_id(spiffe_id, &entry.spiffe_id)?;
         self.check_quorum_for_entry(now, &entry.id)?;
@@ -243,12 +248,12 @@ impl State {
         let record = self.active_agent(&agent)?;
         check_same_id(spiffe_id, &agent)?;
         match record.svid_not_after_ms {
-            0 => self.check_quorum_for_new(now)?,
+            0 => self.check_quorum_for_new_identity(now)?,
             _ => self.check_quorum_for_renewal(now)?,
         }
         let presented = &subject.presented_serial;
         let refuse = |detail: &str| {
-            Err(Refused::new(
+            Err(CommandRefusal::new(
                 Refusal::AgentSerial,
                 format!("{detail} of {agent}"),
             ))
@@ -296,7 +301,7 @@ impl State {
     ) -> Decision<CheckedSubject> {
         x509_only(intent)?;
         if self.server(subject.node_id).is_none() {
-            return Err(Refused::no_server(subject.node_id));
+            return Err(CommandRefusal::no_server(subject.node_id));
         }
         check_same_id(
             spiffe_id,
@@ -319,7 +324,7 @@ impl State {
         let is_reserved = spiffe_id.is_reserved() || self.is_reserved_for_operators(spiffe_id);
         let is_workload = spiffe_id.has_path() && !is_reserved;
         if !is_workload || !spiffe_id.is_member_of(self.require_trust_domain()?) {
-            return Err(Refused::invalid(format!(
+            return Err(CommandRefusal::invalid(format!(
                 "{spiffe_id} is not a workload's ID here"
             )));
         }
@@ -336,7 +341,7 @@ impl State {
     /// The authority has to be the active one of its kind, untainted, and
     /// outlast the SVID.
     fn check_authority(&self, now: Timestamp, intent: &Intent) -> Decision<()> {
-        let refuse = |detail: &str| Err(Refused::new(Refusal::Authority, detail));
+        let refuse = |detail: &str| Err(CommandRefusal::new(Refusal::Authority, detail));
         let Some(authority) = self.authorities.get(&intent.authority_id) else {
             return refuse("there is no such authority");
         };
@@ -485,7 +490,7 @@ fn check_actor(context: &ApplyContext<'_>, intent: &Intent, subject: &Subject) -
     if allowed {
         return Ok(());
     }
-    Err(Refused::new(
+    Err(CommandRefusal::new(
         Refusal::NotAuthorized,
         "the caller may not ask for this SVID",
     ))
@@ -498,17 +503,17 @@ fn check_digests(intent: &Intent) -> Decision<()> {
             parse_sha256("spki_sha256", &intent.spki_sha256)?;
             match serial(intent) {
                 Some(serial) if serial != [0; SERIAL_LENGTH] => Ok(()),
-                _ => Err(Refused::invalid(
+                _ => Err(CommandRefusal::invalid(
                     "the serial number must be 16 bytes and not zero",
                 )),
             }
         }
-        Kind::Jwt | Kind::Wit if !intent.serial.is_empty() => {
-            Err(Refused::invalid("only an X.509-SVID has a serial number"))
-        }
+        Kind::Jwt | Kind::Wit if !intent.serial.is_empty() => Err(CommandRefusal::invalid(
+            "only an X.509-SVID has a serial number",
+        )),
         Kind::Jwt => parse_sha256("audience_sha256", &intent.audience_sha256).map(drop),
         Kind::Wit => parse_sha256("spki_sha256", &intent.spki_sha256).map(drop),
-        Kind::Unspecified => Err(Refused::invalid("the intent has no kind")),
+        Kind::Unspecified => Err(CommandRefusal::invalid("the intent has no kind")),
     }
 }
 
@@ -520,7 +525,7 @@ fn serial(intent: &Intent) -> Option<[u8; SERIAL_LENGTH]> {
 fn x509_only(intent: &Intent) -> Decision<()> {
     match intent.kind() {
         Kind::X509 => Ok(()),
-        _ => Err(Refused::invalid(
+        _ => Err(CommandRefusal::invalid(
             "agents, servers, operators and pods without an agent have X.509-SVIDs only",
         )),
     }
@@ -530,7 +535,7 @@ fn check_same_id(asked: &SpiffeId, real: &SpiffeId) -> Decision<()> {
     if asked == real {
         return Ok(());
     }
-    Err(Refused::invalid(format!(
+    Err(CommandRefusal::invalid(format!(
         "the subject is {real}, not {asked}"
     )))
 }
@@ -563,14 +568,16 @@ fn check_clock(now: Timestamp, intent: &Intent, ttl_max: std::time::Duration) ->
     };
     if not_before < now - backdate - skew || not_before > latest_begin {
         let detail = "the issuing server's clock is more than 5 s from the cluster's";
-        return Err(Refused::new(Refusal::Clock, detail));
+        return Err(CommandRefusal::new(Refusal::Clock, detail));
     }
     if not_after <= now || not_after <= not_before {
-        return Err(Refused::invalid("the SVID would have expired already"));
+        return Err(CommandRefusal::invalid(
+            "the SVID would have expired already",
+        ));
     }
     if not_after - not_before > millis(ttl_max) + backdate {
         let detail = format!("the SVID would live longer than {} s", ttl_max.as_secs());
-        return Err(Refused::invalid(detail));
+        return Err(CommandRefusal::invalid(detail));
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use super::State;
 use super::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Tokens that may exist at a time; each holds a few hundred bytes of every
 /// server's memory.
@@ -90,7 +90,7 @@ impl JoinTokens {
     }
 
     /// Ends the tokens that this party joined with, as [`JoinTokens::consume`] names it.
-    pub(super) fn expire_for_party(&mut self, by: &str, now: Timestamp) {
+    pub(super) fn expire_consumed_by(&mut self, by: &str, now: Timestamp) {
         let is_its = |token: &JoinToken| token.agent_id == by;
         let hashes = self.by_hash.iter().filter(|(_, token)| is_its(token));
         for hash in hashes.map(|(hash, _)| *hash).collect::<Vec<_>>() {
@@ -142,7 +142,9 @@ impl State {
         let mut token = body.token.clone().unwrap_or_default();
         let hash = parse_sha256("token_sha256", &token.token_sha256)?;
         if !token.agent_id.is_empty() || !token.consumed_by_spki_sha256.is_empty() {
-            return Err(Refused::invalid("a new token cannot be consumed already"));
+            return Err(CommandRefusal::invalid(
+                "a new token cannot be consumed already",
+            ));
         }
         if context.actor.kind() == ActorKind::Operator {
             self.check_node_alias(&context.roles, &token.alias_spiffe_id)?;
@@ -158,13 +160,13 @@ impl State {
             token.created_by.clear();
         }
         if token.expires_at_ms <= context.now.unix_millis() {
-            return Err(Refused::invalid("the token has expired already"));
+            return Err(CommandRefusal::invalid("the token has expired already"));
         }
         if self.tokens.get(&hash).is_some() {
-            return Err(Refused::token_exists());
+            return Err(CommandRefusal::token_exists());
         }
         if self.tokens.len() >= JOIN_TOKENS_MAX {
-            return Err(Refused::tokens_full(JOIN_TOKENS_MAX));
+            return Err(CommandRefusal::tokens_full(JOIN_TOKENS_MAX));
         }
         self.check_alias(context, &token.alias_spiffe_id)?;
         // An alias entry that comes with the token is made now; else it is made
@@ -173,7 +175,7 @@ impl State {
         if let Some(entry) = &body.alias_entry {
             let item = self.create_entry(context, entry);
             if item.refusal() != Refusal::Unspecified {
-                return Err(Refused::of_item(item));
+                return Err(CommandRefusal::from_item_result(item));
             }
             items.push(item);
             token.alias_spiffe_id.clear();
@@ -192,13 +194,15 @@ impl State {
     /// and leaves room for others.
     fn check_modest(&self, hash: &[u8; 32], created_by: &str) -> Decision<()> {
         if self.has_agent_for_token(hash) {
-            return Err(Refused::awaited_token());
+            return Err(CommandRefusal::awaited_token());
         }
         let is_own = |token: &&JoinToken| {
             token.created_by == created_by && token.consumed_by_spki_sha256.is_empty()
         };
         if self.tokens.iter().filter(is_own).count() >= UNUSED_TOKENS_PER_OPERATOR_MAX {
-            return Err(Refused::own_tokens_full(UNUSED_TOKENS_PER_OPERATOR_MAX));
+            return Err(CommandRefusal::own_tokens_full(
+                UNUSED_TOKENS_PER_OPERATOR_MAX,
+            ));
         }
         Ok(())
     }
@@ -224,7 +228,8 @@ impl State {
         if alias.is_empty() {
             return Ok(());
         }
-        let id = SpiffeId::parse(alias).map_err(|error| Refused::invalid(error.to_string()))?;
+        let id =
+            SpiffeId::parse(alias).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let of_workload =
             id.has_path() && !id.is_reserved() && !self.is_reserved_for_operators(&id);
         let is_local = context.actor.kind() == ActorKind::Local
@@ -232,7 +237,7 @@ impl State {
             || self.format_version() < FORMAT_WITHDRAWALS;
         let of_server = id.is_server() && is_local;
         if !id.is_member_of(self.require_trust_domain()?) || !(of_workload || of_server) {
-            return Err(Refused::invalid(format!(
+            return Err(CommandRefusal::invalid(format!(
                 "{id} cannot be the alias of a node"
             )));
         }
@@ -251,18 +256,20 @@ impl State {
         if body.attestation_type != JOIN_TOKEN_METHOD {
             return match body.join_token_sha256.is_empty() {
                 true => Ok(()),
-                false => Err(Refused::invalid("only the join_token method takes a token")),
+                false => Err(CommandRefusal::invalid(
+                    "only the join_token method takes a token",
+                )),
             };
         }
         let hash = parse_sha256("join_token_sha256", &body.join_token_sha256)?;
         if join_token_hash(agent) != Some(hash) {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the agent's path does not end in the token",
             ));
         }
         let token = self.require_usable_token(&hash, key, now)?;
         if self.is_server_token(token) {
-            return Err(Refused::token_for_server());
+            return Err(CommandRefusal::token_for_server());
         }
         Ok(())
     }
@@ -277,16 +284,16 @@ impl State {
     ) -> Decision<&JoinToken> {
         let alive = |token: &&JoinToken| token.expires_at_ms > now.unix_millis();
         let Some(token) = self.tokens.get(hash).filter(alive) else {
-            return Err(Refused::token_unknown());
+            return Err(CommandRefusal::token_unknown());
         };
         let consumed_by = &token.consumed_by_spki_sha256;
         if !consumed_by.is_empty() && consumed_by != key {
-            return Err(Refused::token_used());
+            return Err(CommandRefusal::token_used());
         }
         if consumed_by.is_empty() && !token.created_by.is_empty() {
             let behind = self.roles_of_token_creator(&token.created_by, now);
             self.check_node_alias(&behind, &token.alias_spiffe_id)
-                .map_err(|_| Refused::token_unknown())?;
+                .map_err(|_| CommandRefusal::token_unknown())?;
         }
         Ok(token)
     }

@@ -13,23 +13,23 @@ use mintmark_identity::jose::jwk::Jwk;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, JwtKey, Settings};
 
 use super::State;
-use super::authority_life::{JWT_KEY_LIFE, authority_validity, new_authority_life};
+use super::authority_life::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
 use super::format::FORMAT_WITHDRAWALS;
 
 /// So long services outside can see a key before it signs. Most of them read keys once a day at least, or when they meet
 /// one that they do not know.
-pub const JWT_KEY_NOTICE: Duration = Duration::from_hours(24);
+pub const JWT_KEY_LEAD_TIME: Duration = Duration::from_hours(24);
 
 /// So long before its end, a key is followed by the next one in any case.
 const TAKEOVER_TIME: Duration = Duration::from_hours(4);
 
 /// Whether the settings ask for another kind of key than this authority has.
-pub(super) fn has_other_jwt_key(settings: &Settings, authority: &Authority) -> bool {
+pub(super) fn has_outdated_jwt_key_type(settings: &Settings, authority: &Authority) -> bool {
     if authority.kind() != AuthorityKind::Jwt {
         return false;
     }
     let is_rsa = Jwk::from_spki(&authority.public_key_spki).is_ok_and(|key| key.is_rsa());
-    let wanted = new_authority_life(settings, AuthorityKind::Jwt);
+    let wanted = new_authority_lifetime(settings, AuthorityKind::Jwt);
     // One that was made before the life was changed a little may end by itself.
     let is_brief = settings.jwt_key() != JwtKey::ShortLived && life(authority) < wanted / 2;
     is_rsa != (settings.jwt_key() == JwtKey::Rs256) || is_brief
@@ -42,13 +42,13 @@ fn life(authority: &Authority) -> Duration {
 
 impl State {
     /// From when on `next` may sign in the place of the active authority, as far as services outside are concerned.
-    pub(super) fn jwt_key_notice_end(&self, next: &Authority) -> Option<Timestamp> {
+    pub(super) fn jwt_key_usable_from(&self, next: &Authority) -> Option<Timestamp> {
         if self.format_version() < FORMAT_WITHDRAWALS {
             return None;
         }
         let active = self.authorities.active(next.kind())?;
         let is_known_outside =
-            next.kind() == AuthorityKind::Jwt && life(active) >= *JWT_KEY_LIFE.start();
+            next.kind() == AuthorityKind::Jwt && life(active) >= *JWT_KEY_LIFETIME_RANGE.start();
         let is_urgent = active.tainted
             || self.may_authority_key_be_exposed(active)
             || self.should_replace_authority(active);
@@ -59,6 +59,6 @@ impl State {
         let latest = authority_validity(active)
             .not_after
             .saturating_sub(TAKEOVER_TIME);
-        Some(published.saturating_add(JWT_KEY_NOTICE).min(latest))
+        Some(published.saturating_add(JWT_KEY_LEAD_TIME).min(latest))
     }
 }

@@ -82,22 +82,23 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 pub use acknowledgements::missing_acknowledgements;
-pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_SILENCE_MAX};
+pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_OFFLINE_MAX};
 pub use api_keys::{API_KEYS_MAX, api_key_selector};
 pub use apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 pub use approvals::{
-    ACTION_BYTES_MAX, APPROVALS_MAX, AUTHENTICATORS_MAX, AUTHENTICATORS_PER_OPERATOR_MAX,
-    CONFIRMATION_LIMIT, CommandClass, DELAYS, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_PARTY_MAX,
-    POLICY_BYTES_MAX, REQUEST_LIFE, command_class, decode_action, encode_action,
+    ACTION_BYTES_MAX, APPROVAL_DELAY_RANGE, APPROVALS_MAX, AUTHENTICATORS_MAX,
+    AUTHENTICATORS_PER_OPERATOR_MAX, CommandClass, EMERGENCY_CONFIRMATION_TIMEOUT,
+    OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_PARTY_MAX, POLICY_BYTES_MAX, REQUEST_TTL, command_class,
+    decode_action, encode_action,
 };
 pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
 pub use authorities::authority_kind_name;
-pub use authority_life::{JWT_KEY_LIFE, authority_validity, new_authority_life};
+pub use authority_life::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
 pub use authorization::{ENTRY_DEPTH_MAX, RemovedLinks};
 pub use command::{COMMAND_VERSION, is_known_command};
 pub use data_key::{DataKeyStep, RESEALED_RECORDS_MAX};
 pub use delegations::{DELEGATED_TOKEN_TTL_MAX, DELEGATIONS_PER_PERSON_MAX};
-pub use detection::{FINDINGS_MAX, WITHHELD_FOR, WITHHELD_MAX};
+pub use detection::{FINDINGS_MAX, LOCKOUT_DURATION, LOCKOUTS_MAX};
 pub use entries::ENTRY_BATCH_MAX;
 pub use epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
 pub use event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
@@ -110,17 +111,17 @@ pub use format::{
     FORMAT_NEWEST, FORMAT_WITHDRAWALS, FORMAT_WITNESSES,
 };
 pub use grants::GRANTS_MAX;
-pub use incidents::{DutyKind, INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX};
+pub use incidents::{INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty};
 pub use issuance::INTENT_BATCH_MAX;
 pub use join_tokens::{
     AGENT_ID_SELECTOR, JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
 };
-pub use jwt_keys::JWT_KEY_NOTICE;
+pub use jwt_keys::JWT_KEY_LEAD_TIME;
 pub use node_names::NodeNameConflict;
 pub use operators::OPERATORS_MAX;
 pub use pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use pods::PodOnNode;
-pub use refusals::{newer_format_needed, refusal_code};
+pub use refusals::{newer_format_needed_message, refusal_code};
 pub use replacement_progress::{AuthorityKindProgress, ReplacementPhase};
 pub use reports::report_leaf_subject;
 pub use rights::TRIAL_ENTRY_TTL_MAX;
@@ -129,14 +130,14 @@ pub use servers::is_valid_name_or_address;
 pub use sessions::{OPERATOR_SVID_TTL, operator_name_record};
 pub use snapshot::SnapshotError;
 pub use token_exchanges::{
-    EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFE_MAX,
+    EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
 };
 pub use unknown_agents::UnknownAgentAction;
 pub use witnesses::{MISSING_QUORUM_LIMIT, MissingQuorumEffect, RENEWAL_GRACE, witness_mode_name};
 
 use apply_context::ApplyContext;
 use event::RecentEvents;
-use refusals::{Decision, Refused, put_into_words};
+use refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
 /// What applying one command did.
 #[derive(Debug, Clone, PartialEq)]
@@ -257,7 +258,7 @@ impl State {
         let mut result = self.decide(&mut turn, command);
         result.first_leaf_index = first_leaf_index;
         result.epoch = self.epoch();
-        put_into_words(&mut result, self.format_version());
+        expand_refusal_reasons(&mut result, self.format_version());
         let ApplyContext { leaves, events, .. } = turn;
         self.audit.remember_root();
         let position = self.position();
@@ -286,10 +287,11 @@ impl State {
     /// Checks what every command needs, then decides, then remembers.
     fn decide(&mut self, context: &mut ApplyContext<'_>, command: &Command) -> CommandResult {
         let Some(body) = &command.body else {
-            return Refused::invalid("the command has no body").into_command_result();
+            return CommandRefusal::invalid("the command has no body").into_command_result();
         };
         if command.version != COMMAND_VERSION {
-            return Refused::invalid("the command's version is unknown").into_command_result();
+            return CommandRefusal::invalid("the command's version is unknown")
+                .into_command_result();
         }
         if self.cluster.is_none() && !matches!(body, Body::InitializeCluster(_)) {
             return refusals::not_initialized_refusal().into_command_result();
@@ -302,7 +304,7 @@ impl State {
         let decided = remembered.and_then(|key| {
             context.approval = self.find_approval(context, body)?;
             self.check_actor(context, body)?;
-            self.check_policy_was_asked(context, body)?;
+            self.check_policy_was_evaluated(context, body)?;
             Ok(key)
         });
         let (key, decided) = match decided {
@@ -318,12 +320,12 @@ impl State {
             refused.into_command_result()
         });
         if let Some(approval) = context.approval {
-            self.note_approval_used(approval, &result, context.now);
+            self.record_approval_used(approval, &result, context.now);
         }
         if let Some((key, request)) = key
             && is_final(&result, self.format_version())
         {
-            let stored = refusals::as_stored(&result, self.format_version());
+            let stored = refusals::to_stored_result(&result, self.format_version());
             self.idempotency
                 .remember(key, request, &stored, context.now);
         }
@@ -342,7 +344,9 @@ impl State {
             return Ok(IdempotencyLookup::Key(None));
         }
         let Ok(key) = idempotency::IdempotencyKey::try_from(&*command.idempotency_key) else {
-            return Err(Refused::invalid("the idempotency key must have 16 bytes"));
+            return Err(CommandRefusal::invalid(
+                "the idempotency key must have 16 bytes",
+            ));
         };
         let mut hasher = Sha256::new();
         hasher.update(context.request_sha256);
@@ -457,7 +461,7 @@ impl State {
 
     /// Entries marked `admin` that have not expired at `now`.
     pub fn entries_marked_admin(&self, now: Timestamp) -> impl Iterator<Item = &RegistrationEntry> {
-        let marked = self.entries.marked();
+        let marked = self.entries.admin_or_downstream();
         marked.filter(move |entry| entry.admin && entry.is_live(now))
     }
 

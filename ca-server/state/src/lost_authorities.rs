@@ -12,15 +12,15 @@ use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Rebirth};
 
 use super::State;
-use super::agents::RESUME_SILENCE_MAX;
+use super::agents::RESUME_OFFLINE_MAX;
 use super::apply_context::ApplyContext;
 use super::authorities::{check_new_authority, is_in_bundle};
 use super::bundles::check_bundle_authority;
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Authorities that are taken in at once. A bundle has a few of each kind.
-const ADOPTED_MAX: usize = 64;
+const ADOPTED_AUTHORITIES_MAX: usize = 64;
 
 /// What everybody may know of an authority.
 fn public_part(authority: &Authority) -> Authority {
@@ -49,7 +49,7 @@ impl State {
             self.is_epoch_recent(context.now) && self.has_lost_bundle(body.bundle_sequence);
         let lost = self.lost_authorities(&body.authorities, context.now);
         if !is_reborn || lost.is_empty() {
-            return Err(Refused::no_authority_missing());
+            return Err(CommandRefusal::no_authority_missing());
         }
         for authority in lost {
             let id = authority.id.clone();
@@ -67,7 +67,7 @@ impl State {
     pub fn is_epoch_recent(&self, now: Timestamp) -> bool {
         self.epochs.rebirth.as_ref().is_some_and(|rebirth| {
             let began_at = Timestamp::from_unix_millis(rebirth.began_at_ms);
-            now.since(began_at) <= RESUME_SILENCE_MAX
+            now.since(began_at) <= RESUME_OFFLINE_MAX
         })
     }
 
@@ -95,7 +95,7 @@ impl State {
     /// Those of `named`, as they would stand here, that are missing and still verify something.
     #[must_use]
     pub fn lost_authorities(&self, named: &[Authority], now: Timestamp) -> Vec<Authority> {
-        let named = named.iter().take(ADOPTED_MAX);
+        let named = named.iter().take(ADOPTED_AUTHORITIES_MAX);
         let lost = named
             .filter(|one| one.not_after_ms > now.unix_millis() && self.may_readmit_authority(one));
         let as_old = |one: &Authority| Authority {

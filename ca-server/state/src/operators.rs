@@ -18,13 +18,13 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, PutOperator, SetOperator
 use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Operators that are remembered.
 pub const OPERATORS_MAX: usize = 100_000;
 
 /// After this time without a sign-in an operator is forgotten, unless suspended.
-const REMEMBERED_FOR: Duration = Duration::from_hours(90 * 24);
+const INACTIVE_OPERATOR_RETENTION: Duration = Duration::from_hours(90 * 24);
 
 pub(super) type Operators = BTreeMap<OperatorId, Operator>;
 
@@ -57,46 +57,46 @@ impl State {
     pub(super) fn check_sign_in(&self, body: &PutOperator, now: Timestamp) -> Decision<Operator> {
         self.check_governance_enabled()?;
         let wire = body.operator.as_ref();
-        let wire = wire.ok_or_else(|| Refused::invalid("the command has no operator"))?;
+        let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no operator"))?;
         let operator =
-            Operator::try_from(wire).map_err(|error| Refused::invalid(error.explain()))?;
+            Operator::try_from(wire).map_err(|error| CommandRefusal::invalid(error.explain()))?;
         let operator = Operator {
             suspended: false,
             ..operator
         };
         let old = self.operators.get(&operator.id);
         if old.is_some_and(|old| old.suspended) {
-            return Err(Refused::operator_suspended());
+            return Err(CommandRefusal::operator_suspended());
         }
-        if let Some(until) = self.detection.withheld_until(&operator.id, now) {
-            return Err(Refused::operator_withheld(until));
+        if let Some(until) = self.detection.locked_out_until(&operator.id, now) {
+            return Err(CommandRefusal::operator_withheld(until));
         }
         let checked = operator.validate();
-        checked.map_err(|error| Refused::invalid(error.to_string()))?;
+        checked.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         if operator.signed_in_at > now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX)
             || operator.session_until <= now
         {
-            return Err(Refused::invalid("the session is not one of now"));
+            return Err(CommandRefusal::invalid("the session is not one of now"));
         }
         self.check_renewal(&operator)?;
         self.check_api_key_use(&operator, now)?;
         let id = SpiffeId::operator_id(self.require_trust_domain()?, &operator.id);
         // An entry from before that path was set aside.
         if self.entries.with_spiffe_id(&id).next().is_some() {
-            return Err(Refused::entry_has_operator_id(id));
+            return Err(CommandRefusal::entry_has_operator_id(id));
         }
         let shown = operator_selectors(&id, &operator);
         if self.grants.held_by(&shown, now).next().is_none() {
-            return Err(Refused::no_grant_matches());
+            return Err(CommandRefusal::no_grant_matches());
         }
         if let (None, Some(person)) = (old, operator.person_selector()) {
             let is_known = |one: &Operator| one.selectors.contains(person);
             if self.operators.values().any(is_known) {
-                return Err(Refused::person_is_operator());
+                return Err(CommandRefusal::person_is_operator());
             }
         }
         if old.is_none() && self.operators.len() >= OPERATORS_MAX {
-            return Err(Refused::operators_full(OPERATORS_MAX));
+            return Err(CommandRefusal::operators_full(OPERATORS_MAX));
         }
         Ok(operator)
     }
@@ -108,9 +108,9 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_governance_enabled()?;
         let id = body.id.parse::<OperatorId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let Some(operator) = self.operators.get_mut(&id) else {
-            return Err(Refused::no_operator(id));
+            return Err(CommandRefusal::no_operator(id));
         };
         operator.suspended = body.suspended;
         if body.suspended {
@@ -118,7 +118,7 @@ impl State {
             operator.session_until = operator.session_until.min(context.now);
             self.void_requests_of(&id, context.now);
         } else {
-            self.detection.end_withholding(&id);
+            self.detection.end_lockout(&id);
         }
         let subject = operator_leaf_subject(&body.id);
         self.append_leaf(
@@ -146,7 +146,11 @@ impl State {
     /// Forgets operators who have not signed in for long. Who comes back is as new.
     pub(super) fn prune_operators(&mut self, now: Timestamp) {
         self.operators.retain(|_, operator| {
-            operator.suspended || now < operator.session_until.saturating_add(REMEMBERED_FOR)
+            operator.suspended
+                || now
+                    < operator
+                        .session_until
+                        .saturating_add(INACTIVE_OPERATOR_RETENTION)
         });
     }
 }

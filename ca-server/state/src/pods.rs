@@ -17,14 +17,14 @@ use mintmark_proto::mintmark::state::v1::Authority;
 
 use super::State;
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Selectors of a node that one intent may have.
 const NODE_SELECTORS_MAX: usize = 256;
 
 /// So long before an authority signs, it is in the trust bundle: Kubernetes takes up to a minute and a half to write a new
 /// one into the files of pods.
-const POD_BUNDLE_NOTICE: Duration = Duration::from_secs(180);
+const POD_BUNDLE_LEAD_TIME: Duration = Duration::from_secs(180);
 
 /// What Kubernetes says about a pod and the node that it runs on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,16 +77,16 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let agent = self.parse_agent_id(&intent.requesting_agent)?;
         if subject.node_selectors.len() > NODE_SELECTORS_MAX {
-            return Err(Refused::too_many_selectors(NODE_SELECTORS_MAX));
+            return Err(CommandRefusal::too_many_selectors(NODE_SELECTORS_MAX));
         }
         let selectors = subject.node_selectors.iter();
         let selectors = selectors.map(|text| text.parse::<Selector>());
         let selectors = selectors.collect::<Result<Selectors, _>>();
-        let selectors = selectors.map_err(|error| Refused::invalid(error.to_string()))?;
+        let selectors = selectors.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let entry = self.entry_at_revision(&subject.entry_id, subject.entry_revision, now)?;
         if !self.is_entry_of_pod_node(&agent, &selectors, entry, now) {
             let detail = format!("entry {} is not under the node of {agent}", entry.id);
-            return Err(Refused::new(Refusal::NotAuthorized, detail));
+            return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
         self.check_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
@@ -94,13 +94,13 @@ impl State {
     }
 
     /// From when on `next` may sign in the place of the active authority, as far as the files of pods are concerned.
-    pub(super) fn pods_trust_from(&self, next: &Authority) -> Option<Timestamp> {
+    pub(super) fn trusted_by_pods_from(&self, next: &Authority) -> Option<Timestamp> {
         let active = self.authorities.active(next.kind())?;
         if active.tainted || active.last_pod_svid_not_after_ms == 0 {
             return None;
         }
         let published = Timestamp::from_unix_millis(next.published_at_ms);
-        Some(published.saturating_add(POD_BUNDLE_NOTICE))
+        Some(published.saturating_add(POD_BUNDLE_LEAD_TIME))
     }
 
     fn is_entry_of_pod_node(

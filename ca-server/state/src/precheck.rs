@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult};
 
 use super::State;
 use super::join_tokens::join_token_hash;
-use super::refusals::put_into_words;
+use super::refusals::expand_refusal_reasons;
 
 impl State {
     /// What `apply()` would say now to a command that anybody can cause. Others are not looked at:
@@ -45,7 +45,7 @@ impl State {
             Ok(()) => CommandResult::default(),
             Err(refused) => refused.into_command_result(),
         };
-        put_into_words(&mut result, self.format_version());
+        expand_refusal_reasons(&mut result, self.format_version());
         result
     }
 

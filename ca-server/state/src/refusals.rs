@@ -14,7 +14,7 @@ use super::format::FORMAT_WITHDRAWALS;
 
 /// A decision not to do what was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refused {
+pub(super) struct CommandRefusal {
     pub(super) refusal: Refusal,
     /// Its sentence, for the state.
     pub(super) reason: Option<Reason>,
@@ -25,14 +25,14 @@ pub(super) struct Refused {
 }
 
 /// Outcome of a decision.
-pub(super) type Decision<T> = Result<T, Refused>;
+pub(super) type Decision<T> = Result<T, CommandRefusal>;
 
-/// Makes a constructor of [`Refused`] for each line: its number in the state, its code, its name with what it is about,
+/// Makes a constructor of [`CommandRefusal`] for each line: its number in the state, its code, its name with what it is about,
 /// and its sentence.
 macro_rules! refusals {
     ($($number:literal $refusal:ident $name:ident($($field:ident),*)
         $frozen:literal $(, $argument:expr)* $(=> $shown:literal)?;)*) => {
-        impl Refused {
+        impl CommandRefusal {
             $(pub(super) fn $name($($field: impl ToString),*) -> Self {
                 Self {
                     reason: Some(Reason {
@@ -334,7 +334,7 @@ fn duration(seconds: &str) -> DurationText {
     DurationText(Duration::from_secs(seconds.parse().unwrap_or_default()))
 }
 
-impl Refused {
+impl CommandRefusal {
     /// A refusal whose text is never stored, because nobody gets it as the answer to a repeated command: it is about an
     /// intent, or the repeated command is judged again.
     pub(super) fn new(refusal: Refusal, detail: impl Into<String>) -> Self {
@@ -353,7 +353,7 @@ impl Refused {
     }
 
     /// The refusal of an item, as that of its command.
-    pub(super) fn of_item(item: ItemResult) -> Self {
+    pub(super) fn from_item_result(item: ItemResult) -> Self {
         Self {
             reason: item.reason.clone(),
             ..Self::new(item.refusal(), item.detail)
@@ -388,16 +388,16 @@ impl Refused {
     }
 }
 
-pub(super) fn not_initialized_refusal() -> Refused {
-    Refused::new(Refusal::NotInitialized, "the cluster is not initialised")
+pub(super) fn not_initialized_refusal() -> CommandRefusal {
+    CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialised")
 }
 
 /// What the state keeps of a result. From format 5 on, an item that is wrong by itself keeps its code only: the API refuses
 /// such items before they get here.
-pub(super) fn as_stored(result: &CommandResult, format: u32) -> CommandResult {
+pub(super) fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
     let mut stored = result.clone();
     if format < FORMAT_WITHDRAWALS {
-        put_into_words(&mut stored, format);
+        expand_refusal_reasons(&mut stored, format);
     } else {
         stored.items.iter_mut().for_each(|item| item.detail.clear());
     }
@@ -405,7 +405,7 @@ pub(super) fn as_stored(result: &CommandResult, format: u32) -> CommandResult {
 }
 
 /// Puts sentences in the places of reasons.
-pub(super) fn put_into_words(result: &mut CommandResult, format: u32) {
+pub(super) fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
     let say = |refusal: Refusal, reason: Option<Reason>, detail: &mut String| {
         if let Some(reason) = reason {
             *detail = sentence(&reason, format).unwrap_or_default();
@@ -422,9 +422,9 @@ pub(super) fn put_into_words(result: &mut CommandResult, format: u32) {
 
 /// The sentence that says which format something needs.
 #[must_use]
-pub fn newer_format_needed(present: u32, least: u32) -> String {
-    let mut result = Refused::needs_format(present, least).into_command_result();
-    put_into_words(&mut result, present);
+pub fn newer_format_needed_message(present: u32, least: u32) -> String {
+    let mut result = CommandRefusal::needs_format(present, least).into_command_result();
+    expand_refusal_reasons(&mut result, present);
     result.detail
 }
 

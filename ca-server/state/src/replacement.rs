@@ -18,7 +18,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::authorities::{authority_kind_name, is_pending_or_in_bundle};
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 use super::rotation::ROTATED_KINDS;
 
 impl State {
@@ -32,12 +32,12 @@ impl State {
         kinds.sort_unstable();
         kinds.dedup();
         if kinds.is_empty() || kinds.iter().any(|kind| !ROTATED_KINDS.contains(kind)) {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "there are no authorities of this kind to replace",
             ));
         }
         if let Some(running) = self.running_replacement() {
-            return Err(Refused::replacement_runs(
+            return Err(CommandRefusal::replacement_runs(
                 replaced_kind_names(running).replace(" and ", ","),
             ));
         }
@@ -60,7 +60,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
         let Some(mut replacement) = self.running_replacement().cloned() else {
-            return Err(Refused::no_replacement());
+            return Err(CommandRefusal::no_replacement());
         };
         match body.order() {
             Order::Pause => replacement.paused = true,
@@ -69,7 +69,7 @@ impl State {
                 replacement.aborted = true;
                 replacement.ended_at_ms = context.now.unix_millis().max(1);
             }
-            Order::Unspecified => return Err(Refused::invalid("the order is missing")),
+            Order::Unspecified => return Err(CommandRefusal::invalid("the order is missing")),
         }
         let leaf = replacement_leaf(context, control_action(body.order()), &replacement);
         self.replacement = Some(replacement);

@@ -18,10 +18,10 @@ use super::authorities::is_pending_or_in_bundle;
 use super::rotation::{revocable_from, tainted_svid_replacement_period};
 
 /// How long a phase takes when everybody is there. Whoever needs longer is probably absent.
-const PROMPT: Duration = Duration::from_secs(10);
+const EXPECTED_PHASE_DURATION: Duration = Duration::from_secs(10);
 
 /// Names of parties in a report.
-const WAITING_MAX: usize = 100;
+const AWAITED_NAMES_MAX: usize = 100;
 
 /// What is being done for a kind of authorities.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl State {
             replaced: scene.older.iter().map(|one| one.id.clone()).collect(),
             agents,
             agents_done: agents.saturating_sub(silent),
-            waiting_for: names.take(WAITING_MAX).collect(),
+            waiting_for: names.take(AWAITED_NAMES_MAX).collect(),
             expected_by,
         }
     }
@@ -155,8 +155,8 @@ impl State {
     ) -> Timestamp {
         let published = scene.successor.map_or(0, |one| one.published_at_ms);
         let waited = now.since(Timestamp::from_unix_millis(published));
-        if published == 0 || waited <= PROMPT {
-            return now.saturating_add(PROMPT / 2);
+        if published == 0 || waited <= EXPECTED_PHASE_DURATION {
+            return now.saturating_add(EXPECTED_PHASE_DURATION / 2);
         }
         let forced = self.activation_forced_from(scene.kind).unwrap_or(now);
         if waiting.iter().any(|party| party.until.is_none()) {
@@ -185,7 +185,8 @@ impl State {
         }
         if scene.older.iter().any(|one| !one.tainted) {
             // It is about to be.
-            let takes = tainted_svid_replacement_period(self).saturating_add(PROMPT / 2);
+            let takes =
+                tainted_svid_replacement_period(self).saturating_add(EXPECTED_PHASE_DURATION / 2);
             return now.saturating_add(takes).min(last_svid);
         }
         let begins = scene.older.iter().map(|one| revocable_from(one)).max();
@@ -199,7 +200,9 @@ impl State {
     fn withdrawal_takes(&self, replacement: &Replacement, kind: AuthorityKind) -> Duration {
         match kind {
             _ if replacement.keep_old => Duration::ZERO,
-            AuthorityKind::X509 => tainted_svid_replacement_period(self).saturating_add(PROMPT / 2),
+            AuthorityKind::X509 => {
+                tainted_svid_replacement_period(self).saturating_add(EXPECTED_PHASE_DURATION / 2)
+            }
             _ => Duration::from_secs(self.settings().map_or(0, |now| now.jwt_svid_ttl_seconds)),
         }
     }

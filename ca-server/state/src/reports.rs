@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordReport};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// The longest name of a kind of report.
 const KIND_MAX: usize = 32;
@@ -25,7 +25,7 @@ impl State {
         let is_in_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if body.kind.is_empty() || body.kind.len() > KIND_MAX || !body.kind.chars().all(is_in_name)
         {
-            return Err(Refused::invalid("kind must be a word such as soc2"));
+            return Err(CommandRefusal::invalid("kind must be a word such as soc2"));
         }
         let leaf = leaf_with_subject(context, "report.create", report_leaf_subject(body));
         self.append_leaf(context, leaf);

@@ -24,14 +24,14 @@ use super::apply_context::ApplyContext;
 use super::authorization::ENTRY_DEPTH_MAX;
 use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::operators::operator_selectors;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// How long an entry may last that somebody only tries something with.
 pub const TRIAL_ENTRY_TTL_MAX: Duration = Duration::from_hours(24);
 
 /// Once there are this many entries, only roles for the whole trust domain can create more: all servers hold them
 /// in memory.
-pub const SHARED_ENTRIES_MAX: usize = 500_000;
+pub const ENTRIES_MAX_FOR_SCOPED_ROLES: usize = 500_000;
 
 impl State {
     /// The roles that the holder of an SVID with this ID has at `now`: none for an operator who is suspended or whose
@@ -46,7 +46,7 @@ impl State {
         {
             return ScopedRoles::default();
         }
-        self.standing_powers(id, now)
+        self.roles_ignoring_session(id, now)
     }
 
     /// The same for an SVID that is for the key with this hash. One of an earlier session gives an operator nothing.
@@ -65,13 +65,13 @@ impl State {
     }
 
     /// The same, even if the operator is not signed in now: work that is under way continues.
-    pub(super) fn standing_powers(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
+    pub(super) fn roles_ignoring_session(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
         if self.grants.enabled_at.is_none() || id.is_reserved() {
             return ScopedRoles::default();
         }
         let shown: Selectors = match id.operator() {
             None => spiffe_id_selector(id).into_iter().collect(),
-            Some(operator) if self.detection.withheld_until(&operator, now).is_some() => {
+            Some(operator) if self.detection.locked_out_until(&operator, now).is_some() => {
                 return ScopedRoles::default();
             }
             Some(operator) => match self.operators.get(&operator) {
@@ -139,21 +139,26 @@ impl State {
             Body::OpenRequest(_) | Body::DenyAction(_) | Body::WithdrawAuthenticator(_) => {
                 (Permission::Read, true)
             }
-            _ => return Err(Refused::new(Refusal::OutOfRole, "no role allows this")),
+            _ => {
+                return Err(CommandRefusal::new(
+                    Refusal::OutOfRole,
+                    "no role allows this",
+                ));
+            }
         };
         let reach = roles.scopes_for(act);
         if reach.is_everywhere() || (anywhere && !reach.is_nowhere()) {
             return Ok(());
         }
         let detail = "the caller has no role that allows this";
-        Err(Refused::new(Refusal::OutOfRole, detail))
+        Err(CommandRefusal::new(Refusal::OutOfRole, detail))
     }
 
     /// Refuses an identity that only operators have, except to entries from before it was set aside.
     pub(super) fn check_not_operator_id(&self, id: &SpiffeId) -> Decision<()> {
         match self.is_reserved_for_operators(id) {
             false => Ok(()),
-            true => Err(Refused::reserved_for_operators(id)),
+            true => Err(CommandRefusal::reserved_for_operators(id)),
         }
     }
 
@@ -189,20 +194,22 @@ impl State {
         let allows = |entry| self.allows_entry(&reach, entry);
         if !allows(entry) || current.is_some_and(|current| !allows(current)) {
             return Err(match is_trial {
-                true => Refused::trial_outside_scope(&entry.spiffe_id, &entry.parent_id),
-                false => Refused::outside_scope(&entry.spiffe_id, &entry.parent_id),
+                true => CommandRefusal::trial_outside_scope(&entry.spiffe_id, &entry.parent_id),
+                false => CommandRefusal::outside_scope(&entry.spiffe_id, &entry.parent_id),
             });
         }
-        if current.is_none() && self.entries.len() >= SHARED_ENTRIES_MAX {
-            return Err(Refused::only_admin_adds_entries(SHARED_ENTRIES_MAX));
+        if current.is_none() && self.entries.len() >= ENTRIES_MAX_FOR_SCOPED_ROLES {
+            return Err(CommandRefusal::only_admin_adds_entries(
+                ENTRIES_MAX_FOR_SCOPED_ROLES,
+            ));
         }
         if let Some(current) = current {
-            self.check_no_foreign_secret(&context.roles, &current.id)?;
+            self.check_no_out_of_scope_secret(&context.roles, &current.id)?;
         }
         let none = Vec::new();
         let names = current.map_or(&none, |current| &current.dns_names);
         if entry.dns_names.iter().any(|name| !names.contains(name)) {
-            return Err(Refused::dns_names());
+            return Err(CommandRefusal::dns_names());
         }
         for one in [Some(entry), current].into_iter().flatten() {
             self.check_harmless(context, one)?;
@@ -233,7 +240,10 @@ impl State {
         }
         let reach = context.roles.scopes_for(Permission::Unregister);
         if !self.allows_entry(&reach, entry) {
-            return Err(Refused::outside_scope(&entry.spiffe_id, &entry.parent_id));
+            return Err(CommandRefusal::outside_scope(
+                &entry.spiffe_id,
+                &entry.parent_id,
+            ));
         }
         self.check_harmless(context, entry)
     }
@@ -245,16 +255,19 @@ impl State {
         }
         let reach = roles.scopes_for(Permission::Register);
         let Ok(id) = SpiffeId::parse(alias) else {
-            return Err(Refused::token_without_alias());
+            return Err(CommandRefusal::token_without_alias());
         };
         if id.is_reserved() || !reach.contains_id(&id) {
-            return Err(Refused::alias_outside_scope(id));
+            return Err(CommandRefusal::alias_outside_scope(id));
         }
-        if self.ways_to_power().contains(&id) {
-            return Err(Refused::leads_to_power(id));
+        if self.privileged_ids_and_ancestors().contains(&id) {
+            return Err(CommandRefusal::leads_to_power(id));
         }
-        match self.ids_above_foreign_secrets(roles).contains(&id) {
-            true => Err(Refused::leads_to_secret(id)),
+        match self
+            .ancestors_with_out_of_scope_secrets(roles)
+            .contains(&id)
+        {
+            true => Err(CommandRefusal::leads_to_secret(id)),
             false => Ok(()),
         }
     }
@@ -267,7 +280,7 @@ impl State {
         let id = SpiffeId::parse(created_by);
         id.map_or_else(
             |_| ScopedRoles::default(),
-            |id| self.standing_powers(&id, now),
+            |id| self.roles_ignoring_session(&id, now),
         )
     }
 
@@ -277,16 +290,16 @@ impl State {
         entry: &RegistrationEntry,
     ) -> Decision<()> {
         if entry.admin || entry.downstream {
-            return Err(Refused::marked_entry());
+            return Err(CommandRefusal::marked_entry());
         }
         if self.is_way_to_power(context, &entry.spiffe_id) {
-            return Err(Refused::leads_to_power(&entry.spiffe_id));
+            return Err(CommandRefusal::leads_to_power(&entry.spiffe_id));
         }
         let ways = context
             .secret_granting_ids
-            .get_or_init(|| self.ids_above_foreign_secrets(&context.roles));
+            .get_or_init(|| self.ancestors_with_out_of_scope_secrets(&context.roles));
         match ways.contains(&entry.spiffe_id) {
-            true => Err(Refused::leads_to_secret(&entry.spiffe_id)),
+            true => Err(CommandRefusal::leads_to_secret(&entry.spiffe_id)),
             false => Ok(()),
         }
     }
@@ -302,7 +315,7 @@ impl State {
                 let detail = format!(
                     "{id} leads to an identity with a role or a mark, so its SVIDs are minted on a server only"
                 );
-                Err(Refused::new(Refusal::OutOfRole, detail))
+                Err(CommandRefusal::new(Refusal::OutOfRole, detail))
             }
             false => Ok(()),
         }
@@ -312,21 +325,24 @@ impl State {
         // What passes this check never becomes such a way, so the answer holds for the whole command.
         let ways = context
             .role_granting_ids
-            .get_or_init(|| self.ways_to_power());
+            .get_or_init(|| self.privileged_ids_and_ancestors());
         ways.contains(id)
     }
 
     /// The identities with a mark or a role, and those that they stand under: whoever has one of these serves what is
     /// below it, and could give the power to itself.
     #[must_use]
-    pub fn ways_to_power(&self) -> BTreeSet<SpiffeId> {
-        let marked = self.entries.marked().map(|entry| entry.spiffe_id.clone());
+    pub fn privileged_ids_and_ancestors(&self) -> BTreeSet<SpiffeId> {
+        let marked = self
+            .entries
+            .admin_or_downstream()
+            .map(|entry| entry.spiffe_id.clone());
         let granted = self.grants.iter().flat_map(Grant::named_ids);
-        self.with_ids_above(marked.chain(granted).collect())
+        self.with_ancestors(marked.chain(granted).collect())
     }
 
     /// These identities, and all that they stand under.
-    pub(super) fn with_ids_above(&self, mut ways: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
+    pub(super) fn with_ancestors(&self, mut ways: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
         let mut level: Vec<SpiffeId> = ways.iter().cloned().collect();
         for _ in 0..ENTRY_DEPTH_MAX {
             let entries = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::rotation::{
-    DueAuthorityStep, SuccessorStatus, activation_forced_at, authority_due,
+    DueAuthorityStep, SuccessorStatus, activation_forced_at, due_authority_step,
 };
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
 
 use crate::authority_life::authority_validity;
 use crate::data_key::{DataKeyStep, next_data_key_step};
-use crate::jwt_keys::has_other_jwt_key;
+use crate::jwt_keys::has_outdated_jwt_key_type;
 use crate::{State, missing_acknowledgements};
 
 /// The kinds that are kept going.
@@ -34,7 +34,7 @@ pub const TAINTED_SVID_REPLACEMENT_MIN: Duration = Duration::from_secs(10);
 const REPLACED_PER_SECOND: u64 = 400;
 
 /// Between the last replacement that is due and the revocation: workloads take over what they were sent.
-const TAKEOVER: Duration = Duration::from_secs(5);
+const REVOCATION_GRACE: Duration = Duration::from_secs(5);
 
 /// A step of an authority's rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,7 +138,7 @@ fn plan_kind(
         let is_known = state.may_authority_key_be_exposed(authority);
         authority.hybrid != hybrid
             || is_known
-            || has_other_jwt_key(settings, authority)
+            || has_outdated_jwt_key_type(settings, authority)
             || state.should_replace_authority(authority)
     };
     let active = state.active_authority(kind);
@@ -171,7 +171,7 @@ fn plan_kind(
             cold_start: false,
         }),
         None => {
-            let due = authority_due(active.map(authority_validity), None, now);
+            let due = due_authority_step(active.map(authority_validity), None, now);
             matches!(due, DueAuthorityStep::Prepare).then_some(RotationStep::Prepare {
                 kind,
                 cold_start: false,
@@ -234,7 +234,7 @@ pub fn revocable_from(authority: &Authority) -> Timestamp {
         Duration::from_secs(authority.taint_spread_seconds).max(TAINTED_SVID_REPLACEMENT_MIN);
     Timestamp::from_unix_millis(authority.tainted_at_ms)
         .saturating_add(spread)
-        .saturating_add(TAKEOVER)
+        .saturating_add(REVOCATION_GRACE)
 }
 
 fn plan_prepared(
@@ -282,11 +282,14 @@ fn plan_published(
         });
     }
     // Services outside have to see the next key first.
-    if state.jwt_key_notice_end(next).is_some_and(|end| now < end) {
+    if state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
         return None;
     }
     // So have pods whose files Kubernetes writes.
-    if state.pods_trust_from(next).is_some_and(|end| now < end) {
+    if state
+        .trusted_by_pods_from(next)
+        .is_some_and(|end| now < end)
+    {
         return None;
     }
     let missing = missing_acknowledgements(state, &next.id, now);
@@ -310,7 +313,7 @@ fn plan_published(
         validity: authority_validity(next),
         acknowledged,
     };
-    match authority_due(active.map(authority_validity), Some(successor), now) {
+    match due_authority_step(active.map(authority_validity), Some(successor), now) {
         DueAuthorityStep::Activate { forced: false } => Some(RotationStep::Activate {
             id,
             ground: Ground::Acknowledged,

@@ -29,7 +29,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::format::FORMAT_WITHDRAWALS;
 use super::multimap::SortedMultimap;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Secrets of one cluster. With the largest values they take 16 MiB.
 pub const SECRETS_MAX: usize = 1_000;
@@ -106,15 +106,15 @@ impl State {
             version: 1,
             changed_at: context.now,
             entry_ids: BTreeSet::new(),
-            ..asked.map_err(|error| Refused::invalid(error.explain()))?
+            ..asked.map_err(|error| CommandRefusal::invalid(error.explain()))?
         };
         check_secret(&secret)?;
         check_secret_right(&context.roles, Permission::Register, &secret)?;
         if self.secrets.by_name.contains_key(&secret.name) {
-            return Err(Refused::secret_exists(&secret.name));
+            return Err(CommandRefusal::secret_exists(&secret.name));
         }
         if self.secrets.by_name.len() >= SECRETS_MAX {
-            return Err(Refused::secrets_full(SECRETS_MAX));
+            return Err(CommandRefusal::secrets_full(SECRETS_MAX));
         }
         let value = body.value.clone().unwrap_or_default();
         self.check_secret_value(&secret, &value)?;
@@ -194,13 +194,13 @@ impl State {
         };
         let secret = self.managed_secret(context, permission, &body.name)?;
         let id = EntryId::parse(&*body.entry_id);
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let mut secret = secret.clone();
         if body.allow {
             self.check_may_have_secret(context, &secret, &id)?;
             secret.entry_ids.insert(id.clone());
         } else if !secret.entry_ids.remove(&id) {
-            return Err(Refused::secret_not_allowed(&secret.name, &id));
+            return Err(CommandRefusal::secret_not_allowed(&secret.name, &id));
         }
         let name = secret.name.clone();
         self.secrets.put(secret);
@@ -219,16 +219,19 @@ impl State {
             .entries
             .get(id)
             .filter(|entry| context.can_see(entry) && entry.is_live(context.now));
-        let entry = entry.ok_or_else(|| Refused::no_entry(id))?;
+        let entry = entry.ok_or_else(|| CommandRefusal::no_entry(id))?;
         let reach = context.roles.scopes_for(Permission::Register);
         if !self.allows_entry(&reach, entry) {
-            return Err(Refused::outside_scope(&entry.spiffe_id, &entry.parent_id));
+            return Err(CommandRefusal::outside_scope(
+                &entry.spiffe_id,
+                &entry.parent_id,
+            ));
         }
         if entry.parent_id.is_server() || entry.parent_id.token_issuer().is_some() {
-            return Err(Refused::entry_without_agent(id));
+            return Err(CommandRefusal::entry_without_agent(id));
         }
         if secret.entry_ids.len() >= SECRET_ENTRIES_MAX && !secret.entry_ids.contains(id) {
-            return Err(Refused::secret_entries_full(
+            return Err(CommandRefusal::secret_entries_full(
                 &secret.name,
                 SECRET_ENTRIES_MAX,
             ));
@@ -237,7 +240,7 @@ impl State {
     }
 
     /// An entry is gone. One that gets its id later has none of its secrets.
-    pub(super) fn withdraw_secrets(&mut self, context: &mut ApplyContext<'_>, id: &EntryId) {
+    pub(super) fn revoke_secret_access(&mut self, context: &mut ApplyContext<'_>, id: &EntryId) {
         let secrets: Vec<_> = self.secrets.of_entry(id).cloned().collect();
         for mut secret in secrets {
             secret.entry_ids.remove(id);
@@ -291,9 +294,9 @@ impl State {
     ) -> Decision<Option<&RegistrationEntry>> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let name = SecretName::parse(&body.name);
-        let name = name.map_err(|error| Refused::invalid(error.to_string()))?;
+        let name = name.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let secret = self.secret(&name);
-        let secret = secret.ok_or_else(|| Refused::no_secret(&name))?;
+        let secret = secret.ok_or_else(|| CommandRefusal::no_secret(&name))?;
         let entry = match actor.kind() {
             ActorKind::Local if body.entry_id.is_empty() => None,
             ActorKind::Agent => {
@@ -301,17 +304,18 @@ impl State {
                 let agent = self.parse_agent_id(&actor.spiffe_id)?;
                 self.active_agent(&agent)?;
                 let id = EntryId::parse(&*body.entry_id);
-                let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+                let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
                 let entry = self.entry_with_secret(secret, &agent, &id, now);
-                let entry = entry.ok_or_else(|| Refused::secret_not_for_entry(&name, &id))?;
+                let entry =
+                    entry.ok_or_else(|| CommandRefusal::secret_not_for_entry(&name, &id))?;
                 self.check_quorum_for_entry(now, &id)?;
                 Some(entry)
             }
-            _ => return Err(Refused::secret_not_for_caller()),
+            _ => return Err(CommandRefusal::secret_not_for_caller()),
         };
         if secret.version != body.version {
             let detail = format!("secret {name} has version {}", secret.version);
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         Ok(entry)
     }
@@ -337,11 +341,11 @@ impl State {
         name: &str,
     ) -> Decision<&WorkloadSecret> {
         let parsed = SecretName::parse(name);
-        let parsed = parsed.map_err(|error| Refused::invalid(error.to_string()))?;
+        let parsed = parsed.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let seen = context.roles.scopes_for(Permission::Read);
         let secret = self.secret(&parsed);
         let secret = secret.filter(|secret| seen.contains_scope(&secret.scope));
-        let secret = secret.ok_or_else(|| Refused::no_secret(&parsed))?;
+        let secret = secret.ok_or_else(|| CommandRefusal::no_secret(&parsed))?;
         check_secret_right(&context.roles, permission, secret)?;
         Ok(secret)
     }
@@ -350,14 +354,14 @@ impl State {
     fn check_secret_value(&self, secret: &WorkloadSecret, value: &VaultRecord) -> Decision<()> {
         if value.name != secret_vault_record_name(&secret.name, secret.version) {
             let detail = format!("the next version of {} is {}", secret.name, secret.version);
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         self.check_vault_record(value)
     }
 
     /// Refuses to change an entry that has a secret which these roles do not reach: whoever chooses the selectors could
     /// choose a process of his own.
-    pub(super) fn check_no_foreign_secret(
+    pub(super) fn check_no_out_of_scope_secret(
         &self,
         roles: &ScopedRoles,
         id: &EntryId,
@@ -365,20 +369,23 @@ impl State {
         let reach = roles.scopes_for(Permission::Register);
         let mut secrets = self.secrets.of_entry(id);
         match secrets.find(|secret| !reach.contains_scope(&secret.scope)) {
-            Some(secret) => Err(Refused::entry_with_foreign_secret(id, &secret.name)),
+            Some(secret) => Err(CommandRefusal::entry_with_foreign_secret(id, &secret.name)),
             None => Ok(()),
         }
     }
 
     /// The identities above entries with a secret that these roles do not reach. Whoever has one of them serves the workloads
     /// below it, and could take their secrets.
-    pub(super) fn ids_above_foreign_secrets(&self, roles: &ScopedRoles) -> BTreeSet<SpiffeId> {
+    pub(super) fn ancestors_with_out_of_scope_secrets(
+        &self,
+        roles: &ScopedRoles,
+    ) -> BTreeSet<SpiffeId> {
         let reach = roles.scopes_for(Permission::Register);
         let secrets = self.secrets.by_name.values();
         let foreign = secrets.filter(|secret| !reach.contains_scope(&secret.scope));
         let entries = foreign.flat_map(|secret| &secret.entry_ids);
         let parents = entries.filter_map(|id| Some(self.entries.get(id)?.parent_id.clone()));
-        self.with_ids_above(parents.filter(|id| !id.is_reserved()).collect())
+        self.with_ancestors(parents.filter(|id| !id.is_reserved()).collect())
     }
 }
 
@@ -412,7 +419,7 @@ impl State {
 
 fn check_secret(secret: &WorkloadSecret) -> Decision<()> {
     let checked = secret.validate();
-    checked.map_err(|error| Refused::invalid(error.to_string()))
+    checked.map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 fn check_secret_right(
@@ -422,7 +429,10 @@ fn check_secret_right(
 ) -> Decision<()> {
     match roles.scopes_for(permission).contains_scope(&secret.scope) {
         true => Ok(()),
-        false => Err(Refused::secret_outside_scope(&secret.name, &secret.scope)),
+        false => Err(CommandRefusal::secret_outside_scope(
+            &secret.name,
+            &secret.scope,
+        )),
     }
 }
 

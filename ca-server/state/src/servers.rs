@@ -19,7 +19,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::event::Event;
 use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_WITHDRAWALS};
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Servers of one cluster: a handful of voters, and learners that also sign.
 pub const SERVERS_MAX: usize = 256;
@@ -60,7 +60,7 @@ impl Servers {
 
     /// The server with this id, to be changed.
     fn known(&mut self, id: u64) -> Decision<&mut Server> {
-        let missing = || Refused::no_server(id);
+        let missing = || CommandRefusal::no_server(id);
         self.by_id.get_mut(&id).ok_or_else(missing)
     }
 
@@ -91,16 +91,16 @@ impl State {
             self.check_format(FORMAT_WITHDRAWALS)?;
             parse_sha256("pod_token_sha256", &body.pod_token_sha256)?;
             if body.pod.len() > POD_NAME_MAX {
-                return Err(Refused::invalid("the name of the pod is too long"));
+                return Err(CommandRefusal::invalid("the name of the pod is too long"));
             }
         }
         let token = self.check_server_token(actor, body, server, now)?;
         let known = self.known_server(server)?;
         if known.is_none() && self.trust_domain_key_change().is_some() {
-            return Err(Refused::no_server_joins_now());
+            return Err(CommandRefusal::no_server_joins_now());
         }
         if known.is_none() && self.servers.by_id.len() >= SERVERS_MAX {
-            return Err(Refused::servers_full(SERVERS_MAX));
+            return Err(CommandRefusal::servers_full(SERVERS_MAX));
         }
         if let Some(key) = &body.wrapped_data_key {
             super::vault::check_wrapped_key(key)?;
@@ -184,7 +184,7 @@ impl State {
     ) -> Decision<Option<[u8; 32]>> {
         if body.join_token_sha256.is_empty() {
             return match actor {
-                ActorKind::Nobody => Err(Refused::server_without_token()),
+                ActorKind::Nobody => Err(CommandRefusal::server_without_token()),
                 _ => Ok(None),
             };
         }
@@ -192,7 +192,7 @@ impl State {
         let key = parse_sha256("peer_spki_sha256", &server.peer_spki_sha256)?;
         let token = self.require_usable_token(&hash, &key, now)?;
         if !self.is_server_token(token) {
-            return Err(Refused::token_for_agent());
+            return Err(CommandRefusal::token_for_agent());
         }
         Ok(Some(hash))
     }
@@ -207,8 +207,8 @@ impl State {
         if asked.node_id != 0 {
             return match self.server(asked.node_id) {
                 Some(known) if same(known) => Ok(Some(known)),
-                Some(_) => Err(Refused::other_key_or_store()),
-                None => Err(Refused::no_server(asked.node_id)),
+                Some(_) => Err(CommandRefusal::other_key_or_store()),
+                None => Err(CommandRefusal::no_server(asked.node_id)),
             };
         }
         let mut servers = self.servers();
@@ -217,7 +217,7 @@ impl State {
                 || known.incarnation == asked.incarnation
         }) {
             Some(known) if same(known) => Ok(Some(known)),
-            Some(known) => Err(Refused::server_exists(known.node_id)),
+            Some(known) => Err(CommandRefusal::server_exists(known.node_id)),
             None => Ok(None),
         }
     }
@@ -238,17 +238,17 @@ impl State {
         let staying = self.servers().filter(|server| !server.leaving).count();
         let server = self.servers.known(id)?;
         if server.leaving {
-            return Err(Refused::server_leaving(id));
+            return Err(CommandRefusal::server_leaving(id));
         }
         if staying == 1 {
-            return Err(Refused::last_server());
+            return Err(CommandRefusal::last_server());
         }
         server.leaving = true;
         server.issuing = false;
         server.compromised = body.compromised;
         // Its token would admit the same key again.
         self.tokens
-            .expire_for_party(&format!("server/{id}"), context.now);
+            .expire_consumed_by(&format!("server/{id}"), context.now);
         self.append_leaf(context, server_leaf(context, "server.remove", id));
         context.emit(Event::ServersChanged);
         Ok(CommandResult::default())
@@ -261,7 +261,7 @@ impl State {
     ) -> Decision<CommandResult> {
         let id = body.node_id;
         if !self.servers.known(id)?.leaving {
-            return Err(Refused::server_not_removed(id));
+            return Err(CommandRefusal::server_not_removed(id));
         }
         let removed = self.servers.by_id.remove(&id);
         let is_compromised = removed.is_some_and(|server| server.compromised);
@@ -315,18 +315,18 @@ pub fn is_valid_name_or_address(text: &str) -> bool {
 pub(super) fn check_server(server: &Server) -> Decision<()> {
     parse_sha256("peer_spki_sha256", &server.peer_spki_sha256)?;
     if server.incarnation.len() != INCARNATION_LENGTH {
-        return Err(Refused::invalid("incarnation must have 16 bytes"));
+        return Err(CommandRefusal::invalid("incarnation must have 16 bytes"));
     }
     let texts = [&server.name, &server.peer_address, &server.api_address];
     if texts.iter().any(|text| !is_valid_name_or_address(text)) {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "a name or address of the server is too long or not text",
         ));
     }
     if server.peer_certificate.len() > SERVER_KEY_LENGTH_MAX
         || server.vault_public_key.len() > SERVER_KEY_LENGTH_MAX
     {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "a certificate or key of the server is too long",
         ));
     }
@@ -338,7 +338,7 @@ pub(super) fn check_first_server(server: Option<&Server>, now: Timestamp) -> Dec
     let mut server = server.cloned().unwrap_or_default();
     check_server(&server)?;
     if server.node_id == 0 {
-        return Err(Refused::invalid("the first server has no node id"));
+        return Err(CommandRefusal::invalid("the first server has no node id"));
     }
     server.admitted_at_ms = now.unix_millis();
     Ok(server)

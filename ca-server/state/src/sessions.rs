@@ -21,7 +21,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::format::FORMAT_WITHDRAWALS;
 use super::operators::operator_leaf_subject;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// How long an SVID of an operator lives: then the provider is asked again.
 pub const OPERATOR_SVID_TTL: Duration = Duration::from_hours(1);
@@ -44,12 +44,14 @@ impl State {
         subject: &OperatorSubject,
     ) -> Decision<(SpiffeId, Duration)> {
         let id = subject.id.parse::<OperatorId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let operator = self.operator(&id);
         let operator = operator.filter(|operator| operator.is_active(now));
-        let operator = operator.ok_or_else(Refused::signed_out)?;
+        let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
         if intent.not_after_ms > operator.session_until.unix_millis() {
-            return Err(Refused::invalid("the SVID would outlast the session"));
+            return Err(CommandRefusal::invalid(
+                "the SVID would outlast the session",
+            ));
         }
         let domain = self.require_trust_domain()?;
         let policy = self.require_ttl_policy()?;
@@ -72,7 +74,7 @@ impl State {
             Ordering::Greater => old.key.is_some(),
         };
         match is_over {
-            true => Err(Refused::signed_out()),
+            true => Err(CommandRefusal::signed_out()),
             false => Ok(()),
         }
     }
@@ -83,12 +85,12 @@ impl State {
         body: &EndSession,
     ) -> Decision<CommandResult> {
         let id = body.id.parse::<OperatorId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let key = <[u8; 32]>::try_from(context.actor.key_sha256.as_slice()).ok();
         let ends_for_all = self.format_version() < FORMAT_WITHDRAWALS;
         let operator = self.operators.get_mut(&id);
         let operator = operator.filter(|operator| operator.is_session_key(key.as_ref()));
-        let operator = operator.ok_or_else(Refused::signed_out)?;
+        let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
         // Jobs with one API key share a session, and none may end it for the others.
         if operator.key.is_some() || ends_for_all {
             operator.session_until = operator.session_until.min(context.now);
@@ -109,9 +111,9 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_governance_enabled()?;
         let id = body.id.parse::<OperatorId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         if !self.vault.remove_record(&operator_name_record(&id)) {
-            return Err(Refused::no_operator_name(id));
+            return Err(CommandRefusal::no_operator_name(id));
         }
         let leaf = leaf_with_subject(
             context,

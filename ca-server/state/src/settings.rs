@@ -22,18 +22,18 @@ use mintmark_tlog::note::NoteVerifier;
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::authorities::Authorities;
-use super::authority_life::JWT_KEY_LIFE;
+use super::authority_life::JWT_KEY_LIFETIME_RANGE;
 use super::bundles::TrustDomainBundle;
 use super::event::Event;
 use super::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
-use super::refusals::{Decision, Refused, not_initialized_refusal};
+use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use super::servers::check_first_server;
 
 /// Longest issuer of tokens: a URL.
 const ISSUER_MAX: usize = 2_048;
 
 /// The shortest time that audit leaves are kept: somebody may want to read what happened yesterday.
-const KEPT_MIN_SECONDS: u64 = 24 * 60 * 60;
+const AUDIT_RETENTION_MIN_SECONDS: u64 = 24 * 60 * 60;
 
 /// Values that tell of a second factor.
 const FACTORS_MAX: usize = 32;
@@ -72,7 +72,7 @@ impl State {
         body: &InitializeCluster,
     ) -> Decision<CommandResult> {
         if self.cluster.is_some() {
-            return Err(Refused::cluster_exists());
+            return Err(CommandRefusal::cluster_exists());
         }
         let cluster = new_cluster(body)?;
         let server = check_first_server(body.first_server.as_ref(), context.now)?;
@@ -82,7 +82,7 @@ impl State {
         for key in &body.wrapped_data_keys {
             super::vault::check_wrapped_key(key)?;
             if key.node_id != server.node_id {
-                return Err(Refused::invalid(
+                return Err(CommandRefusal::invalid(
                     "a data key is wrapped for an unknown server",
                 ));
             }
@@ -117,7 +117,7 @@ impl State {
                 "the settings are at revision {revision}, not {}",
                 body.expected_revision
             );
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         let ttls = check_settings(&settings)?;
         if keeps_for_a_time(&settings) {
@@ -125,7 +125,7 @@ impl State {
         }
         if let Some(provider) = &settings.provider {
             self.check_format(FORMAT_GRANTS)?;
-            self.check_provider_is_for_people(provider)?;
+            self.check_provider_is_not_token_issuer(provider)?;
         }
         if settings.jwt_key() != JwtKey::ShortLived {
             self.check_format(FORMAT_WITHDRAWALS)?;
@@ -168,12 +168,12 @@ impl State {
 
 fn new_cluster(body: &InitializeCluster) -> Decision<ClusterRecord> {
     let trust_domain = TrustDomain::parse(&body.trust_domain)
-        .map_err(|error| Refused::invalid(error.to_string()))?;
+        .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
     let Ok(cluster_id) = <[u8; 16]>::try_from(&*body.cluster_id) else {
-        return Err(Refused::invalid("cluster_id must have 16 bytes"));
+        return Err(CommandRefusal::invalid("cluster_id must have 16 bytes"));
     };
     if body.epoch == 0 || body.epoch > EPOCH_MAX {
-        return Err(Refused::invalid("the epoch is 0 or too large"));
+        return Err(CommandRefusal::invalid("the epoch is 0 or too large"));
     }
     let mut settings = body.settings.clone().unwrap_or_default();
     let ttls = check_settings(&settings)?;
@@ -208,7 +208,7 @@ pub(super) fn check_trust_domain_key(key: &TrustDomainKey) -> Decision<()> {
     parse_sha256("trust_domain_key.spki_sha256", &key.spki_sha256)?;
     let length = key.certificate.len();
     if length == 0 || length > CERTIFICATE_MAX {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "the trust-domain key has no certificate, or too long a one",
         ));
     }
@@ -219,18 +219,19 @@ pub(super) fn check_trust_domain_key(key: &TrustDomainKey) -> Decision<()> {
 pub(super) fn check_log_key(key: &LogKey, trust_domain: &TrustDomain) -> Decision<NoteVerifier> {
     let public_key = parse_sha256("log_key.public_key", &key.public_key)?;
     if !key.origin.starts_with(&format!("{trust_domain}/audit/")) {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "the log's origin is not <trust domain>/audit/<epoch>",
         ));
     }
-    NoteVerifier::new(&key.origin, public_key).map_err(|error| Refused::invalid(error.to_string()))
+    NoteVerifier::new(&key.origin, public_key)
+        .map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 /// Settings come complete: a default that a later version changes must not
 /// split replicas.
 pub(super) fn check_settings(settings: &Settings) -> Decision<TtlPolicy> {
     let ttl = |name: &str, seconds: u64| match seconds {
-        0 => Err(Refused::invalid(format!("{name} is not set"))),
+        0 => Err(CommandRefusal::invalid(format!("{name} is not set"))),
         _ => Ok(Some(Duration::from_secs(seconds))),
     };
     let request = TtlRequest {
@@ -241,37 +242,39 @@ pub(super) fn check_settings(settings: &Settings) -> Decision<TtlPolicy> {
         upstream: None,
     };
     if PqMode::try_from(settings.pq).is_err() {
-        return Err(Refused::invalid("the post-quantum mode is unknown"));
+        return Err(CommandRefusal::invalid("the post-quantum mode is unknown"));
     }
     let issuer = &settings.jwt_issuer;
     if issuer.len() > ISSUER_MAX || issuer.contains(char::is_control) {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "the issuer of tokens is too long or not text",
         ));
     }
     if kept(settings)
         .into_iter()
-        .any(|kept| (1..KEPT_MIN_SECONDS).contains(&kept))
+        .any(|kept| (1..AUDIT_RETENTION_MIN_SECONDS).contains(&kept))
     {
-        return Err(Refused::invalid("audit leaves are kept for a day at least"));
+        return Err(CommandRefusal::invalid(
+            "audit leaves are kept for a day at least",
+        ));
     }
     if let Some(provider) = &settings.provider {
         check_provider(provider)?;
     }
     check_jwt_key(settings)?;
-    TtlPolicy::resolve(request).map_err(|error| Refused::invalid(error.to_string()))
+    TtlPolicy::resolve(request).map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 fn check_jwt_key(settings: &Settings) -> Decision<()> {
     let life = Duration::from_secs(settings.jwt_key_life_seconds);
     let is_good = match JwtKey::try_from(settings.jwt_key) {
         Ok(JwtKey::ShortLived) => life.is_zero(),
-        Ok(JwtKey::Es256 | JwtKey::Rs256) => JWT_KEY_LIFE.contains(&life),
+        Ok(JwtKey::Es256 | JwtKey::Rs256) => JWT_KEY_LIFETIME_RANGE.contains(&life),
         Err(_) => false,
     };
     match is_good {
         true => Ok(()),
-        false => Err(Refused::invalid(
+        false => Err(CommandRefusal::invalid(
             "keys for services outside are es256 or rs256, and last for 7 to 366 days",
         )),
     }
@@ -302,14 +305,14 @@ fn check_provider(provider: &Provider) -> Decision<()> {
         &provider.groups_claim,
     ];
     if !texts.into_iter().all(is_text) {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "an identity provider has an issuer, a client id and a claim for groups",
         ));
     }
     for values in [&provider.second_factor_acr, &provider.second_factor_amr] {
         let ascends = values.is_sorted_by(|one, next| one < next);
         if values.len() > FACTORS_MAX || !ascends || !values.iter().all(is_text) {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "values that tell of a second factor are a short, sorted list",
             ));
         }

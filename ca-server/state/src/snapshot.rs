@@ -68,7 +68,7 @@ impl State {
             authorities: self.authorities.iter().cloned().collect(),
             servers: self.servers().cloned().collect(),
             vault_records: self.vault.records().cloned().collect(),
-            wrapped_data_keys: self.vault.wrapped().cloned().collect(),
+            wrapped_data_keys: self.vault.all_wrapped_keys().cloned().collect(),
             audit_frontier: self.audit.frontier.encode(),
             last_checkpoint: self.audit.last_checkpoint.clone(),
             recent_roots: self.recent_roots(),

@@ -72,7 +72,7 @@ impl State {
 
     /// What a missing quorum of witnesses forbids.
     pub fn missing_quorum_effect(&self, now: Timestamp) -> MissingQuorumEffect {
-        self.witnesses.strictness(now.max(self.now))
+        self.witnesses.missing_quorum_effect(now.max(self.now))
     }
 
     /// How many results are kept for repeated requests.

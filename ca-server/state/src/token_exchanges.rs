@@ -25,20 +25,20 @@ use mintmark_proto::mintmark::state::v1::Provider;
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::FORMAT_WITHDRAWALS;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Issuers of one cluster.
 pub const TOKEN_ISSUERS_MAX: usize = 64;
 /// Tokens that were exchanged and have not expired. Each takes about 300 bytes of every server's memory.
 pub const SPENT_TOKENS_MAX: usize = 100_000;
 /// The longest life of a token that counts: it is remembered for so long.
-pub const TOKEN_LIFE_MAX: Duration = Duration::from_hours(24);
+pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(24);
 /// The longest life of an SVID that a token gives. The next one needs another token.
 pub const EXCHANGED_SVID_TTL_MAX: Duration = Duration::from_hours(1);
 /// So long after its exchange a token gives SVIDs, to the same key: an answer may have been lost.
 const EXCHANGE_WINDOW: Duration = Duration::from_secs(60);
 /// Selectors of one token.
-const SHOWN_MAX: usize = 1_024;
+const TOKEN_SELECTORS_MAX: usize = 1_024;
 /// Bytes of a token's `jti` that stand in the log.
 const TOKEN_ID_MAX: usize = 64;
 
@@ -127,26 +127,26 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let asked = body.issuer.clone().unwrap_or_default();
-        let issuer =
-            TokenIssuer::try_from(&asked).map_err(|error| Refused::invalid(error.explain()))?;
+        let issuer = TokenIssuer::try_from(&asked)
+            .map_err(|error| CommandRefusal::invalid(error.explain()))?;
         issuer
             .validate()
-            .map_err(|error| Refused::invalid(error.to_string()))?;
+            .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let issuers = &self.token_exchanges.issuers;
         let is_known = issuers.contains_key(&issuer.name);
         if is_known && !body.replace {
-            return Err(Refused::token_issuer_exists(&issuer.name));
+            return Err(CommandRefusal::token_issuer_exists(&issuer.name));
         }
         let mut others = issuers.values().filter(|other| other.name != issuer.name);
         if let Some(other) = others.find(|other| other.url == issuer.url) {
-            return Err(Refused::issuer_url_taken(&other.name));
+            return Err(CommandRefusal::issuer_url_taken(&other.name));
         }
         if !is_known && issuers.len() >= TOKEN_ISSUERS_MAX {
-            return Err(Refused::token_issuers_full(TOKEN_ISSUERS_MAX));
+            return Err(CommandRefusal::token_issuers_full(TOKEN_ISSUERS_MAX));
         }
         let people = self.settings().and_then(|all| all.provider.as_ref());
         if people.is_some_and(|provider| is_for_sign_ins(&issuer, provider)) {
-            return Err(Refused::audience_of_people(&issuer.audience));
+            return Err(CommandRefusal::audience_of_people(&issuer.audience));
         }
         let action = if is_known {
             "issuer.update"
@@ -167,7 +167,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         if self.token_exchanges.issuers.remove(&body.name).is_none() {
-            return Err(Refused::no_token_issuer(&body.name));
+            return Err(CommandRefusal::no_token_issuer(&body.name));
         }
         let subject = token_issuer_leaf_subject(&body.name);
         self.append_leaf(
@@ -178,10 +178,10 @@ impl State {
     }
 
     /// Refuses a provider for people whose tokens count for programs.
-    pub(super) fn check_provider_is_for_people(&self, provider: &Provider) -> Decision<()> {
+    pub(super) fn check_provider_is_not_token_issuer(&self, provider: &Provider) -> Decision<()> {
         let mut issuers = self.token_exchanges.issuers.values();
         match issuers.find(|issuer| is_for_sign_ins(issuer, provider)) {
-            Some(issuer) => Err(Refused::client_of_programs(&issuer.name)),
+            Some(issuer) => Err(CommandRefusal::client_of_programs(&issuer.name)),
             None => Ok(()),
         }
     }
@@ -195,17 +195,17 @@ impl State {
         let issuer = self.require_token_issuer(name)?;
         let checked = issuer.platform.check_entry(&entry.selectors);
         checked.map_err(|error| match error {
-            TokenEntryError::Unbound { needed } => Refused::unbound_entry(name, needed),
+            TokenEntryError::Unbound { needed } => CommandRefusal::unbound_entry(name, needed),
             TokenEntryError::Unknown { selector, known } => {
-                Refused::foreign_selector(selector, known)
+                CommandRefusal::foreign_selector(selector, known)
             }
-            other => Refused::invalid(other.to_string()),
+            other => CommandRefusal::invalid(other.to_string()),
         })
     }
 
     fn require_token_issuer(&self, name: &str) -> Decision<&TokenIssuer> {
         let issuer = self.token_exchanges.issuers.get(name);
-        issuer.ok_or_else(|| Refused::no_token_issuer(name))
+        issuer.ok_or_else(|| CommandRefusal::no_token_issuer(name))
     }
 
     pub(super) fn exchange_token(
@@ -241,19 +241,19 @@ impl State {
                 known.key_sha256 == key_sha256 && known.entry_id.as_str() == body.entry_id;
             return match is_same && now < known.at.saturating_add(EXCHANGE_WINDOW) {
                 true => Ok(None),
-                false => Err(Refused::token_spent()),
+                false => Err(CommandRefusal::token_spent()),
             };
         }
         let until = self.check_token_dates(body, now)?;
         if self.token_exchanges.spent.len() >= SPENT_TOKENS_MAX {
-            return Err(Refused::spent_tokens_full(SPENT_TOKENS_MAX));
+            return Err(CommandRefusal::spent_tokens_full(SPENT_TOKENS_MAX));
         }
         let entry = self.entry_at_revision(&body.entry_id, body.entry_revision, now)?;
         self.check_quorum_for_entry(now, &entry.id)?;
         let shown = parse_shown(&body.selectors)?;
         let is_below = entry.parent_id.token_issuer() == Some(&*issuer.name);
         if !is_below || !issuer.platform.admits(&entry.selectors, &shown) {
-            return Err(Refused::token_without_entry(&issuer.name));
+            return Err(CommandRefusal::token_without_entry(&issuer.name));
         }
         Ok(Some(SpentToken {
             until,
@@ -271,17 +271,17 @@ impl State {
         // Servers accept a token for so long after its end, and their clocks differ.
         let until = expires.saturating_add(ID_TOKEN_LEEWAY.saturating_mul(2));
         if until <= now {
-            return Err(Refused::invalid("the token has expired"));
+            return Err(CommandRefusal::invalid("the token has expired"));
         }
-        if expires.since(issued) > TOKEN_LIFE_MAX || expires.since(now) > TOKEN_LIFE_MAX {
-            return Err(Refused::invalid(
+        if expires.since(issued) > TOKEN_LIFETIME_MAX || expires.since(now) > TOKEN_LIFETIME_MAX {
+            return Err(CommandRefusal::invalid(
                 "a token that counts lives for a day at most",
             ));
         }
         let began = self.epochs.rebirth.as_ref().map(|one| one.began_at_ms);
         let began = began.map(Timestamp::from_unix_millis);
         if began.is_some_and(|began| issued <= began.saturating_add(ID_TOKEN_LEEWAY)) {
-            return Err(Refused::token_before_restore());
+            return Err(CommandRefusal::token_before_restore());
         }
         Ok(until)
     }
@@ -293,12 +293,12 @@ impl State {
         revision: u64,
         now: Timestamp,
     ) -> Decision<&RegistrationEntry> {
-        let id = EntryId::parse(id).map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = EntryId::parse(id).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let entry = self.entries.get(&id).filter(|entry| entry.is_live(now));
-        let entry = entry.ok_or_else(|| Refused::no_entry(&id))?;
+        let entry = entry.ok_or_else(|| CommandRefusal::no_entry(&id))?;
         match entry.revision == revision {
             true => Ok(entry),
-            false => Err(Refused::entry_changed(&id, entry.revision, revision)),
+            false => Err(CommandRefusal::entry_changed(&id, entry.revision, revision)),
         }
     }
 
@@ -312,12 +312,12 @@ impl State {
         let sha256 = parse_sha256("token_sha256", &subject.token_sha256)?;
         let token = self.token_exchanges.spent.get(&sha256);
         let token = token.filter(|token| now < token.at.saturating_add(EXCHANGE_WINDOW));
-        let token = token.ok_or_else(Refused::token_spent)?;
+        let token = token.ok_or_else(CommandRefusal::token_spent)?;
         let entry = self.entry_at_revision(token.entry_id.as_str(), token.entry_revision, now)?;
         self.require_token_issuer(entry.parent_id.token_issuer().unwrap_or_default())?;
         if intent.kind() == Kind::X509 && intent.spki_sha256 != token.key_sha256 {
             let detail = "the token was exchanged for another key";
-            return Err(Refused::new(Refusal::NotAuthorized, detail));
+            return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
         self.check_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
@@ -358,13 +358,13 @@ pub(super) fn exchange_leaf(
 }
 
 fn parse_shown(texts: &[String]) -> Decision<Selectors> {
-    if texts.len() > SHOWN_MAX {
-        return Err(Refused::too_many_selectors(SHOWN_MAX));
+    if texts.len() > TOKEN_SELECTORS_MAX {
+        return Err(CommandRefusal::too_many_selectors(TOKEN_SELECTORS_MAX));
     }
     let selectors = texts.iter().map(|text| text.parse::<Selector>());
     selectors
         .collect::<Result<_, _>>()
-        .map_err(|error| Refused::invalid(error.to_string()))
+        .map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 /// Read access to issuers and exchanges.

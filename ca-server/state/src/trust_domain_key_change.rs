@@ -20,7 +20,7 @@ use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::data_key::next_data_key_step;
 use super::event::Event;
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 use super::servers::SERVER_KEY_LENGTH_MAX;
 use super::settings::check_trust_domain_key;
 
@@ -49,7 +49,7 @@ impl State {
         } else if id < self.servers.next_id {
             self.keys.may_be_exposed = true;
         } else {
-            return Err(Refused::no_server(id));
+            return Err(CommandRefusal::no_server(id));
         }
         let leaf = leaf_with_subject(context, "server.compromise", format!("server/{id}"));
         self.append_leaf(context, leaf);
@@ -64,14 +64,14 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
         if !self.needs_next_trust_domain_key() {
-            return Err(Refused::key_change_not_due());
+            return Err(CommandRefusal::key_change_not_due());
         }
         let key = body.key.clone().unwrap_or_default();
         check_trust_domain_key(&key)?;
         let record = body.record.clone().unwrap_or_default();
         self.check_vault_record(&record)?;
         if record.name != key.vault_record || self.vault.record(&record.name).is_some() {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the next trust-domain key needs a vault record of its own",
             ));
         }
@@ -80,7 +80,7 @@ impl State {
         let servers: BTreeSet<u64> = self.servers().map(|one| one.node_id).collect();
         if given != servers || body.certificates.len() != servers.len() {
             let detail = "the certificates are not those of the servers that there are now";
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         let has_size = |length: usize| length > 0 && length <= SERVER_KEY_LENGTH_MAX;
         if !body
@@ -88,7 +88,9 @@ impl State {
             .iter()
             .all(|one| has_size(one.certificate.len()))
         {
-            return Err(Refused::invalid("a certificate is empty or too long"));
+            return Err(CommandRefusal::invalid(
+                "a certificate is empty or too long",
+            ));
         }
         self.vault.put_record(record);
         self.keys = TrustDomainKeyStatus {
@@ -110,7 +112,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
         if context.actor.node_id != body.node_id {
-            return Err(Refused::only_for_itself());
+            return Err(CommandRefusal::only_for_itself());
         }
         // A late repetition may still be about the first half.
         if let Some(change) = &mut self.keys.change

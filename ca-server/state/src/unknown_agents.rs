@@ -11,9 +11,9 @@ use mintmark_proto::mintmark::raft::v1::{AdoptAgent, HoldIssuing};
 use mintmark_proto::mintmark::state::v1::AttestedNode;
 
 use super::State;
-use super::agents::RESUME_SILENCE_MAX;
+use super::agents::RESUME_OFFLINE_MAX;
 use super::apply_context::ISSUANCE_CLOCK_SKEW_MAX;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// How to treat an agent whose SVID the state does not know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,23 +37,23 @@ impl State {
         let known = self.check_serial_is_unknown(&svid.serial);
         let (checked, answer) = if self.epochs.hold.is_some() {
             (
-                self.check_issued_in_lost_time(svid, now),
+                self.check_issued_during_data_loss(svid, now),
                 UnknownAgentAction::RetryAfterConfirmation,
             )
         } else if self.epochs.rebirth.is_some() {
             // The first of the two is all that formats before the present one look at.
             let adopted = self.check_adoption(svid, now).map(drop);
-            let checked = adopted.and_then(|()| self.check_issued_in_lost_time(svid, now));
+            let checked = adopted.and_then(|()| self.check_issued_during_data_loss(svid, now));
             (checked, UnknownAgentAction::Readmit)
         } else {
-            let shown = HoldIssuing {
+            let presented = HoldIssuing {
                 agent_id: svid.agent_id.clone(),
                 serial: svid.serial.clone(),
                 issued_at_ms: svid.issued_at_ms,
                 not_after_ms: svid.not_after_ms,
             };
             (
-                self.check_proof_of_data_loss(&shown, now),
+                self.check_proof_of_data_loss(&presented, now),
                 UnknownAgentAction::HoldIssuance,
             )
         };
@@ -65,43 +65,45 @@ impl State {
     /// Whether an SVID whose serial number is unknown proves that a part of the past is missing.
     pub(super) fn check_proof_of_data_loss(
         &self,
-        shown: &HoldIssuing,
+        presented: &HoldIssuing,
         now: Timestamp,
     ) -> Decision<()> {
-        let agent = self.parse_agent_id(&shown.agent_id)?;
-        let issued_at = Timestamp::from_unix_millis(shown.issued_at_ms);
+        let agent = self.parse_agent_id(&presented.agent_id)?;
+        let issued_at = Timestamp::from_unix_millis(presented.issued_at_ms);
         self.check_not_withdrawn(&agent, issued_at)?;
-        if shown.not_after_ms > now.unix_millis() {
+        if presented.not_after_ms > now.unix_millis() {
             return Ok(());
         }
         // Serial numbers are forgotten after that. What the agent was last given is remembered with the agent.
         let known = self.nodes.get(&agent).map(|node| last_given(&node.record));
         match known {
             Some(known) if issued_at > known.saturating_add(ISSUANCE_CLOCK_SKEW_MAX) => Ok(()),
-            _ => Err(Refused::lost_svid_expired()),
+            _ => Err(CommandRefusal::lost_svid_expired()),
         }
     }
 
     /// Whether an agent may have got this SVID in a time that the state has lost.
-    pub(super) fn check_issued_in_lost_time(
+    pub(super) fn check_issued_during_data_loss(
         &self,
-        shown: &AdoptAgent,
+        presented: &AdoptAgent,
         now: Timestamp,
     ) -> Decision<()> {
-        let agent = self.parse_agent_id(&shown.agent_id)?;
-        let issued_at = Timestamp::from_unix_millis(shown.issued_at_ms);
+        let agent = self.parse_agent_id(&presented.agent_id)?;
+        let issued_at = Timestamp::from_unix_millis(presented.issued_at_ms);
         self.check_not_withdrawn(&agent, issued_at)?;
-        if now.since(issued_at) > RESUME_SILENCE_MAX {
-            return Err(Refused::lost_svid_too_old());
+        if now.since(issued_at) > RESUME_OFFLINE_MAX {
+            return Err(CommandRefusal::lost_svid_too_old());
         }
         match self.nodes.get(&agent) {
             Some(node)
                 if last_given(&node.record)
                     >= issued_at.saturating_add(ISSUANCE_CLOCK_SKEW_MAX) =>
             {
-                Err(Refused::newer_svid_known())
+                Err(CommandRefusal::newer_svid_known())
             }
-            None if issued_at <= self.evictions_unknown_until() => Err(Refused::perhaps_evicted()),
+            None if issued_at <= self.evictions_unknown_until() => {
+                Err(CommandRefusal::perhaps_evicted())
+            }
             _ => Ok(()),
         }
     }
@@ -109,11 +111,11 @@ impl State {
     /// Refuses an agent that is banned, or that was evicted after it got an SVID at this time.
     fn check_not_withdrawn(&self, agent: &SpiffeId, issued_at: Timestamp) -> Decision<()> {
         if self.nodes.get(agent).is_some_and(|node| node.record.banned) {
-            return Err(Refused::agent_banned(agent));
+            return Err(CommandRefusal::agent_banned(agent));
         }
         let evictions = self.evictions.as_ref();
         if evictions.is_some_and(|evictions| evictions.was_evicted_since(agent, issued_at)) {
-            return Err(Refused::evicted_since());
+            return Err(CommandRefusal::evicted_since());
         }
         Ok(())
     }

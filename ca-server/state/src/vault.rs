@@ -14,7 +14,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::Event;
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
-use super::refusals::{Decision, Refused};
+use super::refusals::{CommandRefusal, Decision};
 
 /// Longest name of a record.
 const NAME_MAX: usize = 256;
@@ -27,7 +27,7 @@ const RECORDS_MAX: usize = 10_000;
 
 /// Most data keys of one server: while records are encrypted again under the next key, the last one is still
 /// needed.
-const WRAPPED_KEPT: usize = 4;
+const WRAPPED_KEYS_PER_SERVER_MAX: usize = 4;
 
 /// All sealed bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -47,7 +47,7 @@ impl SealedVault {
         self.records.values()
     }
 
-    pub(super) fn wrapped(&self) -> impl Iterator<Item = &WrappedDataKey> {
+    pub(super) fn all_wrapped_keys(&self) -> impl Iterator<Item = &WrappedDataKey> {
         self.wrapped_keys.values()
     }
 
@@ -71,7 +71,7 @@ impl SealedVault {
     pub(super) fn put_wrapped_key(&mut self, key: WrappedDataKey) {
         let node_id = key.node_id;
         self.wrapped_keys.insert((node_id, key.version), key);
-        while self.wrapped_keys_for(node_id).count() > WRAPPED_KEPT {
+        while self.wrapped_keys_for(node_id).count() > WRAPPED_KEYS_PER_SERVER_MAX {
             let Some(oldest) = self.wrapped_keys_for(node_id).next().map(|key| key.version) else {
                 break;
             };
@@ -99,11 +99,11 @@ impl State {
         let key = body.key.clone().unwrap_or_default();
         check_wrapped_key(&key)?;
         if self.server(key.node_id).is_none() {
-            return Err(Refused::no_server(key.node_id));
+            return Err(CommandRefusal::no_server(key.node_id));
         }
         let newest = self.vault.wrapped_keys_for(key.node_id).next_back();
         if newest.is_some_and(|newest| newest.version > key.version) {
-            return Err(Refused::newer_data_key());
+            return Err(CommandRefusal::newer_data_key());
         }
         let subject = format!("server/{}", key.node_id);
         self.vault.put_wrapped_key(key);
@@ -129,26 +129,28 @@ impl State {
     /// Form and order of a record that is to be stored.
     pub(super) fn check_vault_record(&self, record: &VaultRecord) -> Decision<()> {
         if record.name.is_empty() || record.name.len() > NAME_MAX {
-            return Err(Refused::invalid(
+            return Err(CommandRefusal::invalid(
                 "the vault record has no name, or too long a one",
             ));
         }
         if record.sealed.is_empty() || record.sealed.len() > SEALED_MAX {
-            return Err(Refused::invalid("the vault record is empty or too long"));
+            return Err(CommandRefusal::invalid(
+                "the vault record is empty or too long",
+            ));
         }
         // Servers may have forgotten the data key before already.
         if self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT
             && record.data_key_version < self.data_key_version()
         {
             let detail = "the record is sealed under a data key that was replaced";
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         match self.vault.record(&record.name) {
             Some(old) if old.data_key_version > record.data_key_version => {
-                Err(Refused::sealed_under_newer_key())
+                Err(CommandRefusal::sealed_under_newer_key())
             }
             None if self.vault.records.len() >= RECORDS_MAX => {
-                Err(Refused::vault_full(RECORDS_MAX))
+                Err(CommandRefusal::vault_full(RECORDS_MAX))
             }
             _ => Ok(()),
         }
@@ -180,7 +182,7 @@ impl State {
 /// Form of a wrapped key.
 pub(super) fn check_wrapped_key(key: &WrappedDataKey) -> Decision<()> {
     if key.wrapped.is_empty() || key.wrapped.len() > SEALED_MAX {
-        return Err(Refused::invalid(
+        return Err(CommandRefusal::invalid(
             "the wrapped data key is empty or too long",
         ));
     }

@@ -25,7 +25,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::Event;
 use super::format::{FORMAT_WITHDRAWALS, FORMAT_WITNESSES};
-use super::refusals::{Decision, Refused, not_initialized_refusal};
+use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 /// How long a quorum may be missing unless operators say otherwise.
 pub const MISSING_QUORUM_LIMIT: Duration = Duration::from_secs(10 * 60);
@@ -33,14 +33,14 @@ pub const MISSING_QUORUM_LIMIT: Duration = Duration::from_secs(10 * 60);
 pub const RENEWAL_GRACE: Duration = Duration::from_secs(24 * 3_600);
 
 /// What the limit may be: long enough for a few attempts.
-const LIMITS: std::ops::RangeInclusive<u64> = 10..=86_400;
+const MISSING_QUORUM_LIMIT_RANGE: std::ops::RangeInclusive<u64> = 10..=86_400;
 /// Longest grace: half a year.
 const GRACE_MAX: u64 = 180 * 86_400;
 /// How long there must have been no quorum before readers get a checkpoint without one: they need the newest leaves
 /// too.
-const SHOWN_BARE_AFTER: Duration = Duration::from_secs(60);
+const PUBLISH_WITHOUT_QUORUM_AFTER: Duration = Duration::from_secs(60);
 /// Then it waits this long for the cosignatures that there are.
-const SHOWN_ALONE_AFTER: Duration = Duration::from_secs(10);
+const PARTIAL_COSIGNATURE_WAIT: Duration = Duration::from_secs(10);
 /// Longest reason why a witness did not cosign.
 const PROBLEM_MAX: usize = 300;
 
@@ -104,7 +104,7 @@ impl WitnessStatus {
         now.since(Timestamp::from_unix_millis(last))
     }
 
-    pub(super) fn strictness(&self, now: Timestamp) -> MissingQuorumEffect {
+    pub(super) fn missing_quorum_effect(&self, now: Timestamp) -> MissingQuorumEffect {
         let settings = match &self.record.settings {
             Some(settings) if settings.mode() == WitnessMode::Strict => settings,
             _ => return MissingQuorumEffect::AllowAll,
@@ -146,7 +146,8 @@ impl WitnessStatus {
         let shown = self.record.shown.as_ref();
         let is_stale = shown.is_none_or(|shown| {
             let shown_at = Timestamp::from_unix_millis(shown.signed_at_ms);
-            self.missing_for(now) > SHOWN_BARE_AFTER && now.since(shown_at) > SHOWN_ALONE_AFTER
+            self.missing_for(now) > PUBLISH_WITHOUT_QUORUM_AFTER
+                && now.since(shown_at) > PARTIAL_COSIGNATURE_WAIT
         });
         if self.mode() != WitnessMode::Off && is_stale {
             self.record.shown = Some(checkpoint.clone());
@@ -192,7 +193,7 @@ fn parse(
         return Ok(None);
     }
     let policy = read(&settings.policy);
-    let policy = policy.map_err(|error| Refused::invalid(format!("the policy: {error}")))?;
+    let policy = policy.map_err(|error| CommandRefusal::invalid(format!("the policy: {error}")))?;
     Ok(Some(policy))
 }
 
@@ -248,13 +249,15 @@ impl State {
         after: &WitnessSettings,
     ) -> Decision<Option<WitnessPolicy>> {
         let Ok(mode) = WitnessMode::try_from(after.mode) else {
-            return Err(Refused::invalid("the mode is unknown"));
+            return Err(CommandRefusal::invalid("the mode is unknown"));
         };
-        if !LIMITS.contains(&after.limit_seconds) {
-            return Err(Refused::invalid("the limit is not from 10 s to 24 h"));
+        if !MISSING_QUORUM_LIMIT_RANGE.contains(&after.limit_seconds) {
+            return Err(CommandRefusal::invalid(
+                "the limit is not from 10 s to 24 h",
+            ));
         }
         if after.grace_seconds > GRACE_MAX {
-            return Err(Refused::invalid("the grace is longer than 180 days"));
+            return Err(CommandRefusal::invalid("the grace is longer than 180 days"));
         }
         // Servers of earlier releases know only keys with Ed25519.
         let read: fn(&[u8]) -> _ = match self.format_version() >= FORMAT_WITHDRAWALS {
@@ -266,7 +269,9 @@ impl State {
             self.check_policy(policy.as_ref())?;
         }
         if mode != WitnessMode::Off && policy.is_none() {
-            return Err(Refused::invalid("there is no policy that names witnesses"));
+            return Err(CommandRefusal::invalid(
+                "there is no policy that names witnesses",
+            ));
         }
         // Strict mode refuses SVIDs while a quorum is missing, so the witnesses first have to show that they
         // cosign.
@@ -275,7 +280,7 @@ impl State {
             && self.witnesses.record.quorum_at_ms > 0
             && self.witnesses.missing_for(now).as_secs() <= after.limit_seconds;
         if mode == WitnessMode::Strict && before.mode() != WitnessMode::Strict && !is_proved {
-            return Err(Refused::strict_without_quorum());
+            return Err(CommandRefusal::strict_without_quorum());
         }
         Ok(policy)
     }
@@ -286,17 +291,17 @@ impl State {
             return Ok(());
         };
         if !policy.needs_witnesses() {
-            return Err(Refused::invalid("the policy needs no witness"));
+            return Err(CommandRefusal::invalid("the policy needs no witness"));
         }
         if let Some(witness) = policy.witnesses().iter().find(|it| it.url.is_none()) {
             let detail = format!("the policy has no URL for the witness {}", witness.name);
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         let verifier = self.log_verifier().ok_or_else(not_initialized_refusal)?;
         let mut logs = policy.logs().iter();
         if !policy.logs().is_empty() && !logs.any(|log| log.key == *verifier) {
             let detail = format!("the policy lists other logs than this one, {verifier}");
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         Ok(())
     }
@@ -324,7 +329,7 @@ impl State {
             record.quorum_size = size;
             self.witnesses.new_entries.clear();
         }
-        if is_newer && (judgement.is_quorum || was_missing > SHOWN_BARE_AFTER) {
+        if is_newer && (judgement.is_quorum || was_missing > PUBLISH_WITHOUT_QUORUM_AFTER) {
             record.shown = Some(checkpoint);
             context.emit(Event::CheckpointSigned);
         }
@@ -340,19 +345,21 @@ impl State {
         let policy = match (self.witnesses.mode(), &self.witnesses.policy) {
             (WitnessMode::Observe | WitnessMode::Strict, Some(policy)) => policy,
             // Somebody has changed that while witnesses were asked.
-            _ => return Err(Refused::new(Refusal::Stale, "no witness is asked")),
+            _ => return Err(CommandRefusal::new(Refusal::Stale, "no witness is asked")),
         };
         let verifier = self.log_verifier().ok_or_else(not_initialized_refusal)?;
         let opened = mintmark_tlog::Checkpoint::open(&body.note, verifier)
-            .map_err(|error| Refused::invalid(error.to_string()))?;
+            .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let root = self.audit.root_at_size(opened.size);
         let last = self.latest_checkpoint().map_or(0, |last| last.size);
         if opened.size > last || root.is_some_and(|root| root != opened.root) {
-            return Err(Refused::invalid("the note is not about a checkpoint here"));
+            return Err(CommandRefusal::invalid(
+                "the note is not about a checkpoint here",
+            ));
         }
         if opened.size < self.witnesses.record.quorum_size {
             let detail = "a quorum has cosigned a later checkpoint";
-            return Err(Refused::new(Refusal::Stale, detail));
+            return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         let note = SignedNote::parse(&body.note).ok().and_then(|note| {
             note.with_signatures(|line| {
@@ -361,9 +368,9 @@ impl State {
                 is_log || witnesses.any(|witness| witness.key.is_named_by(line))
             })
         });
-        let note = note.ok_or_else(|| Refused::invalid("the note has no signature"))?;
+        let note = note.ok_or_else(|| CommandRefusal::invalid("the note has no signature"))?;
         let judgement = policy.evaluate(&note);
-        let judgement = judgement.map_err(|error| Refused::invalid(error.to_string()))?;
+        let judgement = judgement.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let checkpoint = Checkpoint {
             size: opened.size,
             root: opened.root.to_vec(),
@@ -374,7 +381,7 @@ impl State {
     }
 
     /// Refuses, in mode `strict`, what gives an identity to somebody new while a quorum is missing.
-    pub(super) fn check_quorum_for_new(&self, now: Timestamp) -> Decision<()> {
+    pub(super) fn check_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
         self.refuse_from(MissingQuorumEffect::RefuseNew, now)
     }
 
@@ -386,19 +393,19 @@ impl State {
     /// The one of the two that is right for an entry.
     pub(super) fn check_quorum_for_entry(&self, now: Timestamp, id: &EntryId) -> Decision<()> {
         if self.witnesses.new_entries.contains(id) {
-            return self.check_quorum_for_new(now);
+            return self.check_quorum_for_new_identity(now);
         }
         self.check_quorum_for_renewal(now)
     }
 
     fn refuse_from(&self, forbidden: MissingQuorumEffect, now: Timestamp) -> Decision<()> {
-        if self.witnesses.strictness(now) < forbidden {
+        if self.witnesses.missing_quorum_effect(now) < forbidden {
             return Ok(());
         }
         let missing = self.witnesses.missing_for(now).as_secs();
         Err(match forbidden {
-            MissingQuorumEffect::RefuseAll => Refused::unwitnessed(missing),
-            _ => Refused::unwitnessed_and_new(missing),
+            MissingQuorumEffect::RefuseAll => CommandRefusal::unwitnessed(missing),
+            _ => CommandRefusal::unwitnessed_and_new(missing),
         })
     }
 }

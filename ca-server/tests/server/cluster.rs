@@ -91,7 +91,7 @@ async fn three_servers_issue_from_one_authority_into_one_log_and_survive_their_l
     for server in [&second, &third] {
         eventually("the entry is there", || async {
             server
-                .parts()
+                .context()
                 .consensus
                 .read(|state| state.entry_count() == 1)
         })

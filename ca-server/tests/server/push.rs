@@ -252,7 +252,7 @@ async fn an_agents_machine_is_known_while_it_is_connected_and_its_acknowledgemen
     assert_eq!(sight.host, "web-1", "at once");
     stream.acknowledge(&begin).await;
     let sequence = begin.bundles[0].sequence;
-    let (services, id) = (server.parts().clone(), agent.id().clone());
+    let (services, id) = (server.context().clone(), agent.id().clone());
     eventually("the acknowledgement is in the state", || async {
         services.consensus.read(|state| {
             let node = state.agent_record(&id).unwrap();

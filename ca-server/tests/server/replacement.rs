@@ -51,13 +51,13 @@ async fn in_phase(server: &RunningServer, phase: Phase) {
 
 fn state_of(server: &RunningServer, id: &str) -> AuthorityState {
     let state = |state: &State| state.authority(id).unwrap().state();
-    server.parts().consensus.read(state)
+    server.context().consensus.read(state)
 }
 
 /// Says what an agent serves, on a stream of its own that ends at once.
 async fn says(server: &RunningServer, of: &Agent, holds_nothing_tainted: bool) {
     let (position, bundle_sequence) = server
-        .parts()
+        .context()
         .consensus
         .read(|state| (state.position(), state.bundle_sequence()));
     let said = agent::agent_message::Acknowledge {
@@ -85,7 +85,7 @@ async fn a_key_is_revoked_only_when_agents_have_replaced_what_it_signed() {
     let mut home = Home::new();
     let server = home.ready().await;
     let active = |state: &State| state.active_authority(X509).unwrap().id.clone();
-    let first = server.parts().consensus.read(active);
+    let first = server.context().consensus.read(active);
     let agent = Agent::new(&server).await;
 
     let started = replace(&server, &[X509]).await.unwrap();
@@ -102,12 +102,12 @@ async fn a_key_is_revoked_only_when_agents_have_replaced_what_it_signed() {
     in_phase(&server, Phase::Taint).await;
     eventually("the old one is tainted", || async {
         let tainted = |state: &State| state.authority(&first).unwrap().tainted;
-        server.parts().consensus.read(tainted)
+        server.context().consensus.read(tainted)
     })
     .await;
 
     home.advance(&server, Duration::from_secs(30)).await;
-    server.parts().rotation.run_now();
+    server.context().rotation.run_now();
     // The agent serves the bundle, and still holds an SVID of the old one.
     says(&server, &agent, false).await;
     let part = progress(&server).await.parts.remove(0);

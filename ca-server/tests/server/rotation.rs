@@ -19,7 +19,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fn authorities(server: &RunningServer, kind: AuthorityKind) -> Vec<Authority> {
     server
-        .parts()
+        .context()
         .consensus
         .read(|state| state.authorities(kind).cloned().collect())
 }
@@ -102,7 +102,7 @@ async fn authorities_follow_each_other_and_wait_for_an_agent_that_has_not_acknow
 /// Says over the push stream that the agent serves the bundle of now.
 async fn acknowledge(server: &RunningServer, agent: &Agent) {
     let sequence = server
-        .parts()
+        .context()
         .consensus
         .read(|state| state.bundle_sequence());
     let body = |body| wire::AgentMessage { body: Some(body) };
@@ -128,7 +128,7 @@ async fn acknowledge(server: &RunningServer, agent: &Agent) {
         .into_inner();
     while let Ok(Some(_)) = stream.message().await {}
     eventually("the acknowledgement is recorded", || async {
-        server.parts().consensus.read(|state| {
+        server.context().consensus.read(|state| {
             state
                 .agent_record(agent.id())
                 .unwrap()
@@ -155,7 +155,7 @@ async fn an_agent_that_never_acknowledges_holds_a_rotation_up_until_the_deadline
     let agent = Agent::new(&server).await;
     // Later than one quarter, before one sixth: it may turn only if everybody agrees.
     home.advance(&server, HOUR).await;
-    server.parts().rotation.run_now();
+    server.context().rotation.run_now();
     let entry = entry(&server, agent.id(), "/db").await;
     agent.issue(&entry.id, &Key::new()).await.unwrap();
     assert_eq!(active(&server, kind), first);
@@ -273,7 +273,7 @@ async fn resuming(server: &RunningServer) -> (PushClient, impl Fn() -> [u8; 32] 
         })),
         ..ChannelOptions::default()
     };
-    let clock = server.parts().host.clock.clone();
+    let clock = server.context().host.clock.clone();
     let tls = mintmark_identity::tls::unverified_client::unverified_client_config(clock).unwrap();
     let tls = std::sync::Arc::new(tls);
     let address = server.api_address().parse().unwrap();
@@ -281,7 +281,7 @@ async fn resuming(server: &RunningServer) -> (PushClient, impl Fn() -> [u8; 32] 
         address,
         tls: Some(std::sync::Arc::new(move || tls.clone())),
     };
-    let network = server.parts().host.network.clone();
+    let network = server.context().host.network.clone();
     let client = PushClient::new(create_channel(network, target, options));
     (client, move || {
         exported.lock().unwrap().expect("a TLS session")
@@ -335,7 +335,7 @@ async fn turning_hybrid_on_replaces_the_authority() {
     eventually(
         "whoever knows only this authority reaches the server",
         || async {
-            let clock = server.parts().host.clock.clone();
+            let clock = server.context().host.clock.clone();
             let mut client = BundleClient::new(anonymous_by(&server, known.clone(), clock));
             client.get_bundle(GetBundleRequest::default()).await.is_ok()
         },

@@ -75,7 +75,7 @@ async fn servers_that_nobody_invited_cost_one_leaf() {
     let before = leaves(&server).await.len();
     let mut client = ClusterClient::new(anonymous(&server).await);
     // Any will do, as long as it is one.
-    let vault = server.parts().keyring.vault();
+    let vault = server.context().keyring.vault();
     let vault_key = vault.public_key().as_bytes().to_vec();
     for number in 0..ATTEMPTS {
         let request = JoinRequest {
@@ -126,7 +126,7 @@ async fn a_token_that_still_opens_something_is_in_no_command() {
     let web = entry(&server, &parent, "/web").await;
     assert!(!format!("{web:?}").contains(&of_agent), "{web:?}");
 
-    server.parts().consensus.create_snapshot().await;
+    server.context().consensus.create_snapshot().await;
     stop(server).await;
     for token in [&of_server, &of_agent] {
         assert!(

@@ -41,7 +41,7 @@ fn says(refused: Result<Authority, Status>, grpc: Code, code: &str) {
 
 fn active(server: &RunningServer, kind: AuthorityKind) -> Option<String> {
     server
-        .parts()
+        .context()
         .consensus
         .read(|state| state.active_authority(kind).map(|one| one.id.clone()))
 }
@@ -173,7 +173,7 @@ async fn one_that_is_only_on_its_way_is_given_up_when_it_is_tainted() {
     let tainted = taint_by(admin(&server), &next).await.unwrap();
     assert!(tainted.state() != AuthorityState::Active, "{tainted:?}");
     eventually("it is given up", || async {
-        server.parts().consensus.read(|state| {
+        server.context().consensus.read(|state| {
             let next = state.authority(&next);
             next.is_some_and(|next| next.state() == AuthorityState::Retired)
         })
@@ -217,7 +217,7 @@ async fn nobody_but_the_private_socket_withdraws_and_only_what_there_is() {
         (first.state(), first.tainted)
     };
     assert_eq!(
-        server.parts().consensus.read(stands),
+        server.context().consensus.read(stands),
         (AuthorityState::Active, false)
     );
     stop(server).await;

@@ -49,7 +49,7 @@ pub enum WrapError {
     Exchange,
     /// The data key does not open: it was wrapped to another server, cluster or version.
     #[error("the wrapped data key is not for this server, cluster and version")]
-    NotForUs,
+    WrongRecipient,
 }
 
 /// What a wrapped data key is bound to, beside the recipient's public key.
@@ -208,7 +208,7 @@ impl VaultKeyPair {
     /// Opens a data key that was wrapped to this pair.
     ///
     /// # Errors
-    /// [`WrapError::Malformed`] for bytes of a wrong shape, [`WrapError::NotForUs`] when the
+    /// [`WrapError::Malformed`] for bytes of a wrong shape, [`WrapError::WrongRecipient`] when the
     /// data key was wrapped to another key, cluster or version.
     pub fn unwrap(&self, context: &WrapContext<'_>, wrapped: &[u8]) -> Result<SealKey, WrapError> {
         let rest = wrapped
@@ -235,7 +235,7 @@ impl VaultKeyPair {
         let opened = key
             .open(&seal_context(context), sealed)
             .map_err(|error| match error {
-                SealError::NotAuthentic => WrapError::NotForUs,
+                SealError::NotAuthentic => WrapError::WrongRecipient,
                 SealError::Truncated | SealError::Refused => WrapError::Malformed,
             })?;
         SealKey::from_slice(opened.expose()).ok_or(WrapError::Malformed)
@@ -325,7 +325,7 @@ mod tests {
             .unwrap();
         assert_eq!(
             other.unwrap(&CONTEXT, &wrapped).err(),
-            Some(WrapError::NotForUs)
+            Some(WrapError::WrongRecipient)
         );
         let version = WrapContext {
             version: 2,
@@ -333,7 +333,7 @@ mod tests {
         };
         assert_eq!(
             pair.unwrap(&version, &wrapped).err(),
-            Some(WrapError::NotForUs)
+            Some(WrapError::WrongRecipient)
         );
         let cluster = WrapContext {
             cluster_id: &[8; 16],
@@ -341,7 +341,7 @@ mod tests {
         };
         assert_eq!(
             pair.unwrap(&cluster, &wrapped).err(),
-            Some(WrapError::NotForUs)
+            Some(WrapError::WrongRecipient)
         );
     }
 

@@ -6,7 +6,7 @@ use mintmark_identity::key_manager::SigningKey;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, Finding, RecordFindings, WithholdAccess};
 use mintmark_state::testing::id_from_byte;
-use mintmark_state::{State, WITHHELD_FOR};
+use mintmark_state::{LOCKOUT_DURATION, State};
 
 use super::possible_actions::{
     StateSamples, can_sign_in, first_gain, person, possible_actions, try_command,
@@ -69,7 +69,7 @@ fn check_nothing_gained(
     people: &[(u8, SigningKey)],
 ) -> Result<(), String> {
     let now = before.last_command_time();
-    for at in [now, now.saturating_add(WITHHELD_FOR)] {
+    for at in [now, now.saturating_add(LOCKOUT_DURATION)] {
         for (who, key) in people {
             let actor = person(*who, key);
             let [old, new] = [before, after].map(|state| possible_actions(state, &actor, at));

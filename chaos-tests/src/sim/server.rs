@@ -58,13 +58,13 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     world
         .lock()
         .servers
-        .insert(name.clone(), server.parts().clone());
+        .insert(name.clone(), server.context().clone());
     let operator =
         operator::take_orders(world.clone(), name.clone(), server.admin_socket().clone());
     let people = Box::pin(approvers::act_at_random(
         world.clone(),
         name.clone(),
-        server.parts().clone(),
+        server.context().clone(),
         shape,
     ));
     let error = tokio::select! {

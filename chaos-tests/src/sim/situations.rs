@@ -140,7 +140,7 @@ impl SituationCounts {
             if is_leader(view) && self.led.insert(view.status.term) {
                 self.add(ELECTION, 1);
             }
-            if view.status.voters.len() > self.voters && !view.status.joint {
+            if view.status.voters.len() > self.voters && !view.status.is_joint_consensus {
                 self.voters = view.status.voters.len();
                 self.add(GROWTH, 1);
             }

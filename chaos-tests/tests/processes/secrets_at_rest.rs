@@ -165,8 +165,8 @@ async fn vault_secrets(directory: &Path) -> Vec<(String, Vec<u8>)> {
     let server = ca_server::Server::start(host, config).await.unwrap();
     let ready = tokio::time::timeout(PATIENCE, server.wait_until_ready()).await;
     assert!(ready.is_ok(), "not ready: {:?}", server.unmet_conditions());
-    let keyring = &server.parts().keyring;
-    let (cluster, wrapped, records) = server.parts().consensus.read(|state| {
+    let keyring = &server.context().keyring;
+    let (cluster, wrapped, records) = server.context().consensus.read(|state| {
         (
             state.cluster_id().unwrap(),
             state.wrapped_data_key(keyring.node_id()).unwrap().clone(),

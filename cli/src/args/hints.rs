@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mintmark_runtime::config::closest_word;
 
 /// Commands under names that others give them.
-const COMMANDS: [(&str, &str); 21] = [
+const COMMAND_SYNONYMS: [(&str, &str); 21] = [
     ("status", "mintmark cluster status"),
     ("healthcheck", "mintmark doctor"),
     ("dashboard", "mintmark ui"),
@@ -31,7 +31,7 @@ const COMMANDS: [(&str, &str); 21] = [
 ];
 
 /// What nothing is called, and what to do instead.
-const INSTEAD: [(&str, &str); 4] = [
+const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
     (
         "stop",
         "Ctrl-C ends `mintmark dev`, and `systemctl stop` an installed daemon",
@@ -100,10 +100,13 @@ fn may_be_slip(typed: &str, flag: &str) -> bool {
 fn command(words: &[&str], invalid: &str) -> Option<String> {
     let at = words.iter().position(|word| *word == invalid)?;
     let typed = words.get(..=at)?.join(" ");
-    if let Some((_, here)) = COMMANDS.iter().find(|(other, _)| *other == typed) {
+    if let Some((_, here)) = COMMAND_SYNONYMS.iter().find(|(other, _)| *other == typed) {
         return Some(format!("that is `{here}`"));
     }
-    if let Some((_, advice)) = INSTEAD.iter().find(|(other, _)| *other == typed) {
+    if let Some((_, advice)) = MISSING_COMMAND_HINTS
+        .iter()
+        .find(|(other, _)| *other == typed)
+    {
         return Some((*advice).to_owned());
     }
     None

@@ -32,7 +32,7 @@ const SOURCES: [&str; 17] = [
 ];
 const NAME: &str = "mintmark ";
 /// Ends a command in prose, in a string or in a shell.
-const ENDS: [&str; 13] = [
+const COMMAND_TERMINATORS: [&str; 13] = [
     " < ", "`", "\"", "\n", "\\n", "|", "&&", ";", ")", ">", "</", " #", "   ",
 ];
 
@@ -119,7 +119,10 @@ fn mentions(place: &str, text: &str) -> Vec<Mention> {
 }
 
 fn words(rest: &str) -> Vec<String> {
-    let end = ENDS.iter().filter_map(|end| rest.find(end)).min();
+    let end = COMMAND_TERMINATORS
+        .iter()
+        .filter_map(|end| rest.find(end))
+        .min();
     let command = &rest[..end.unwrap_or(rest.len())];
     // What is quoted is one word.
     let parts: Vec<&str> = command.split('\'').collect();

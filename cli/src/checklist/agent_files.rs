@@ -6,7 +6,7 @@ use mintmark_runtime::disk::Disk;
 use node_agent::Config;
 use node_agent::config::AttestationEvidence;
 
-use super::server_file::{fault, is_hidden};
+use super::server_file::{file_problem_and_fix, is_permission_denied};
 use super::{Finding, Severity};
 
 /// What keeps the agent from joining.
@@ -24,8 +24,8 @@ pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     };
     let bundle = config.trust_bundle_path.iter().map(|path| (path, false));
     let needed = bundle.chain(token);
-    let needed = needed.filter(|(path, _)| !is_hidden(path, disk));
-    let faults = needed.filter_map(|(path, is_secret)| fault(path, is_secret, disk));
+    let needed = needed.filter(|(path, _)| !is_permission_denied(path, disk));
+    let faults = needed.filter_map(|(path, is_secret)| file_problem_and_fix(path, is_secret, disk));
     let findings = faults.map(|(what, fix)| {
         Finding::new("files", Severity::Critical, what)
             .why("the agent cannot join without it")

@@ -13,17 +13,19 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use tonic::transport::Channel;
 
 use super::{Finding, Severity};
-use crate::agent_sightings::{SharedName, fetch_sightings, format_last_seen, short_names};
+use crate::agent_sightings::{
+    DuplicateNodeName, fetch_sightings, format_last_seen, format_node_names,
+};
 use crate::command::entry::document::spiffe_id_from_wire;
 use crate::connect::ANSWER_BYTES_MAX;
 use crate::consistency::Consistency;
 use crate::service::DaemonRole;
 
 /// Agents looked for in one request, and requests.
-const PAGE: i32 = 500;
+const PAGE_SIZE: i32 = 500;
 const PAGES_MAX: usize = 20;
 /// An agent that was restarted, or lost its server, is back by then.
-const RETURN_TIME: Duration = Duration::from_secs(30);
+const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// Missing agents that are named.
 const NAMED_MAX: usize = 5;
 
@@ -47,9 +49,9 @@ pub async fn findings(
         is_slow && (all <= there || missing.count() > NAMED_MAX)
     };
     let agents = look(&channel, is_enough).await;
-    let shared = SharedName::among(&agents);
+    let shared = DuplicateNodeName::find_among(&agents);
     let shared_names = shared.first().map(|first| {
-        let all: Vec<String> = shared.iter().map(SharedName::what).collect();
+        let all: Vec<String> = shared.iter().map(DuplicateNodeName::what).collect();
         Finding::new("agent-names", Severity::Warning, all.join(", "))
             .why("each gets the identities of all entries below its name")
             .fix(first.fix())
@@ -68,7 +70,7 @@ async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> V
             break;
         }
         let asked = ListAgentsRequest {
-            page_size: PAGE,
+            page_size: PAGE_SIZE,
             page_token,
             ..ListAgentsRequest::default()
         };
@@ -93,7 +95,7 @@ async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> V
 
 fn is_missing(sight: &AgentSight, now: Timestamp) -> bool {
     let last_seen = Timestamp::from_unix_millis(sight.last_seen_ms);
-    sight.streams && !sight.connected && now.since(last_seen) > RETURN_TIME
+    sight.streams && !sight.connected && now.since(last_seen) > RECONNECT_GRACE
 }
 
 fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding {
@@ -115,7 +117,7 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
         more => format!(" and {more} more"),
     };
     let named = named.join(", ");
-    let start = DaemonRole::Agent.start_hint_for_others(path);
+    let start = DaemonRole::Agent.remote_start_hint(path);
     let (severity, what) = match there {
         0 => (Severity::Critical, "no agent is connected to any server"),
         _ => (Severity::Warning, "agents are not connected to any server"),
@@ -128,7 +130,7 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
 }
 
 fn described(sight: &AgentSight) -> String {
-    let name = short_names(sight);
+    let name = format_node_names(sight);
     let name = if name.is_empty() {
         &sight.agent_id
     } else {

@@ -3,14 +3,14 @@
 //! Always: pure.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::svid::x509::subject::DEVELOPMENT_MARK;
+use mintmark_identity::svid::x509::subject::DEVELOPMENT_SUBJECT_MARKER;
 use mintmark_proto::mintmark::cluster::v1::{ListAuthoritiesResponse, Status};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 
 use super::{Finding, Severity};
 
 /// The next authority signs when a sixth of the life of the last is left. Where an eighth is left, something keeps it.
-const LATE_PART: i64 = 8;
+const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
 /// All findings about them.
 pub fn authority_findings(
@@ -50,7 +50,7 @@ fn in_time(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
     let expires = Timestamp::from_unix_millis(soonest.not_after_ms);
     let life = soonest.not_after_ms.saturating_sub(soonest.not_before_ms);
     let left = soonest.not_after_ms.saturating_sub(now.unix_millis());
-    if left > life / LATE_PART {
+    if left > life / OVERDUE_LIFETIME_DIVISOR {
         return Finding::ok(
             "authorities",
             format!("they sign, the first until {expires}"),
@@ -108,7 +108,7 @@ fn development(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
         .why("its authorities are marked as such, and others may refuse them")
         .fix("mintmark cluster settings --development false");
     }
-    let mark = DEVELOPMENT_MARK.as_bytes();
+    let mark = DEVELOPMENT_SUBJECT_MARKER.as_bytes();
     let is_marked = |one: &&Authority| {
         let mut parts = one.certificate.windows(mark.len());
         one.state() == AuthorityState::Active && parts.any(|part| part == mark)
@@ -177,7 +177,9 @@ mod tests {
             all.push(authority(AuthorityKind::Jwt));
         });
         assert_eq!(tainted, [("tainted", Warning)]);
-        let marked = found(0, |all, _| all[0].certificate = DEVELOPMENT_MARK.into());
+        let marked = found(0, |all, _| {
+            all[0].certificate = DEVELOPMENT_SUBJECT_MARKER.into()
+        });
         assert_eq!(marked, [("development", Info)]);
         let development = found(0, |_, status| {
             status.settings = Some(Settings {

@@ -39,10 +39,10 @@ pub const CLUSTER_FINDING_IDS: [&str; 19] = [
 /// Fewer descriptors than this leave no room for the agents of a middling cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
 /// The disk should have room for the audit log of this many days.
-const ROOM_MIN_DAYS: u64 = 60;
+const DISK_HEADROOM_MIN_DAYS: u64 = 60;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The cluster's time may be this far ahead of a clock.
-const AHEAD_MAX_MS: u64 = 5_000;
+const CLOCK_AHEAD_MAX_MS: u64 = 5_000;
 /// What to do about witnesses that are missing.
 const WITNESS_ADVICE: &str = "ask the operators of the missing witnesses, or change them: `mintmark cluster witnesses --policy FILE`";
 /// Operators who make backups at all make one a week.
@@ -71,7 +71,7 @@ fn clock(status: &Status) -> Finding {
     if status.clock == "skewed" {
         return members::wrong_clock_finding(status.clock_offset_ms);
     }
-    if status.cluster_time_ahead_ms > AHEAD_MAX_MS {
+    if status.cluster_time_ahead_ms > CLOCK_AHEAD_MAX_MS {
         let what = format!("the cluster's time is {seconds} s ahead of the clock");
         return Finding::new("clock", Severity::Critical, what)
             .why("nothing is issued until the clocks have caught up")
@@ -291,7 +291,7 @@ fn audit_log(status: &Status) -> Finding {
     let kept = Duration::from_secs(kept.unwrap_or_default());
     let total = log.free_bytes.saturating_add(log.bytes);
     let is_bounded = !kept.is_zero() && daily.saturating_mul(kept.as_secs() / DAY_SECONDS) < total;
-    if is_bounded || days >= ROOM_MIN_DAYS {
+    if is_bounded || days >= DISK_HEADROOM_MIN_DAYS {
         return Finding::ok("audit-log", what);
     }
     let fitting = (total / 2).checked_div(daily).unwrap_or_default().max(1);

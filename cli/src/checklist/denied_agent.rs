@@ -7,11 +7,11 @@ use std::path::Path;
 use mintmark_runtime::host::Host;
 
 use super::{Finding, Severity};
-use crate::command::dev::presence::DevSite;
+use crate::command::dev::presence::ExistingDevCluster;
 use crate::command::dev::running::AGENT_NAME;
 use crate::exit_message::read_exit_message;
 use crate::installation::Installation;
-use crate::service::{DaemonRole, is_service};
+use crate::service::{DaemonRole, is_systemd_service};
 
 /// What an agent exits with that was banned or evicted (`docs/errors.md`).
 const EXIT_DENIED: i32 = 77;
@@ -24,7 +24,9 @@ const DENIALS: [(&str, &str); 2] = [
 /// What to say of the agent with this configuration, which does not run, if it was denied.
 pub fn finding(config: &Path, host: &Host) -> Option<Finding> {
     let folder = config.parent()?;
-    let site = folder.parent().and_then(|root| DevSite::find(root, host));
+    let site = folder
+        .parent()
+        .and_then(|root| ExistingDevCluster::find(root, host));
     let own = Installation::find(folder, &*host.disk);
     let log = match (&site, &own) {
         (Some(site), _) => Some(site.layout.log(AGENT_NAME)),
@@ -33,15 +35,17 @@ pub fn finding(config: &Path, host: &Host) -> Option<Finding> {
     };
     let reason = match log {
         Some(log) => denial(&read_exit_message(&log, &*host.disk))?,
-        None if is_service(config) && DaemonRole::Agent.last_exit_code() == Some(EXIT_DENIED) => {
+        None if is_systemd_service(config)
+            && DaemonRole::Agent.last_exit_code() == Some(EXIT_DENIED) =>
+        {
             "it was banned or evicted"
         }
         None => return None,
     };
-    let start = DaemonRole::Agent.start_line(config);
+    let start = DaemonRole::Agent.start_command(config);
     let fix = match site {
-        Some(site) if site.is_attended(host) => site.new_token_line(),
-        Some(site) => format!("{} && {start}", site.new_token_line()),
+        Some(site) if site.is_supervisor_running(host) => site.new_token_command(),
+        Some(site) => format!("{} && {start}", site.new_token_command()),
         None => "run `mintmark token generate --spiffe-id NAME` on a server, with the name that this machine had, and the \
                  line that it prints here"
             .to_owned(),

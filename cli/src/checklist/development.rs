@@ -1,25 +1,26 @@
 //! What is different in a cluster that `mintmark dev` runs: it does not have to last, and it starts as a whole.
 
 use super::{Finding, Severity};
-use crate::command::dev::presence::DevSite;
+use crate::command::dev::presence::ExistingDevCluster;
 
 /// Findings about what a cluster needs that is to last. Another server that joins a development cluster would have to run
 /// whenever that starts again.
-const OF_LASTING: [&str; 5] = ["address", "backup", "clock", "kek", "servers"];
+const PRODUCTION_FINDING_IDS: [&str; 5] = ["address", "backup", "clock", "kek", "servers"];
 
 /// A cluster of which nothing runs.
-pub fn stopped(site: &DevSite) -> Finding {
+pub fn stopped_cluster_finding(site: &ExistingDevCluster) -> Finding {
     let what = format!(
         "the development cluster in {} does not run",
         site.layout.root().display()
     );
-    Finding::new("running", Severity::Critical, what).fix(site.start_line())
+    Finding::new("running", Severity::Critical, what).fix(site.start_command())
 }
 
 /// Says in one line what a development cluster is not, in the place of advice that would make no sense there.
-pub fn without_future(findings: Vec<Finding>) -> Vec<Finding> {
-    let is_sensible =
-        |one: &Finding| one.severity == Severity::Critical || !OF_LASTING.contains(&one.id);
+pub fn collapse_production_findings(findings: Vec<Finding>) -> Vec<Finding> {
+    let is_sensible = |one: &Finding| {
+        one.severity == Severity::Critical || !PRODUCTION_FINDING_IDS.contains(&one.id)
+    };
     let findings = findings.into_iter().filter(is_sensible);
     let findings = findings.map(|one| match one.id {
         "development" => Finding {
@@ -43,7 +44,7 @@ mod tests {
     fn a_development_cluster_is_not_told_to_grow_or_to_last() {
         let warning = |id| Finding::new(id, Severity::Warning, "").fix("mintmark token server");
         let findings = ["servers", "backup", "development", "agents"].map(warning);
-        let left = without_future(findings.to_vec());
+        let left = collapse_production_findings(findings.to_vec());
         let ids: Vec<&str> = left.iter().map(|one| one.id).collect();
         assert_eq!(ids, ["development", "agents"]);
         assert_eq!((left[0].severity, &*left[0].fix), (Severity::Info, ""));

@@ -26,8 +26,8 @@ use crate::command::oidc::GOOGLE_SUBJECT_MAX;
 use crate::connect::ANSWER_BYTES_MAX;
 
 /// What is found about the issuer itself, and about the tokens.
-const ISSUER: &str = "issuer";
-const TOKENS: &str = "jwt-svids";
+const ISSUER_FINDING_ID: &str = "issuer";
+const TOKENS_FINDING_ID: &str = "jwt-svids";
 /// What to read about it.
 const GUIDE: &str = "see docs/guides/tokens.md";
 /// For each of the two documents.
@@ -36,7 +36,7 @@ const ANSWER_MAX: usize = 256 * 1024;
 /// Tokens that live longer are worth stealing, and no service needs them.
 const TOKEN_LIFE_MAX: u64 = 3_600;
 /// Entries looked at in one request, and requests.
-const PAGE: i32 = 1_000;
+const PAGE_SIZE: i32 = 1_000;
 const PAGES_MAX: usize = 10;
 
 /// What the issuer says of itself, as far as we compare it.
@@ -74,7 +74,7 @@ pub async fn findings(channel: Channel, settings: &Settings, host: &Host) -> Vec
 
 fn refused_by_some(issuer: &str, problem: IssuerError) -> Finding {
     let what = format!("the issuer {issuer} {problem}");
-    Finding::new(ISSUER, Severity::Warning, what)
+    Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
         .why("services outside, such as AWS, Google and Azure, refuse tokens with it")
         .fix("mintmark cluster settings --jwt-issuer https://id.example.org # with a name of yours")
 }
@@ -90,10 +90,10 @@ async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
     };
     match found {
         Ok(()) => Finding::ok(
-            ISSUER,
+            ISSUER_FINDING_ID,
             format!("services outside can read the keys at {issuer}"),
         ),
-        Err((what, fix)) => Finding::new(ISSUER, Severity::Warning, what)
+        Err((what, fix)) => Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
             .why("services outside that trust this issuer cannot verify JWT-SVIDs")
             .fix(fix),
     }
@@ -159,7 +159,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
         let what =
             "the keys of JWT-SVIDs change every few days, and sign soon after they are published";
         return Some(
-            Finding::new(TOKENS, Severity::Info, what)
+            Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
                 .why("services outside keep the keys that they know for a while, and some accept RS256 only")
                 .fix("mintmark cluster settings --jwt-key rs256"),
         );
@@ -168,7 +168,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
         let hours = settings.jwt_svid_ttl_seconds / TOKEN_LIFE_MAX;
         let what = format!("JWT-SVIDs are valid for {hours} h or more");
         return Some(
-            Finding::new(TOKENS, Severity::Warning, what)
+            Finding::new(TOKENS_FINDING_ID, Severity::Warning, what)
                 .why("whoever finds one can use it until then, because services outside cannot be told that it was withdrawn")
                 .fix("mintmark cluster settings --ttl-jwt-svid 5m"),
         );
@@ -179,10 +179,10 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
 fn subject_finding(longest: &str) -> Finding {
     let length = longest.len();
     if length <= GOOGLE_SUBJECT_MAX {
-        return Finding::ok(TOKENS, "services outside accept them");
+        return Finding::ok(TOKENS_FINDING_ID, "services outside accept them");
     }
     let what = format!("{longest} has {length} bytes");
-    Finding::new(TOKENS, Severity::Info, what)
+    Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
         .why("Google accepts subjects of at most 127 bytes")
         .fix(format!(
             "give workloads that sign in at Google a shorter ID; {GUIDE}"
@@ -195,7 +195,7 @@ async fn longest_subject(channel: Channel) -> String {
     let (mut longest, mut page_token) = (String::new(), String::new());
     for _ in 0..PAGES_MAX {
         let asked = ListEntriesRequest {
-            page_size: PAGE,
+            page_size: PAGE_SIZE,
             page_token,
             ..ListEntriesRequest::default()
         };

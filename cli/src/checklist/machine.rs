@@ -12,11 +12,11 @@ use super::{Finding, Severity, members};
 use crate::shell::quote_path;
 
 /// Writes that are timed. The middle one counts.
-const WRITES: usize = 5;
+const PROBE_WRITE_COUNT: usize = 5;
 /// From here on, issuing waits for the disk.
-const SLOW: Duration = Duration::from_millis(50);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(50);
 /// As much as a small batch of the log.
-const WRITTEN: [u8; 4096] = [0; 4096];
+const PROBE_BYTES: [u8; 4096] = [0; 4096];
 
 /// Folders, what lies in them, and files that only their owner may use.
 pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
@@ -94,20 +94,20 @@ fn time(timed: std::io::Result<Duration>, folder: &Path) -> Finding {
 
 async fn timed_writes(disk: &Arc<dyn Disk>, file: &Path) -> std::io::Result<Duration> {
     let mut took = Vec::new();
-    for _ in 0..WRITES {
+    for _ in 0..PROBE_WRITE_COUNT {
         let (writing, written) = (Arc::clone(disk), file.to_owned());
         let began = Instant::now();
-        let write = disk.run(move || writing.write_atomic(&written, &WRITTEN, MODE_SECRET));
+        let write = disk.run(move || writing.write_atomic(&written, &PROBE_BYTES, MODE_SECRET));
         write.await??;
         took.push(began.elapsed());
     }
     took.sort_unstable();
-    Ok(took.get(WRITES / 2).copied().unwrap_or_default())
+    Ok(took.get(PROBE_WRITE_COUNT / 2).copied().unwrap_or_default())
 }
 
 fn speed(middle: Duration, folder: &Path) -> Finding {
     let what = format!("a durable write takes {:.1} ms", middle.as_secs_f64() * 1e3);
-    if middle < SLOW {
+    if middle < SLOW_WRITE_THRESHOLD {
         return Finding::ok("disk", what);
     }
     Finding::new("disk", Severity::Warning, what)

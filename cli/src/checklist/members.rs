@@ -5,12 +5,12 @@
 
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
-use super::{Finding, KEY_ELSEWHERE, Severity};
+use super::{Finding, KEK_LOCATION_HINT, Severity};
 
 /// With less than this part free, a disk is nearly full; the same holds for the alert `MintmarkDiskNearlyFull`.
-const NEARLY_FULL_PART: u64 = 10;
+const NEARLY_FULL_DIVISOR: u64 = 10;
 /// With less than this part free, and less than this many bytes, it is full: a server writes more than a few blocks at once.
-const FULL_PART: u64 = 100;
+const FULL_DIVISOR: u64 = 100;
 const FULL_BYTES: u64 = 100_000_000;
 
 /// Whatever is wrong with a server that answers.
@@ -54,7 +54,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
         return found;
     }
     if health.sealed {
-        found.push(sealed_finding().fix(KEY_ELSEWHERE));
+        found.push(sealed_finding().fix(KEK_LOCATION_HINT));
     }
     if health.clock == "skewed" {
         let found_here = wrong_clock_finding(health.clock_offset_ms);
@@ -85,12 +85,12 @@ pub fn has_full_disk(health: &Health) -> bool {
 }
 
 fn is_full(free: u64, size: u64) -> bool {
-    free < FULL_BYTES.min(size / FULL_PART)
+    free < FULL_BYTES.min(size / FULL_DIVISOR)
 }
 
 /// A disk that has little room left, or none.
 pub fn check_disk_space(free: u64, size: u64) -> Option<Finding> {
-    if free >= size / NEARLY_FULL_PART {
+    if free >= size / NEARLY_FULL_DIVISOR {
         return None;
     }
     if is_full(free, size) {

@@ -7,13 +7,13 @@ use mintmark_proto::mintmark::cluster::v1::{OtherPart, Status};
 use super::{Finding, Severity};
 
 /// Findings about other servers. While the cluster is in two parts, what they advise would make it worse.
-const MISLEADING: [&str; 2] = ["quorum", "servers"];
+const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];
 const RUNBOOK: &str = "docs/runbooks/split-cluster.md";
 
 /// Adds them to what else was found. `stop` is the command that stops the server that was asked.
 pub fn add_notices(findings: &mut Vec<Finding>, status: &Status, stop: &str) {
     if let Some(part) = status.other_parts.first() {
-        findings.retain(|finding| !MISLEADING.contains(&finding.id));
+        findings.retain(|finding| !MISLEADING_DURING_SPLIT.contains(&finding.id));
         findings.push(split(part, status, stop));
     }
     findings.extend(unconfirmed(status));

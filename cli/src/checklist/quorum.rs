@@ -71,7 +71,7 @@ fn start(silent: &[&Member], path: &Path) -> String {
     let names = names.join(" and ");
     format!(
         "start {names}: {}",
-        DaemonRole::Server.start_hint_for_others(path)
+        DaemonRole::Server.remote_start_hint(path)
     )
 }
 

@@ -13,7 +13,7 @@ use mintmark_runtime::kubernetes::KubernetesAccess;
 use mintmark_vault::kek::{KekSource, PassphraseSource};
 
 use super::{Finding, Severity};
-use crate::service::{DaemonRole, is_service, writable_folders};
+use crate::service::{DaemonRole, is_systemd_service, writable_folders};
 use crate::shell::{quote, quote_path};
 
 /// Each point that can be seen in the file alone.
@@ -61,7 +61,7 @@ fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
 
 /// Where the key-encryption key of a sealed server belongs, and whether the server notices it by itself.
 pub fn kek_location_hint(config: &Config, path: &Path) -> String {
-    let start = DaemonRole::Server.start_line(path);
+    let start = DaemonRole::Server.start_command(path);
     let of_systemd = |credential: &Path| {
         let name = credential.file_name().unwrap_or_default().display();
         format!("put the key into /etc/credstore/{name}, then {start}")
@@ -96,7 +96,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
 /// The command that takes the key out of the server's directory.
 fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
     let new = new_place(state, path);
-    let restart = DaemonRole::Server.start_line(path);
+    let restart = DaemonRole::Server.start_command(path);
     let (old, config) = (quote_path(&absolute(key)), quote_path(path));
     let text = disk.read(path).unwrap_or_default();
     let is_named = String::from_utf8_lossy(&text).contains(&*key.to_string_lossy());
@@ -165,7 +165,11 @@ fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
 }
 
 /// What is wrong with a file that has to be there, and what to do.
-pub fn fault(path: &Path, is_secret: bool, disk: &dyn Disk) -> Option<(String, String)> {
+pub fn file_problem_and_fix(
+    path: &Path,
+    is_secret: bool,
+    disk: &dyn Disk,
+) -> Option<(String, String)> {
     let file = path.display();
     match disk.exposed_mode(path) {
         Ok(Some(_)) if is_secret => Some((
@@ -185,7 +189,7 @@ pub fn fault(path: &Path, is_secret: bool, disk: &dyn Disk) -> Option<(String, S
 }
 
 /// Whether this user may not look at a file. The daemon's user may.
-pub fn is_hidden(path: &Path, disk: &dyn Disk) -> bool {
+pub fn is_permission_denied(path: &Path, disk: &dyn Disk) -> bool {
     let mode = disk.exposed_mode(path);
     mode.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
@@ -209,8 +213,8 @@ fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         _ => None,
     };
     let faults = kek.into_iter().chain(token);
-    let faults = faults.filter(|path| !is_hidden(path, disk));
-    let faults = faults.filter_map(|path| fault(path, true, disk));
+    let faults = faults.filter(|path| !is_permission_denied(path, disk));
+    let faults = faults.filter_map(|path| file_problem_and_fix(path, true, disk));
     let findings = faults.map(|(what, fix)| {
         Finding::new("files", Severity::Critical, what)
             .why("the server does not start without it, or stays sealed")
@@ -226,7 +230,7 @@ fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         .iter()
         .flat_map(|sink| sink.target.required_files());
     let doubtful = files.filter_map(|(path, is_secret)| {
-        let (what, fix) = fault(path, is_secret, disk)?;
+        let (what, fix) = file_problem_and_fix(path, is_secret, disk)?;
         let finding = Finding::new("audit sinks", Severity::Warning, what);
         Some(
             finding
@@ -259,7 +263,7 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
 fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Finding> {
     let folder = &config.backup.as_ref()?.dir;
     let state = config.data_dir.parent()?;
-    let is_refused = if is_service(path) {
+    let is_refused = if is_systemd_service(path) {
         // The unit shows the server everything else as read-only.
         let mut open = writable_folders().into_iter().chain([state.to_owned()]);
         !open.any(|open| folder.starts_with(open)) || belongs_to_others(folder, config, disk)
@@ -271,8 +275,8 @@ fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Findin
     }
     let (old, new) = (folder.display(), state.join("backups"));
     let (new, file) = (new.display(), path.display());
-    let restart = match is_service(path) {
-        true => format!("&& {}", DaemonRole::Server.start_line(path)),
+    let restart = match is_systemd_service(path) {
+        true => format!("&& {}", DaemonRole::Server.start_command(path)),
         false => "# then start the server again".to_owned(),
     };
     let what = format!("the server cannot write its backups to {old}");

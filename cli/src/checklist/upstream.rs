@@ -3,8 +3,8 @@
 //!
 //! Always: it is tried out, and what it signs is dropped.
 
-use ca_server::authority::upstream::watch::is_end_near;
-use ca_server::authority::upstream::{UpstreamAuthority, UpstreamSetting, rehearse};
+use ca_server::authority::upstream::watch::expires_soon;
+use ca_server::authority::upstream::{UpstreamAuthority, UpstreamSetting, sign_trial_authority};
 use ca_server::config::Config;
 use ca_server::config::checked::UpstreamChoice;
 use mintmark_identity::svid::x509::CaCertificate;
@@ -41,7 +41,7 @@ async fn look(
     upstream: &dyn UpstreamAuthority,
 ) -> Result<Finding, String> {
     let (now, entropy) = (host.clock.now(), &*host.entropy);
-    let signed = rehearse(upstream, &config.trust_domain, entropy, now).await;
+    let signed = sign_trial_authority(upstream, &config.trust_domain, entropy, now).await;
     let signed = signed.map_err(|error| describe_with_causes(&error))?;
     let above = signed
         .issuer_chain
@@ -57,7 +57,7 @@ async fn look(
             .why("programs that verify with OpenSSL, such as nginx and PostgreSQL, accept no SVID below it")
             .fix("append the certificates above the last one to that file, up to the root"));
     }
-    if let Some(first) = above.iter().find(|one| is_end_near(one.validity(), now)) {
+    if let Some(first) = above.iter().find(|one| expires_soon(one.validity(), now)) {
         let end = first.validity().not_after;
         let what = format!("a certificate of the upstream authority {name} expires at {end}");
         return Ok(trouble("upstream-ends", what));

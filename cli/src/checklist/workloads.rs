@@ -11,7 +11,7 @@ use crate::context::Context;
 
 /// One finding for each attestor that depends on somebody.
 pub async fn check_attestor_dependencies(config: &Config, context: &Context) -> Vec<Finding> {
-    let workloads = WorkloadAttestors::configured(&context.host, &config.workload);
+    let workloads = WorkloadAttestors::from_options(&context.host, &config.workload);
     let sources = workloads.dependencies().await.into_iter();
     sources.map(finding).collect()
 }

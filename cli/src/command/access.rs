@@ -15,7 +15,7 @@ use mintmark_runtime::config::DurationText;
 use serde::Serialize;
 
 use super::grant::{self, EndTime};
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -108,7 +108,7 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
     });
     let documents: Vec<_> = documents.collect();
     context.output.list(&documents, "grants to review")?;
-    if !documents.is_empty() && !context.output.is_for_programs() {
+    if !documents.is_empty() && !context.output.is_machine_readable() {
         print_note(
             "Confirm them with `mintmark access confirm`, or end them with `mintmark grant delete`.",
         );
@@ -142,7 +142,7 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
             review_by_ms: review_by.unix_millis(),
         };
         let call = async |asked| client.confirm_grant(asked).await;
-        let confirmed = send_critical(context, "confirm the grant", asked, call).await;
+        let confirmed = send_with_approval(context, "confirm the grant", asked, call).await;
         let confirmed = confirmed.map_err(|failure| match failure.exit() {
             Exit::NotFound => failure.next("see what there is with `mintmark access review --all`"),
             _ => failure,

@@ -22,7 +22,9 @@ use self::lookup::find_agent;
 use self::prune::PruneArgs;
 use super::daemon::{self, RunArgs};
 use super::entry::document::spiffe_id_from_wire;
-use crate::agent_sightings::{SharedName, fetch_sightings, format_last_seen, short_names};
+use crate::agent_sightings::{
+    DuplicateNodeName, fetch_sightings, format_last_seen, format_node_names,
+};
 use crate::connect::{ANSWER_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
@@ -30,7 +32,7 @@ use crate::failure::Failure;
 use crate::output::{TableRow, print_note};
 
 /// Agents asked for in one request.
-const PAGE: i32 = 500;
+const PAGE_SIZE: i32 = 500;
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 100_000;
 
@@ -195,7 +197,7 @@ impl TableRow for AgentDocument {
         let mut cells = vec![
             self.id.clone(),
             self.state().to_owned(),
-            short_names(&self.sight),
+            format_node_names(&self.sight),
             self.host.clone(),
             format_last_seen(&self.sight),
             self.attestation_type.clone(),
@@ -210,7 +212,7 @@ impl TableRow for AgentDocument {
 
 /// What was done to whom.
 #[derive(Debug, Default, Serialize)]
-struct Done {
+struct AgentActionDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     banned: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -271,9 +273,9 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             send_request("ban the agent", client.ban_agent(asked)).await?;
             let fields = [("banned", id.clone())];
             context.output.item(
-                &Done {
+                &AgentActionDocument {
                     banned: Some(id),
-                    ..Done::default()
+                    ..AgentActionDocument::default()
                 },
                 &fields,
             )
@@ -285,9 +287,9 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             send_request("evict the agent", client.delete_agent(asked)).await?;
             let fields = [("evicted", id.clone())];
             context.output.item(
-                &Done {
+                &AgentActionDocument {
                     evicted: Some(id),
-                    ..Done::default()
+                    ..AgentActionDocument::default()
                 },
                 &fields,
             )
@@ -299,7 +301,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
 /// Warns of machines that joined with one name. A banned agent gets nothing by it.
 fn tell_shared_names(agents: &[AgentDocument]) {
     let admitted = agents.iter().filter(|agent| !agent.banned);
-    for shared in SharedName::among(admitted.map(|agent| &agent.sight)) {
+    for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
         let (what, fix) = (shared.what(), shared.fix());
         print_note(&format!(
             "\nwarning: {what}, and all of them get the identities of the entries below this name\nnext: {fix}"
@@ -323,7 +325,7 @@ async fn list(
     let mut page_token = String::new();
     for _ in 0..PAGES_MAX {
         let asked = wire::ListAgentsRequest {
-            page_size: PAGE,
+            page_size: PAGE_SIZE,
             page_token,
             filter: filter.clone(),
             output_mask: None,

@@ -40,7 +40,7 @@ pub use log_args::LogKeyArgs;
 pub use offline::INCIDENT_KIND;
 pub use prove::prove_leaf;
 pub use search::{CHANGE_ACTIONS, SearchStart, parse_serial, read_leaves_between, search_leaves};
-pub use signed_log::tampered_log;
+pub use signed_log::tampered_log_error;
 use witness_quorum::{Cosigner, WitnessQuorum, cosigner_field};
 
 /// Commands about the audit log.
@@ -166,7 +166,7 @@ impl TailArgs {
         let before_the_end = match self.limit {
             Some(_) if self.follow => 0,
             Some(limit) => limit,
-            None => LAST,
+            None => DEFAULT_TAIL_LEAVES,
         };
         wire::TailRequest {
             start: self.from.unwrap_or(before_the_end),
@@ -187,7 +187,7 @@ impl TailArgs {
 }
 
 /// Leaves shown by `tail` that is not told how many.
-const LAST: u64 = 20;
+const DEFAULT_TAIL_LEAVES: u64 = 20;
 
 /// Runs `mintmark audit …`.
 pub async fn run(command: AuditCommand, context: &Context) -> Result<(), Failure> {
@@ -324,7 +324,7 @@ async fn verify(
 }
 
 /// The tree as the leaves give it, and as the hashes recorded beside them give it.
-struct Rebuilt {
+struct RebuiltTrees {
     leaves: Frontier,
     recorded: Frontier,
     altered: Option<u64>,
@@ -334,8 +334,8 @@ async fn rebuild(
     mut client: Client,
     info: &wire::LogInfo,
     signed: &Checkpoint,
-) -> Result<Rebuilt, Failure> {
-    let mut rebuilt = Rebuilt {
+) -> Result<RebuiltTrees, Failure> {
+    let mut rebuilt = RebuiltTrees {
         leaves: Frontier::new(),
         recorded: Frontier::new(),
         altered: None,
@@ -373,7 +373,7 @@ async fn rebuild(
     Ok(rebuilt)
 }
 
-impl Rebuilt {
+impl RebuiltTrees {
     fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
         let index = self.leaves.size();
         leaf::read_leaf_at(index, leaf)
@@ -476,12 +476,12 @@ mod tests {
             let range = args.range();
             (range.start, range.from_end, range.limit)
         };
-        assert_eq!(range(None, false, None), (LAST, true, 0));
+        assert_eq!(range(None, false, None), (DEFAULT_TAIL_LEAVES, true, 0));
         assert_eq!(range(None, false, Some(3)), (3, true, 3));
         assert_eq!(range(None, false, Some(300)), (300, true, 300));
         assert_eq!(range(Some(7), false, Some(3)), (7, false, 3));
         assert_eq!(range(Some(0), true, None), (0, false, 0));
-        assert_eq!(range(None, true, None), (LAST, true, 0));
+        assert_eq!(range(None, true, None), (DEFAULT_TAIL_LEAVES, true, 0));
         assert_eq!(range(None, true, Some(3)), (0, true, 3), "the next three");
     }
 
@@ -494,9 +494,9 @@ mod tests {
         .encode_to_vec()
     }
 
-    fn rebuilt(altered: Option<u64>) -> (Rebuilt, Hash) {
+    fn rebuilt(altered: Option<u64>) -> (RebuiltTrees, Hash) {
         let mut honest = Frontier::new();
-        let mut rebuilt = Rebuilt {
+        let mut rebuilt = RebuiltTrees {
             leaves: Frontier::new(),
             recorded: Frontier::new(),
             altered: None,
@@ -548,7 +548,7 @@ mod tests {
 
     #[test]
     fn a_leaf_at_the_wrong_place_is_named() {
-        let mut rebuilt = Rebuilt {
+        let mut rebuilt = RebuiltTrees {
             leaves: Frontier::new(),
             recorded: Frontier::new(),
             altered: None,

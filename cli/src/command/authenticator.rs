@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::login;
 use crate::answer_time::time;
-use crate::approvals::{connect_approvals, send_critical};
+use crate::approvals::{connect_approvals, send_with_approval};
 use crate::browser;
 use crate::connect::send_request;
 use crate::context::Context;
@@ -28,7 +28,7 @@ use crate::remote::callback::BrowserCallback;
 use crate::remote::session::signed_in_identity;
 
 /// How long somebody may take at the browser.
-pub const PATIENCE: Duration = Duration::from_secs(10 * 60);
+pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Commands about authenticators.
 #[derive(Debug, Subcommand)]
@@ -176,7 +176,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         let what = "no authenticator was added";
         Failure::new("MM-3721", Exit::Denied, what).why(why)
     };
-    let answer = tokio::time::timeout(PATIENCE, callback.wait_for_code()).await;
+    let answer = tokio::time::timeout(BROWSER_TIMEOUT, callback.wait_for_code()).await;
     let answer =
         answer.map_err(|_| nothing_came("the browser did not come back within 10 minutes"))?;
     let answer = answer.map_err(|refusal| nothing_came(&refusal.to_string()))?;
@@ -190,7 +190,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         .is_err_and(|failure| failure.reason().contains(&code))
     {
         print_note("To add this, sign in again.");
-        login::sign_in_afresh(context).await?;
+        login::reauthenticate(context).await?;
         added = send_authenticator(&authenticator, context).await;
     }
     AuthenticatorDocument::from(added?).print(context)
@@ -205,7 +205,7 @@ async fn send_authenticator(
         authenticator: Some(authenticator.clone()),
     };
     let call = async |asked| client.add_authenticator(asked).await;
-    let added = send_critical(context, "add the authenticator", asked, call).await?;
+    let added = send_with_approval(context, "add the authenticator", asked, call).await?;
     Ok(added.authenticator.unwrap_or_default())
 }
 
@@ -218,12 +218,12 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
         .page;
     match page.is_empty() {
         false => Ok(page),
-        true => Err(missing_page()),
+        true => Err(no_signing_page_error()),
     }
 }
 
 /// Without a page, no authenticator can sign.
-pub fn missing_page() -> Failure {
+pub fn no_signing_page_error() -> Failure {
     let what = "this cluster has no page where authenticators sign";
     Failure::new("MM-3720", Exit::NotFound, what).next(
         "an admin says where it is: `mintmark governance approvals --page https://approvals.example.org`",

@@ -12,10 +12,10 @@ use serde::Serialize;
 use tonic::Response;
 use tonic::transport::Channel;
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
-use crate::failure::{Failure, unreadable_answer};
+use crate::failure::{Failure, invalid_response_error};
 use crate::output::TableRow;
 use crate::remote::session::is_signed_by_revoked;
 
@@ -177,7 +177,7 @@ pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Fai
         AuthorityCommand::Taint { id } => {
             let asked = wire::TaintAuthorityRequest { authority_id: id };
             let call = async |asked| client.taint_authority(asked).await;
-            let done = send_critical(context, "taint the authority", asked, call).await?;
+            let done = send_with_approval(context, "taint the authority", asked, call).await?;
             show(done.authority, after_taint, context)
         }
         AuthorityCommand::Revoke { id } => revoke(&mut client, id, context).await,
@@ -202,7 +202,7 @@ async fn revoke(
         authority_id: id.clone(),
     };
     let call = async |asked| client.revoke_authority(asked).await;
-    let failure = match send_critical(context, "revoke the authority", asked, call).await {
+    let failure = match send_with_approval(context, "revoke the authority", asked, call).await {
         Ok(done) => return show(done.authority, after_revoke, context),
         Err(failure) => failure,
     };
@@ -252,7 +252,7 @@ async fn prepare(
     };
     let asked = wire::PrepareAuthorityRequest { kind: kind.into() };
     let call = async |asked| client.prepare_authority(asked).await;
-    let made = send_critical(context, "prepare an authority", asked, call).await?;
+    let made = send_with_approval(context, "prepare an authority", asked, call).await?;
     let authority_id = made.authority_id;
     let next =
         "the cluster publishes and activates it: follow its state with `mintmark authority list`";
@@ -269,8 +269,8 @@ fn show(
     next: fn(&state::Authority) -> String,
     context: &Context,
 ) -> Result<(), Failure> {
-    let authority =
-        authority.ok_or_else(|| unreadable_answer("the server's answer names no authority"))?;
+    let authority = authority
+        .ok_or_else(|| invalid_response_error("the server's answer names no authority"))?;
     let document = AuthorityDocument::from_wire(&authority);
     let fields = [
         ("authority", document.id.clone()),

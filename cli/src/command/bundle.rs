@@ -154,8 +154,8 @@ async fn fetch_foreign_bundle(
         trust_domain: trust_domain.to_string(),
         output_mask: None,
     };
-    let doing = format!("get the bundle of {trust_domain}");
-    let bundle = send_request(&doing, client.get_federated_bundle(asked)).await?;
+    let operation = format!("get the bundle of {trust_domain}");
+    let bundle = send_request(&operation, client.get_federated_bundle(asked)).await?;
     from_wire(&bundle)
 }
 

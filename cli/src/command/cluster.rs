@@ -18,7 +18,7 @@ use self::witnesses::WitnessesArgs;
 use super::authority;
 use super::backup::LostDenialsArgs;
 use crate::answer_time::{optional_time, time};
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
@@ -200,7 +200,7 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
         ClusterCommand::FinishUpgrade => {
             let call = async |asked| client.finish_upgrade(asked).await;
             let asked = wire::FinishUpgradeRequest {};
-            let finished = send_critical(context, "finish the upgrade", asked, call).await?;
+            let finished = send_with_approval(context, "finish the upgrade", asked, call).await?;
             let format = finished.format;
             let fields = [
                 ("format", format.to_string()),

@@ -20,7 +20,7 @@ use crate::output::print_note;
 use crate::service::DaemonRole;
 
 /// A key that no daemon has.
-const NO_KEY: &str = "no_such_key = 1";
+const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
 /// The code of a daemon's error that has none of its own.
 const DAEMON_FAILED: &str = "MM-3016";
 
@@ -55,7 +55,7 @@ pub enum DaemonKindArg {
 }
 
 #[derive(Serialize)]
-struct Checked {
+struct ConfigCheckResult {
     file: String,
     kind: &'static str,
     warnings: Vec<Finding>,
@@ -66,7 +66,7 @@ pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failur
     let ConfigCommand::Check { file, kind: given } = command;
     // Once: it may be a pipe.
     let content = context.read(&file)?;
-    if given.is_none() && export::describes(&decode_text(&file, &content)?) {
+    if given.is_none() && export::is_export_config(&decode_text(&file, &content)?) {
         export::check(&content, &file, context)?;
         return report(&file, "export", Vec::new(), context);
     }
@@ -85,7 +85,7 @@ fn report(
     warnings: Vec<Finding>,
     context: &Context,
 ) -> Result<(), Failure> {
-    let document = Checked {
+    let document = ConfigCheckResult {
         file: file.display().to_string(),
         kind,
         warnings,
@@ -96,7 +96,7 @@ fn report(
         ("errors", "none".to_owned()),
     ];
     context.output.item(&document, &fields)?;
-    if !context.output.is_for_programs() {
+    if !context.output.is_machine_readable() {
         document
             .warnings
             .iter()
@@ -190,7 +190,7 @@ fn kind_of(
 
 /// The outermost keys of a daemon, which its parser tells whoever gives a wrong one.
 fn keys<T: DeserializeOwned>() -> Vec<String> {
-    match parse::<T>(NO_KEY, ConfigFormat::Toml, Path::new("")) {
+    match parse::<T>(UNKNOWN_KEY_LINE, ConfigFormat::Toml, Path::new("")) {
         Err(ConfigError::UnknownKeys(keys)) => keys.into_iter().flat_map(|key| key.known).collect(),
         _ => Vec::new(),
     }

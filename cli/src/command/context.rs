@@ -191,7 +191,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     })?;
     let (trust_domain, statement) = match (args.trust_domain, args.pin) {
         (Some(trust_domain), Some(pin)) => {
-            let asked = trust::StatementRequest {
+            let asked = trust::BundleStatementRequest {
                 servers: &given.servers,
                 trust_domain: &trust_domain,
                 pin,
@@ -231,7 +231,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     ];
     fields.extend(document.identity.clone().map(|from| ("identity", from)));
     context.output.item(&document, &fields)?;
-    if !document.current && !context.output.is_for_programs() {
+    if !document.current && !context.output.is_machine_readable() {
         let name = &document.name;
         print_note(&format!(
             "\nTo send commands there: `--context {name}`, or for all of them `mintmark context use {name}`"
@@ -272,7 +272,7 @@ async fn invite(name: Option<String>, context: &Context) -> Result<(), Failure> 
         command: String,
     }
     let command = invitation.for_operator(name.as_str());
-    if context.output.is_for_programs() {
+    if context.output.is_machine_readable() {
         return context.output.structured(&Line { command });
     }
     context.output.raw(&command)

@@ -43,7 +43,7 @@ use layout::{DevClusterSpec, DevDirectory, PlannedServer};
 use running::{AGENT_NAME, RunningDaemons};
 
 /// How long the cluster may take to serve its first SVID before `dev` gives up.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often servers get other ports before `dev` gives up.
 const MOVES_MAX: u32 = 3;
 
@@ -107,7 +107,7 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     }
     let outcome = cluster(&args, &layout, temporary, started, context).await;
     if temporary {
-        let logs_are_wanted = outcome.as_ref().is_err_and(Failure::is_about_daemons);
+        let logs_are_wanted = outcome.as_ref().is_err_and(Failure::daemon_logs_may_help);
         remove(layout.root(), logs_are_wanted, &*context.host.disk);
     }
     outcome
@@ -134,7 +134,7 @@ async fn cluster(
     relocation::update_paths(layout, disk)?;
     let mut running = RunningDaemons::default();
     let outcome = start_and_stay(args, layout, temporary, started, &mut running, context).await;
-    if outcome.as_ref().is_err_and(Failure::is_about_daemons) {
+    if outcome.as_ref().is_err_and(Failure::daemon_logs_may_help) {
         running.print_log_paths(layout);
     }
     running.stop().await;
@@ -174,7 +174,7 @@ async fn start_and_stay(
             version: env!("CARGO_PKG_VERSION"),
             endpoints: &endpoints,
             directory: &layout.root().display().to_string(),
-            missing_on_path: exec::directory_missing_on_path(),
+            dir_missing_from_path: exec::binary_dir_missing_from_path(),
             temporary,
             ready_after_ms: elapsed,
         };
@@ -210,7 +210,7 @@ async fn start(
         loop {
             let started = setup::start_cluster(args, layout, &plan, running, context).await;
             let disk = &*context.host.disk;
-            if started.is_ok() || moves == MOVES_MAX || !running.could_not_listen(layout, disk) {
+            if started.is_ok() || moves == MOVES_MAX || !running.failed_to_bind(layout, disk) {
                 return started;
             }
             // Nobody keeps a port free while a server that is to have it starts.
@@ -219,7 +219,7 @@ async fn start(
             ports::replace_busy_ports(layout, &mut plan, &context.host).await?;
         }
     };
-    let ready = tokio::time::timeout(START_LIMIT, ready).await;
+    let ready = tokio::time::timeout(START_TIMEOUT, ready).await;
     match ready {
         Ok(ready) => Ok((plan, ready?)),
         Err(_) => Err(late(layout, running)),
@@ -230,7 +230,7 @@ async fn start(
 fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let what = "the cluster does not serve an SVID";
     let failure = Failure::new("MM-3120", Exit::Timeout, what);
-    let limit = format!("not within {} s", START_LIMIT.as_secs());
+    let limit = format!("not within {} s", START_TIMEOUT.as_secs());
     match running.missing_servers() {
         Some(missing) => failure.why(format!("{limit}: {missing}")).next(
             "start them again (`mintmark server run --config FILE`), then this cluster; or begin a new one with another --dir",

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::config::daemon_kind;
-use super::dev::presence::DevSite;
+use super::dev::presence::ExistingDevCluster;
 use crate::checklist::{self, CLUSTER_SUBJECT, Finding, Severity, development};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -44,7 +44,11 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
     if let Some(dev) = &dev
         && dev.is_stopped(&context.host).await
     {
-        return conclude(vec![development::stopped(dev)], args.fail_on, context);
+        return report_findings(
+            vec![development::stopped_cluster_finding(dev)],
+            args.fail_on,
+            context,
+        );
     }
     let mut configs = match is_elsewhere {
         // This machine's daemons are not that cluster's.
@@ -72,19 +76,19 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
         findings.extend(checklist::check_cluster(channel, place, context).await);
     }
     if dev.is_some() {
-        findings = development::without_future(findings);
+        findings = development::collapse_production_findings(findings);
     }
-    conclude(findings, args.fail_on, context)
+    report_findings(findings, args.fail_on, context)
 }
 
 /// Prints what was found, the worst first, and fails if something is as bad as that.
-pub fn conclude(
+pub fn report_findings(
     findings: Vec<Finding>,
     fail_on: Severity,
     context: &Context,
 ) -> Result<(), Failure> {
     let findings = worst_first(findings);
-    tell(&findings, context)?;
+    print_findings(&findings, context)?;
     let reached = findings.iter().filter(|one| one.severity >= fail_on);
     match reached.count() {
         0 => Ok(()),
@@ -97,14 +101,14 @@ pub fn conclude(
 }
 
 /// The development cluster that the command is about, if `mintmark dev` made one in the directory that was named.
-fn dev_site(args: &DoctorArgs, context: &Context) -> Option<DevSite> {
+fn dev_site(args: &DoctorArgs, context: &Context) -> Option<ExistingDevCluster> {
     let connect = &context.args;
     let directory = connect
         .directory
         .as_ref()
         .filter(|_| args.config.is_empty());
     let directory = directory.filter(|_| connect.installation(&context.host).is_none())?;
-    DevSite::find(directory, &context.host)
+    ExistingDevCluster::find(directory, &context.host)
 }
 
 /// The configurations of this machine's daemons, or of a directory that was named.
@@ -156,7 +160,7 @@ fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
     told
 }
 
-fn tell(findings: &[Finding], context: &Context) -> Result<(), Failure> {
+fn print_findings(findings: &[Finding], context: &Context) -> Result<(), Failure> {
     match context.output.format() {
         OutputFormat::Table | OutputFormat::Wide => {
             let lines: Vec<String> = findings.iter().map(Finding::text).collect();

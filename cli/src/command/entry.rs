@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 use crate::output::{OutputFormat, print_note};
-use crate::short_ids::{has_part, is_part, only};
+use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 
 pub mod advice;
 mod apply;
@@ -230,14 +230,16 @@ pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure
     match command {
         EntryCommand::Create(args) => create(&mut client, new, args.file.as_deref(), context).await,
         EntryCommand::Show { id, freshness } => {
-            let id = whole_id(&mut client, id).await?;
+            let id = resolve_entry_id(&mut client, id).await?;
             let entry = get(&mut client, &id, "show the entry", freshness.consistency).await?;
             context.output.item(&entry, &entry.fields())
         }
         EntryCommand::List(filter) => {
             let entries = list(&mut client, &filter).await?;
             context.output.list(&entries, "entries")?;
-            if context.output.format() == OutputFormat::Table && advice::look_alike(&entries) {
+            if context.output.format() == OutputFormat::Table
+                && advice::has_indistinguishable_rows(&entries)
+            {
                 print_note("\nSome entries differ only in their parent, which -o wide shows.");
             }
             Ok(())
@@ -269,7 +271,7 @@ async fn create(
     let made = report(outcomes, &documents, "create", printed, context);
     lifetimes::warn_about_shortened_ttls(&documents, context).await;
     parents::warn_about_unknown_parents(&made.entries, context).await;
-    local_selectors::warn_about_absent_processes(&made.entries, context).await;
+    local_selectors::warn_about_unmatched_selectors(&made.entries, context).await;
     made.failure
 }
 
@@ -285,9 +287,9 @@ async fn update(
             (documents, ALL_FIELDS)
         }
         (None, Some(id)) => {
-            let id = whole_id(client, id.clone()).await?;
-            let doing = "update the entry";
-            let mut entry = get(client, &id, doing, Consistency::Linearizable).await?;
+            let id = resolve_entry_id(client, id.clone()).await?;
+            let operation = "update the entry";
+            let mut entry = get(client, &id, operation, Consistency::Linearizable).await?;
             // What is not given is not sent: somebody else may be changing it.
             let mask = args.fields.mask();
             if mask == types::EntryMask::default() {
@@ -310,7 +312,7 @@ async fn update(
     let changed = report(outcomes, &documents, "update", printed, context);
     lifetimes::warn_about_shortened_ttls(&documents, context).await;
     if mask.selectors {
-        local_selectors::warn_about_absent_processes(&changed.entries, context).await;
+        local_selectors::warn_about_unmatched_selectors(&changed.entries, context).await;
     }
     changed.failure
 }
@@ -357,18 +359,21 @@ fn report(
 }
 
 /// The identifier of an entry: given as it is, by its beginning or its end, or by the SPIFFE ID that only this entry gives.
-pub async fn whole_id(client: &mut EntryClient<Channel>, given: String) -> Result<String, Failure> {
+pub async fn resolve_entry_id(
+    client: &mut EntryClient<Channel>,
+    given: String,
+) -> Result<String, Failure> {
     let mut filter = wire::list_entries_request::Filter::default();
     let is_spiffe_id = given.contains("://") && !given.contains('…');
     if is_spiffe_id {
         filter.by_spiffe_id = Some(spiffe_id_to_wire("the entry", &given)?);
-    } else if !is_part(&given) {
+    } else if !is_partial_id(&given) {
         return Ok(given);
     }
     let entries = requests::list(client, filter, Consistency::Linearizable).await?;
     let ids = entries.iter().map(|entry| &*entry.id);
     let found: Vec<&str> = ids
-        .filter(|id| is_spiffe_id || has_part(id, &given))
+        .filter(|id| is_spiffe_id || matches_partial_id(id, &given))
         .collect();
     if found.len() > 1 && is_spiffe_id {
         return Err(several_entries(&given, &entries));
@@ -378,12 +383,12 @@ pub async fn whole_id(client: &mut EntryClient<Channel>, given: String) -> Resul
         return Err(Failure::new("MM-3010", Exit::NotFound, what)
             .next("see which there are with `mintmark entry list`"));
     }
-    only(&given, &found)
+    resolve_unique_id(&given, &found)
 }
 
 /// Their selectors or their parents tell them apart.
 fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
-    let described = entries.iter().map(EntryDocument::recipients_line);
+    let described = entries.iter().map(EntryDocument::parent_and_selectors_line);
     let described: Vec<String> = described.collect();
     let what = format!("{} entries give {spiffe_id}", described.len());
     Failure::new("MM-3210", Exit::Usage, what)
@@ -394,7 +399,7 @@ fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
 async fn get(
     client: &mut EntryClient<Channel>,
     id: &str,
-    doing: &str,
+    operation: &str,
     consistency: Consistency,
 ) -> Result<EntryDocument, Failure> {
     let asked = wire::GetEntryRequest {
@@ -402,7 +407,7 @@ async fn get(
         output_mask: None,
     };
     let entry = consistency
-        .send_request(doing, asked, |asked| client.get_entry(asked))
+        .send_request(operation, asked, |asked| client.get_entry(asked))
         .await?;
     Ok(EntryDocument::from_wire(&entry))
 }
@@ -426,7 +431,7 @@ async fn delete(
     }
     let mut whole = Vec::with_capacity(ids.len());
     for id in ids {
-        whole.push(whole_id(client, id).await?);
+        whole.push(resolve_entry_id(client, id).await?);
     }
     // Together with others they were hardly meant.
     let (kept, ids) = match whole.len() {
@@ -439,7 +444,7 @@ async fn delete(
         context
             .output
             .item(&Deleted { deleted }, &[("deleted", text)])?;
-        if !context.output.is_for_programs() {
+        if !context.output.is_machine_readable() {
             print_note("Programs may use the certificates that they have until these expire.");
         }
     }

@@ -34,10 +34,10 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::remote::RemoteCluster;
 use crate::remote::session::SessionKey;
-use crate::remote::trust::StatementRequest;
+use crate::remote::trust::BundleStatementRequest;
 
 /// Pauses before the same request is sent again: the servers remember for a minute whose it was.
-const RETRIES: [Duration; 3] = [
+const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(4),
     Duration::from_secs(10),
@@ -156,7 +156,7 @@ impl ExchangeArgs {
             return Err(Failure::new("MM-3670", Exit::Usage, what)
                 .next("name one with --server HOST:PORT, or set MINTMARK_SERVER"));
         };
-        let asked = StatementRequest {
+        let asked = BundleStatementRequest {
             servers: &servers,
             trust_domain,
             pin,
@@ -187,7 +187,7 @@ impl TokenExchange<'_> {
             spiffe_id: id.map(ToString::to_string).unwrap_or_default(),
             audiences: self.args.audience.clone(),
         };
-        let mut pauses = RETRIES.into_iter();
+        let mut pauses = RETRY_DELAYS.into_iter();
         let given = loop {
             let mut client = ExchangeClient::new(self.channel.clone());
             let sent = client.exchange_token(request.clone());
@@ -207,22 +207,22 @@ impl TokenExchange<'_> {
 
     /// Replaces the files before they expire, if the platform gives further tokens. What fails is tried again.
     async fn keep_renewed(&self, folder: &SvidFolder<'_>, first: &ExchangedSvid) -> Infallible {
-        if !self.source.gives_more() {
+        if !self.source.is_refreshable() {
             return std::future::pending().await;
         }
-        let mut until = first.first_end;
-        let mut complaints = crate::output::Complaints::default();
+        let mut until = first.earliest_expiry;
+        let mut complaints = crate::output::RetryWarnings::default();
         loop {
             let left = until.since(self.context.now());
             tokio::time::sleep((left / 2).max(Duration::from_secs(10))).await;
             let renewed = self.run().await;
             match renewed.and_then(|svid| folder.write(&svid).map(|_| svid)) {
                 Ok(svid) => {
-                    until = svid.first_end;
+                    until = svid.earliest_expiry;
                     complaints.end();
                 }
                 Err(failure) => {
-                    complaints.make(&failure, "trying again; the files stay as they are")
+                    complaints.warn_once(&failure, "trying again; the files stay as they are")
                 }
             }
         }

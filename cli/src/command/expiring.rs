@@ -25,9 +25,9 @@ use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
 /// What ended so lately is still told: somebody may miss it.
-const JUST_ENDED: Duration = Duration::from_secs(86_400);
+const RECENTLY_EXPIRED_WINDOW: Duration = Duration::from_secs(86_400);
 /// An authority is replaced when a sixth of its life is left. One with less than an eighth is late.
-const LATE_PART: i64 = 8;
+const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -130,7 +130,7 @@ pub async fn list_expiring(
     consistency: Consistency,
     now: Timestamp,
 ) -> Result<ExpiringItems, Failure> {
-    let since = now.saturating_sub(JUST_ENDED);
+    let since = now.saturating_sub(RECENTLY_EXPIRED_WINDOW);
     let (scoped, authorities, grants, keys) = tokio::join!(
         Box::pin(scoped(channel, limit, since, consistency)),
         Box::pin(authorities(channel, now, consistency)),
@@ -218,7 +218,7 @@ async fn authorities(
             .not_after_ms
             .saturating_sub(authority.not_before_ms);
         let left = authority.not_after_ms.saturating_sub(now.unix_millis());
-        if left < life / LATE_PART {
+        if left < life / OVERDUE_LIFETIME_DIVISOR {
             let end = Timestamp::from_unix_millis(authority.not_after_ms);
             let then =
                 "nothing is issued any more: `mintmark doctor` says what keeps its successor";

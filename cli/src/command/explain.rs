@@ -16,7 +16,7 @@ use mintmark_proto::spire::entry::entry_client::EntryClient;
 
 pub use self::explanation::{Explanation, RegisteredEntry};
 use crate::command::entry::document::spiffe_id_from_wire;
-use crate::command::entry::local_selectors::{doubt, join_reasons};
+use crate::command::entry::local_selectors::{join_reasons, no_local_match_reason};
 use crate::command::entry::parents::closest_id;
 use crate::connect::{ANSWER_BYTES_MAX, send_request};
 use crate::context::Context;
@@ -131,7 +131,7 @@ pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation
     };
     let selectors = match &local {
         Ok(local) => {
-            explanation.take_agent(local, context.now());
+            explanation.merge_agent_response(local, context.now());
             local.selectors.clone()
         }
         Err(_) => Vec::new(),
@@ -146,7 +146,7 @@ pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation
     };
     let central = ask_server(asked, context).await;
     if let Ok(central) = &central {
-        explanation.take_server(central);
+        explanation.merge_server_response(central);
     }
     if let (Subject::Process(pid), Err(failure)) = (subject, &local)
         && failure.exit() == Exit::NotFound
@@ -232,7 +232,7 @@ impl Explanation {
         let selectors = given.map_or(&[][..], |found| &found.selectors);
         let doubts = selectors
             .iter()
-            .filter_map(|selector| doubt(selector, &*context.host.disk));
+            .filter_map(|selector| no_local_match_reason(selector, &*context.host.disk));
         if let Some(doubts) = join_reasons(doubts) {
             self.verdict.push_str(&format!(", but {doubts}"));
         }

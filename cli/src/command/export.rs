@@ -33,7 +33,7 @@ use crate::shell::quote_path;
 use crate::workload_api::IdentityChoice;
 
 /// How long `--once` waits for an identity.
-const PATIENCE: Seconds = Seconds(60);
+const IDENTITY_TIMEOUT: Seconds = Seconds(60);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -63,7 +63,7 @@ pub struct ExportArgs {
     #[arg(long)]
     once: bool,
     /// How long --once waits for the identity.
-    #[arg(long, value_name = "DURATION", default_value_t = PATIENCE, requires = "once")]
+    #[arg(long, value_name = "DURATION", default_value_t = IDENTITY_TIMEOUT, requires = "once")]
     timeout: Seconds,
 }
 
@@ -118,7 +118,7 @@ struct File {
 
 /// A set of files that was written, as it is printed.
 #[derive(Debug, Serialize)]
-struct Exported {
+struct ExportedFiles {
     spiffe_id: String,
     not_after: String,
     directory: String,
@@ -126,7 +126,7 @@ struct Exported {
 }
 
 /// Whether a text is a configuration of exports.
-pub fn describes(text: &str) -> bool {
+pub fn is_export_config(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim);
     lines.any(|line| line.starts_with("[[export]]") || line.starts_with("export:"))
 }
@@ -183,7 +183,11 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
         return first.map_or(Ok(()), Err);
     }
     let kept = keepers.map(|keeper| {
-        let keeper = if others { keeper.patient() } else { keeper };
+        let keeper = if others {
+            keeper.retry_first_write()
+        } else {
+            keeper
+        };
         keeper.run(source.watch())
     });
     try_join_all(kept).await.map(drop)
@@ -223,7 +227,7 @@ fn report(
         let until = svid.map_or(Timestamp::from_unix_secs(0), |svid| {
             svid.validity().not_after
         });
-        let exported = Exported {
+        let exported = ExportedFiles {
             spiffe_id: identity.spiffe_id.to_string(),
             not_after: until.to_string(),
             directory: target.directory.display().to_string(),
@@ -285,7 +289,7 @@ impl ExportSpec {
         Ok(ExportTarget {
             directory,
             layout: FileLayout::One { choice, forms },
-            tell: self.tell()?,
+            reload_action: self.reload_action()?,
         })
     }
 
@@ -316,7 +320,7 @@ impl ExportSpec {
         Ok(Some(password.to_owned()))
     }
 
-    fn tell(&self) -> Result<Option<ReloadAction>, Failure> {
+    fn reload_action(&self) -> Result<Option<ReloadAction>, Failure> {
         let signal = match (&self.signal, &self.pid_file) {
             (None, None) => None,
             (Some(name), Some(pid_file)) => Some(ReloadAction::Signal {
@@ -415,7 +419,7 @@ mod tests {
 
     fn parsed(toml: &str) -> Result<Vec<ExportTarget>, String> {
         let path = Path::new("exports.toml");
-        assert!(describes(toml));
+        assert!(is_export_config(toml));
         check(toml.as_bytes(), path, &context()).map_err(|e| e.to_string())?;
         let file: File = config::parse_file_content(toml.as_bytes(), path).unwrap();
         let targets = file.export.into_iter().map(|wish| wish.parse(&context()));
@@ -432,7 +436,10 @@ mod tests {
         let [web, db] = &targets[..] else {
             panic!("{targets:?}");
         };
-        assert_eq!(web.tell, Some(ReloadAction::Reload("nginx".to_owned())));
+        assert_eq!(
+            web.reload_action,
+            Some(ReloadAction::Reload("nginx".to_owned()))
+        );
         let FileLayout::One { choice, forms } = &db.layout else {
             panic!("{db:?}");
         };
@@ -440,7 +447,7 @@ mod tests {
         assert_eq!((forms.key_mode, forms.combined), (Some(0o640), true));
         assert_eq!(forms.owner, Some(FileOwner { user: 0, group: 0 }));
         assert!(matches!(
-            db.tell,
+            db.reload_action,
             Some(ReloadAction::Signal {
                 signal: Signal::SIGHUP,
                 ..

@@ -119,8 +119,8 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
             let asked = spire::RefreshBundleRequest {
                 trust_domain: trust_domain.to_string(),
             };
-            let doing = format!("refresh the bundle of {trust_domain}");
-            send_request(&doing, client.refresh_bundle(asked)).await?;
+            let operation = format!("refresh the bundle of {trust_domain}");
+            send_request(&operation, client.refresh_bundle(asked)).await?;
             show(channel, &trust_domain, Consistency::Linearizable, context).await
         }
         FederationCommand::Remove { trust_domain } => remove(channel, trust_domain, context).await,
@@ -146,7 +146,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
         trust_domain: invitation.trust_domain,
         valid_until: valid_until.map(|end| Timestamp::from_unix_millis(end).to_string()),
     };
-    if context.output.is_for_programs() {
+    if context.output.is_machine_readable() {
         return context
             .output
             .item(&document, &[("command", document.command.clone())]);
@@ -219,8 +219,8 @@ async fn remove(
     let asked = wire::RemoveDomainRequest {
         trust_domain: removed.clone(),
     };
-    let doing = format!("end the federation with {trust_domain}");
-    let answer = send_request(&doing, client.remove_domain(asked)).await?;
+    let operation = format!("end the federation with {trust_domain}");
+    let answer = send_request(&operation, client.remove_domain(asked)).await?;
     let entries = answer.entries;
     let fields = [
         ("removed", removed.clone()),

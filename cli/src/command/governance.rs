@@ -1,6 +1,6 @@
 //! `mintmark governance`: whether operators have roles of their own.
 
-use ca_server::request::action_words::rule_words;
+use ca_server::request::action_words::describe_rule;
 use clap::{Args, Subcommand};
 use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_identity::role::OperatorRole;
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::grant::{self, EndTime};
 use crate::answer_time::optional_time;
-use crate::approvals::{connect_approvals, send_critical};
+use crate::approvals::{connect_approvals, send_with_approval};
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
@@ -167,7 +167,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
         let page = args.page.clone().unwrap_or_default();
         let asked = ChangeRuleRequest { rule, page };
         let call = async |asked| client.change_rule(asked).await;
-        send_critical(context, "change the rule", asked, call).await?;
+        send_with_approval(context, "change the rule", asked, call).await?;
     }
     let asked = client.get_rule(GetRuleRequest {});
     let stands = send_request("read the rule", asked).await?;
@@ -184,7 +184,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     };
     let needs = match stands.rule {
         None => "nothing: one admin is enough. Change that with --require or --delay".to_owned(),
-        Some(rule) => rule_words(&rule),
+        Some(rule) => describe_rule(&rule),
     };
     let mut fields = vec![
         ("critical actions need", needs),

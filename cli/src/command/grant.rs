@@ -14,11 +14,11 @@ use tonic::transport::Channel;
 
 use self::create_args::CreateArgs;
 pub use self::end_time::EndTime;
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::{ANSWER_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
-use crate::failure::{Exit, Failure, unreadable_answer};
+use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::TableRow;
 
 /// Pages followed before giving up.
@@ -209,7 +209,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
             grant: Some((&grant).into()),
         };
         let call = async |asked| client.put_grant(asked).await;
-        let made = send_critical(context, "make the grant", asked, call).await?;
+        let made = send_with_approval(context, "make the grant", asked, call).await?;
         documents.push(to_document(made.grant.as_ref(), context)?);
     }
     print_grants(&documents, context)
@@ -234,7 +234,7 @@ pub(super) fn to_document(
 }
 
 fn unreadable() -> Failure {
-    unreadable_answer("the server's answer has a grant that cannot be read")
+    invalid_response_error("the server's answer has a grant that cannot be read")
 }
 
 async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {

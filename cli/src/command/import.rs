@@ -27,15 +27,15 @@ use mintmark_proto::spire::types;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use self::obstacles::entry_obstacle;
+use self::obstacles::entry_skip_reason;
 use self::report::ImportReport;
 use self::source::SpireRecords;
 use super::bundle::fetch_bundle;
-use super::entry::changes::{DescribedEntry, EntryChanges};
+use super::entry::changes::{DesiredEntry, EntryChanges};
 use super::entry::document::EntryDocument;
 use super::entry::{advice, requests};
 use super::federation::{accept, list_domains};
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::{ANSWER_BYTES_MAX, socket_channel};
 use crate::consistency::Consistency;
 use crate::context::Context;
@@ -163,11 +163,11 @@ impl Importer<'_> {
         let missing = MissingAuthorities::between(theirs, &known);
         for id in &missing.tainted {
             let why = "SPIRE is withdrawing it, so nothing new is signed by it";
-            report.leave_out(format!("authority {id}"), why);
+            report.record_skipped(format!("authority {id}"), why);
         }
         for key in &theirs.wit_authorities {
             let why = "Mintmark has no WIT-SVIDs";
-            report.leave_out(format!("authority {}", key.key_id), why);
+            report.record_skipped(format!("authority {}", key.key_id), why);
         }
         report.unchanged += missing.known;
         if missing.is_empty() {
@@ -175,13 +175,13 @@ impl Importer<'_> {
         }
         let mut added = missing.names();
         if !self.dry_run {
-            let doing = "add SPIRE's authorities to the trust bundle";
-            let now = append(self.channel.clone(), &missing, doing, self.context).await?;
+            let operation = "add SPIRE's authorities to the trust bundle";
+            let now = append(self.channel.clone(), &missing, operation, self.context).await?;
             // Somebody may have revoked one here: the servers then leave it out.
             let still = MissingAuthorities::between(theirs, &now).names();
             for name in &still {
                 let why = "somebody has revoked it in this cluster";
-                report.leave_out(format!("authority {name}"), why);
+                report.record_skipped(format!("authority {name}"), why);
             }
             added.retain(|name| !still.contains(name));
         }
@@ -202,8 +202,8 @@ impl Importer<'_> {
         };
         let missing = MissingAuthorities::between(&bundle_to_spire(own, None), theirs);
         if !missing.is_empty() && !self.dry_run {
-            let doing = "add this cluster's authorities to SPIRE's bundle";
-            append(spire, &missing, doing, self.context).await?;
+            let operation = "add this cluster's authorities to SPIRE's bundle";
+            append(spire, &missing, operation, self.context).await?;
         }
         report.given_authorities = missing.names();
         Ok(())
@@ -228,7 +228,7 @@ impl Importer<'_> {
                 Some(Some(url)) if is_same_url(url, &wanted.bundle_endpoint_url) => {
                     report.unchanged += 1;
                 }
-                Some(_) => report.differs(format!(
+                Some(_) => report.record_difference(format!(
                     "federation with {domain}: SPIRE fetches the bundle from {}",
                     wanted.bundle_endpoint_url
                 )),
@@ -238,7 +238,10 @@ impl Importer<'_> {
                     match made {
                         Ok(()) => report.federations.push(domain.clone()),
                         Err(status) => {
-                            report.leave_out(format!("federation with {domain}"), status.message());
+                            report.record_skipped(
+                                format!("federation with {domain}"),
+                                status.message(),
+                            );
                         }
                     }
                 }
@@ -275,21 +278,21 @@ impl Importer<'_> {
         let origin = EntryOrigin::from_path(Path::new("spire"));
         let mut wanted = Vec::new();
         for entry in entries {
-            if let Some(why) = entry_obstacle(&entry, domain, now) {
-                report.leave_out(entry.spiffe_id, why);
+            if let Some(why) = entry_skip_reason(&entry, domain, now) {
+                report.record_skipped(entry.spiffe_id, why);
                 continue;
             }
             let wire = match entry.to_wire() {
                 Ok(wire) => wire,
                 Err(failure) => {
-                    report.leave_out(
+                    report.record_skipped(
                         entry.spiffe_id,
                         format!("{}: {}", failure.what(), failure.reason()),
                     );
                     continue;
                 }
             };
-            wanted.push(DescribedEntry {
+            wanted.push(DesiredEntry {
                 place: "SPIRE".to_owned(),
                 origin,
                 revision: 0,
@@ -306,7 +309,7 @@ impl Importer<'_> {
             let fields = update.fields.iter();
             let fields = fields.map(|(name, here, there)| format!("{name}: {here} → {there}"));
             let fields = fields.collect::<Vec<_>>().join(", ");
-            report.differs(format!(
+            report.record_difference(format!(
                 "{} {}: {fields}",
                 update.entry.spiffe_id, update.entry.id
             ));
@@ -401,7 +404,7 @@ fn certificate_name(certificate: &types::X509Certificate) -> String {
 async fn append(
     channel: Channel,
     missing: &MissingAuthorities,
-    doing: &str,
+    operation: &str,
     context: &Context,
 ) -> Result<types::Bundle, Failure> {
     let mut client = BundleClient::new(channel);
@@ -411,7 +414,7 @@ async fn append(
         ..bundles::AppendBundleRequest::default()
     };
     let call = async |asked| client.append_bundle(asked).await;
-    send_critical(context, doing, asked, call).await
+    send_with_approval(context, operation, asked, call).await
 }
 
 /// A call that older SPIRE servers do not know answers nothing.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use ca_server::state::DutyKind;
+use ca_server::state::NotificationDuty;
 use clap::{Args, Subcommand, ValueEnum};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -30,7 +30,7 @@ mod document;
 use document::IncidentDocument;
 
 /// Evidence begins so long before somebody noticed the incident.
-const BEFORE: Duration = Duration::from_hours(24);
+const EVIDENCE_LOOKBACK: Duration = Duration::from_hours(24);
 
 /// Commands about incidents.
 #[derive(Debug, Subcommand)]
@@ -99,7 +99,7 @@ pub struct OpenArgs {
     text: String,
     /// When somebody noticed it, in UTC: 09:40, 2h (ago), or 2027-01-31T09:40:00Z (default: now).
     #[arg(long, value_name = "TIME")]
-    aware: Option<AwareTime>,
+    aware: Option<DetectionTime>,
     /// Duty that applies. Can be repeated (default: gdpr).
     #[arg(long = "duty", value_name = "DUTY")]
     duties: Vec<DutyArg>,
@@ -134,7 +134,7 @@ pub enum DutyArg {
     Contract,
 }
 
-impl From<DutyArg> for DutyKind {
+impl From<DutyArg> for NotificationDuty {
     fn from(duty: DutyArg) -> Self {
         match duty {
             DutyArg::Gdpr => Self::Gdpr,
@@ -147,13 +147,13 @@ impl From<DutyArg> for DutyKind {
 
 /// When somebody noticed something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AwareTime {
+pub enum DetectionTime {
     /// Seconds after midnight: the last time that it was so late.
     OfDay(i64),
     Other(SearchStart),
 }
 
-impl FromStr for AwareTime {
+impl FromStr for DetectionTime {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -175,7 +175,7 @@ fn minutes_have_two_digits(text: &str) -> bool {
     text.rsplit(':').next().is_some_and(|last| last.len() == 2)
 }
 
-impl AwareTime {
+impl DetectionTime {
     fn resolve(self, now: Timestamp) -> Timestamp {
         const DAY: i64 = 86_400;
         let seconds = match self {
@@ -204,7 +204,7 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
             send_request("open the incident", client.open_incident(asked)).await?
         }
         IncidentCommand::Note { number, text, done } => {
-            let done = done.map(DutyKind::from);
+            let done = done.map(NotificationDuty::from);
             let asked = wire::ChangeIncidentRequest {
                 number,
                 note: text,
@@ -244,18 +244,22 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
 impl OpenArgs {
     fn incident(self, now: Timestamp) -> Result<Incident, Failure> {
         let aware_at = self.aware.map_or(now, |time| time.resolve(now));
-        let mut kinds: Vec<DutyKind> = self.duties.into_iter().map(DutyKind::from).collect();
+        let mut kinds: Vec<NotificationDuty> = self
+            .duties
+            .into_iter()
+            .map(NotificationDuty::from)
+            .collect();
         if kinds.is_empty() {
-            kinds.push(DutyKind::Gdpr);
+            kinds.push(NotificationDuty::Gdpr);
         }
-        if kinds.contains(&DutyKind::Contract) && self.contract.is_none() {
+        if kinds.contains(&NotificationDuty::Contract) && self.contract.is_none() {
             let what = "the duty `contract` has no time";
             return Err(Failure::new("MM-3682", Exit::Usage, what).next("give it: --contract 24h"));
         }
-        kinds.extend(self.contract.map(|_| DutyKind::Contract));
+        kinds.extend(self.contract.map(|_| NotificationDuty::Contract));
         kinds.sort_unstable();
         kinds.dedup();
-        let duty = |kind: DutyKind| {
+        let duty = |kind: NotificationDuty| {
             let period = kind.period().or(self.contract.map(|time| time.0));
             IncidentDuty {
                 name: kind.name().to_owned(),
@@ -299,7 +303,9 @@ async fn export(
     let aware_at = Timestamp::from_unix_millis(incident.aware_at_ms);
     let since = args
         .since
-        .map_or(aware_at.saturating_sub(BEFORE), |since| since.resolve(now));
+        .map_or(aware_at.saturating_sub(EVIDENCE_LOOKBACK), |since| {
+            since.resolve(now)
+        });
     let document = IncidentDocument::new(incident, now);
     let text = serde_json::to_string_pretty(&document).map_err(|error| {
         Failure::new("MM-3002", Exit::Failure, "cannot write the incident").with_cause(&error)
@@ -336,11 +342,11 @@ mod tests {
             ("2h", "2027-01-31T08:00:00Z"),
             ("2027-01-30T01:02:03Z", "2027-01-30T01:02:03Z"),
         ] {
-            let time: AwareTime = text.parse().unwrap();
+            let time: DetectionTime = text.parse().unwrap();
             assert_eq!(time.resolve(now).to_string(), expected, "{text}");
         }
         for wrong in ["24:00", "9:4", "09:60", "soon", "-1:00"] {
-            assert!(wrong.parse::<AwareTime>().is_err(), "{wrong}");
+            assert!(wrong.parse::<DetectionTime>().is_err(), "{wrong}");
         }
     }
 

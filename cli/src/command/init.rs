@@ -75,7 +75,7 @@ pub struct InitArgs {
 
 /// Runs `mintmark init`; the result is the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
-    args.setup.check_rights()?;
+    args.setup.check_root_privileges()?;
     let manner = args.setup.run_mode();
     let installation = Installation::new(args.setup.dir.as_deref());
     let places = installation.server();

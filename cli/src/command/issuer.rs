@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use serde::Serialize;
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -165,8 +165,10 @@ impl IssuerDocument {
                 "given"
             },
             parent_id,
-            owner_selectors: known
-                .map_or_else(|_| String::new(), |one| one.platform.owner_selectors()),
+            owner_selectors: known.map_or_else(
+                |_| String::new(),
+                |one| one.platform.describe_owner_selectors(),
+            ),
         }
     }
 }
@@ -204,7 +206,7 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
                 replace: args.replace,
             };
             let call = async |asked| client.put_issuer(asked).await;
-            let put = send_critical(context, "add the issuer", asked, call).await?;
+            let put = send_with_approval(context, "add the issuer", asked, call).await?;
             let issuer = put.issuer.unwrap_or_default();
             let document = IssuerDocument::new(&issuer, put.parent_id);
             if !document.url.contains("://") {

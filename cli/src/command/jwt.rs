@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use self::token_file::WantedToken;
 use super::entry::document::spiffe_id_to_wire;
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
@@ -98,7 +98,7 @@ pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> 
             };
             match write {
                 None => fetch(&audience, spiffe_id.as_ref(), context).await,
-                Some(path) if watch => wanted.keep_written(&path, context).await,
+                Some(path) if watch => wanted.keep_file_updated(&path, context).await,
                 Some(path) => write_once(wanted, &path, context).await,
             }
         }
@@ -154,7 +154,7 @@ fn print(tokens: &[JwtToken], context: &Context) -> Result<(), Failure> {
         let ids: Vec<String> = tokens.iter().map(|one| one.spiffe_id.to_string()).collect();
         return context.output.raw(&ids.join("\n"));
     }
-    if !context.output.is_for_programs() {
+    if !context.output.is_machine_readable() {
         for token in tokens {
             context
                 .output
@@ -239,7 +239,7 @@ async fn mint(
     };
     let mut client = SvidClient::new(channel);
     let call = async |asked| client.mint_jwtsvid(asked).await;
-    let response = send_critical(context, "mint a JWT-SVID", asked, call).await?;
+    let response = send_with_approval(context, "mint a JWT-SVID", asked, call).await?;
     let svid = response.svid.ok_or_else(|| {
         Failure::new(
             "MM-3403",

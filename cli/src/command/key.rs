@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use serde::Serialize;
 
 use crate::answer_time::{optional_time, time};
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -146,7 +146,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
                 overlap_seconds: overlap,
             };
             let call = async |asked| client.rotate_key(asked).await;
-            let made = send_critical(context, "rotate the key", asked, call).await?;
+            let made = send_with_approval(context, "rotate the key", asked, call).await?;
             hand_out(made, making.write, context)
         }
         KeyCommand::Revoke { id } => {

@@ -28,18 +28,20 @@ use crate::failure::{Exit, Failure};
 use crate::output::{print_note, to_one_line};
 use crate::remote::callback::BrowserCallback;
 use crate::remote::openid::{ProviderRefusal, ProviderTokens, TokenError, request_tokens};
-use crate::remote::session::{Renewal, SessionKey, SignInSession, provider_unreachable};
-use crate::remote::{NamedCluster, RemoteCluster, missing_context};
+use crate::remote::session::{
+    RefreshCredentials, SessionKey, SignInSession, provider_unreachable_error,
+};
+use crate::remote::{NamedCluster, RemoteCluster, no_context_error};
 
 /// Has the provider ask who sits here, instead of remembering it.
-const ASK_AGAIN: &str = "login";
+const PROMPT_LOGIN: &str = "login";
 /// Names the file with the client's secret.
 const CLIENT_SECRET_FILE: &str = "MINTMARK_CLIENT_SECRET_FILE";
 /// How long somebody may take at the provider: as long as the servers wait.
-const PATIENCE: Duration = Duration::from_secs(10 * 60);
+const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Scopes without which somebody may still sign in, in the order in which they are left out. With the first, many providers
 /// give refresh tokens.
-const OPTIONAL: [&[&str]; 3] = [
+const OPTIONAL_SCOPES: [&[&str]; 3] = [
     &["offline_access"],
     &["groups"],
     &["offline_access", "groups"],
@@ -78,7 +80,7 @@ pub struct LoginArgs {
 /// Runs `mintmark login`.
 pub async fn login(args: LoginArgs, context: &Context) -> Result<(), Failure> {
     let signed_in = sign_in(&args, None, context).await?;
-    tell(&signed_in, context)
+    print_new_session(&signed_in, context)
 }
 
 /// What came of signing in.
@@ -94,14 +96,14 @@ struct NewSession {
     clippy::disallowed_methods,
     reason = "the variable stands for a flag that this caller does not have"
 )]
-pub async fn sign_in_afresh(context: &Context) -> Result<(), Failure> {
+pub async fn reauthenticate(context: &Context) -> Result<(), Failure> {
     let args = LoginArgs {
         api_key_file: None,
         no_browser: false,
         callback_port: None,
         client_secret_file: std::env::var_os(CLIENT_SECRET_FILE).map(PathBuf::from),
     };
-    sign_in(&args, Some(ASK_AGAIN), context).await.map(drop)
+    sign_in(&args, Some(PROMPT_LOGIN), context).await.map(drop)
 }
 
 /// Signs in, and keeps the session.
@@ -112,12 +114,12 @@ async fn sign_in(
 ) -> Result<NewSession, Failure> {
     let host = &context.host;
     let remote =
-        RemoteCluster::from_args_or_context(&context.args, host)?.ok_or_else(missing_context)?;
+        RemoteCluster::from_args_or_context(&context.args, host)?.ok_or_else(no_context_error)?;
     if remote.cluster.is_none() {
-        return Err(missing_context());
+        return Err(no_context_error());
     }
     let channel = remote.connect_as(None, host).await?;
-    let named = remote.cluster.ok_or_else(missing_context)?;
+    let named = remote.cluster.ok_or_else(no_context_error)?;
     let mut client = SignInClient::new(channel);
     let key = SessionKey::generate()?;
     let (given, renewal, name) = match &args.api_key_file {
@@ -138,7 +140,7 @@ async fn sign_in(
     })
 }
 
-fn tell(signed_in: &NewSession, context: &Context) -> Result<(), Failure> {
+fn print_new_session(signed_in: &NewSession, context: &Context) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct SignedIn<'a> {
         context: &'a str,
@@ -172,14 +174,14 @@ async fn by_browser(
     client: &mut SignInClient<Channel>,
     key: &SessionKey,
     context: &Context,
-) -> Result<(wire::Session, Option<Renewal>, Option<String>), Failure> {
+) -> Result<(wire::Session, Option<RefreshCredentials>, Option<String>), Failure> {
     let asked = client.get_nonce(wire::GetNonceRequest {});
     let start = send_request("begin to sign in", asked).await?;
     let client_secret = match &args.client_secret_file {
         Some(file) => Some(context.read_text(file)?.trim().to_owned()),
         None => None,
     };
-    let application = Application {
+    let application = OidcClient {
         start: &start,
         secret: client_secret.as_deref(),
         port: args.callback_port,
@@ -203,7 +205,7 @@ async fn by_browser(
         csr: key.csr.clone(),
     });
     let session = send_request("sign in", asked).await?;
-    let renewal = given.refresh_token.map(|refresh_token| Renewal {
+    let renewal = given.refresh_token.map(|refresh_token| RefreshCredentials {
         token_endpoint: start.token_endpoint,
         client_id: start.client_id,
         refresh_token,
@@ -216,7 +218,7 @@ async fn by_browser(
 }
 
 /// We, as the provider knows us.
-struct Application<'a> {
+struct OidcClient<'a> {
     start: &'a wire::GetNonceResponse,
     secret: Option<&'a str>,
     port: Option<u16>,
@@ -225,7 +227,7 @@ struct Application<'a> {
     prompt: Option<&'static str>,
 }
 
-impl Application<'_> {
+impl OidcClient<'_> {
     /// Asks for all scopes, and for fewer while the provider does not allow them.
     async fn sign_in(
         &self,
@@ -235,10 +237,10 @@ impl Application<'_> {
         let all = &self.start.scopes;
         let mut scopes = all.clone();
         let mut given = self.consent(&scopes, key, host).await?;
-        for omitted in OPTIONAL {
+        for omitted in OPTIONAL_SCOPES {
             let fewer = all.iter().filter(|one| !omitted.contains(&one.as_str()));
             let fewer: Vec<String> = fewer.cloned().collect();
-            let is_refused = matches!(&given, Err(refusal) if refusal.is_about_scopes());
+            let is_refused = matches!(&given, Err(refusal) if refusal.is_scope_error());
             if is_refused && fewer != *all && fewer != scopes {
                 let omitted = omitted.join(" and ");
                 print_note(&format!(
@@ -276,7 +278,7 @@ impl Application<'_> {
             "To sign in, go to"
         };
         print_note(&format!("{how}\n\n  {url}\n"));
-        let code = tokio::time::timeout(PATIENCE, callback.wait_for_code()).await;
+        let code = tokio::time::timeout(SIGN_IN_TIMEOUT, callback.wait_for_code()).await;
         let code = code.map_err(|_| {
             let what = "nobody signed in within 10 minutes";
             Failure::new("MM-3630", Exit::Denied, what)
@@ -296,7 +298,7 @@ impl Application<'_> {
         match request_tokens(host, &start.token_endpoint, &fields).await {
             Ok(tokens) => Ok(Ok(tokens)),
             Err(TokenError::Refused(refusal)) => Ok(Err(refusal)),
-            Err(error @ TokenError::Unreachable(_)) => Err(provider_unreachable(&error)),
+            Err(error @ TokenError::Unreachable(_)) => Err(provider_unreachable_error(&error)),
         }
     }
 }
@@ -335,8 +337,8 @@ fn secret(host: &Host) -> String {
 pub async fn logout(context: &Context) -> Result<(), Failure> {
     let host = &context.host;
     let remote =
-        RemoteCluster::from_args_or_context(&context.args, host)?.ok_or_else(missing_context)?;
-    let named = remote.cluster.as_ref().ok_or_else(missing_context)?;
+        RemoteCluster::from_args_or_context(&context.args, host)?.ok_or_else(no_context_error)?;
+    let named = remote.cluster.as_ref().ok_or_else(no_context_error)?;
     let Some(session) = SignInSession::read(named)? else {
         print_note("nobody is signed in here");
         return Ok(());

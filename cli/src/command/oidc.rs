@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 use serde::Serialize;
 
-use self::relying_parties::TrustFacts;
+use self::relying_parties::OidcTrustParams;
 pub use self::relying_parties::{GOOGLE_SUBJECT_MAX, RelyingParty, role_name};
 use crate::connect::send_request;
 use crate::context::Context;
@@ -72,7 +72,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
             "choose an address that stays: mintmark cluster settings --jwt-issuer https://id.example.org --jwt-key rs256",
         ));
     }
-    let audience = match args.audience.as_deref().or(args.service.usual_audience()) {
+    let audience = match args.audience.as_deref().or(args.service.default_audience()) {
         Some(audience) => audience.to_owned(),
         None => {
             let what = "this service has an audience of its own";
@@ -80,7 +80,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
                 .next("add --audience with the address of the realm, such as https://sso.example.org/realms/main"));
         }
     };
-    let facts = TrustFacts {
+    let facts = OidcTrustParams {
         issuer: &issuer,
         subject: args.spiffe_id.as_str(),
         audience: &audience,
@@ -102,9 +102,13 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
 }
 
 /// Why the service will refuse these tokens.
-fn warnings(service: RelyingParty, facts: &TrustFacts<'_>, settings: &Settings) -> Vec<String> {
+fn warnings(
+    service: RelyingParty,
+    facts: &OidcTrustParams<'_>,
+    settings: &Settings,
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    if service.reads_keys()
+    if service.fetches_jwks()
         && let Err(problem) = check_issuer(facts.issuer)
     {
         warnings.push(format!("the issuer {} {problem}", facts.issuer));
@@ -134,7 +138,7 @@ mod tests {
             ("spiffe://example.org/a/web", "role/a-web "),
             ("spiffe://example.org/b/c/web", "role/b-c-web "),
         ] {
-            let facts = TrustFacts {
+            let facts = OidcTrustParams {
                 issuer: "https://id.example.org",
                 subject,
                 audience: "a",
@@ -149,7 +153,7 @@ mod tests {
     #[test]
     fn whoever_will_be_refused_hears_it_before() {
         let long = format!("spiffe://example.org/{}", "a".repeat(120));
-        let facts = TrustFacts {
+        let facts = OidcTrustParams {
             issuer: "https://id.example.org:8444",
             subject: &long,
             audience: "a",
@@ -159,7 +163,7 @@ mod tests {
         assert_eq!(count(RelyingParty::Aws), 1);
         assert_eq!(count(RelyingParty::Azure), 2);
         assert_eq!(count(RelyingParty::Gcp), 2);
-        let good = TrustFacts {
+        let good = OidcTrustParams {
             issuer: "https://id.example.org",
             subject: "spiffe://example.org/web",
             audience: "a",

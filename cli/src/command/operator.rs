@@ -13,11 +13,11 @@ use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
 use super::grant;
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
-use crate::failure::{Failure, unreadable_answer};
+use crate::failure::{Failure, invalid_response_error};
 use crate::output::TableRow;
 
 /// Pages followed before giving up.
@@ -89,7 +89,7 @@ impl OperatorDocument {
     fn read(wire: Option<&state::Operator>, now: Timestamp) -> Result<Self, Failure> {
         let operator = wire.and_then(|wire| Operator::try_from(wire).ok());
         let operator = operator.ok_or_else(|| {
-            unreadable_answer("the server's answer has an operator that cannot be read")
+            invalid_response_error("the server's answer has an operator that cannot be read")
         })?;
         let state = if operator.suspended {
             "suspended"
@@ -175,7 +175,7 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
             let mut client = grant::connect_governance(context).await?;
             let asked = wire::ResumeOperatorRequest { id: id.to_string() };
             let call = async |asked| client.resume_operator(asked).await;
-            let done = send_critical(context, "let the operator back in", asked, call).await?;
+            let done = send_with_approval(context, "let the operator back in", asked, call).await?;
             OperatorDocument::read(done.operator.as_ref(), context.now())?.print(context)
         }
     }

@@ -18,7 +18,7 @@ use mintmark_runtime::hardening::limit_own_process;
 use serde::Serialize;
 
 use super::audit::{SearchStart, read_leaves_between};
-use crate::approvals::{connect_approvals, send_critical};
+use crate::approvals::{connect_approvals, send_with_approval};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -117,7 +117,7 @@ async fn show(context: &Context) -> Result<(), Failure> {
     let asked = client.get_policy(wire::GetPolicyRequest {});
     let found = send_request("read the policy", asked).await?;
     let policy = found.policy.unwrap_or_default();
-    if context.output.is_for_programs() {
+    if context.output.is_machine_readable() {
         let changed_at = Timestamp::from_unix_millis(policy.changed_at_ms).to_string();
         return context.output.structured(&PolicyDocument {
             policy: &policy.text,
@@ -139,7 +139,7 @@ async fn change(text: String, context: &Context) -> Result<(), Failure> {
     let mut client = connect_approvals(context).await?;
     let call = async |asked| client.change_policy(asked).await;
     let asked = wire::ChangePolicyRequest { text };
-    let changed = send_critical(context, "change the policy", asked, call).await?;
+    let changed = send_with_approval(context, "change the policy", asked, call).await?;
     let policy = changed.policy.unwrap_or_default();
     let document = ChangedPolicy {
         policy: if policy.text.is_empty() {

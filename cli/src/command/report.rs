@@ -73,7 +73,7 @@ The exit code is 8 if a single character was changed.")]
 
 impl ReportCommand {
     /// Whether it has this format, which no other command has.
-    pub fn writes(&self, format: &str) -> bool {
+    pub fn supports_format(&self, format: &str) -> bool {
         match self {
             Self::Crypto => format == "cyclonedx",
             Self::Verify(_) => false,
@@ -148,7 +148,7 @@ async fn report(
         true => (html::to_html(&report)?, seal::HTML),
         false => (report.to_json()?, seal::JSON),
     };
-    let content = form.without_end(&content);
+    let content = form.strip_closing_text(&content);
     let proof = prover.record_report(&framework.kind, content).await?;
     context.output.raw(&form.seal(content, &proof)?)
 }

@@ -25,14 +25,14 @@ use mintmark_proto::mintmark::approval::v1::action_request::State as RequestStat
 use mintmark_proto::mintmark::state::v1::Role;
 use serde::Serialize;
 
-use super::authenticator::{PATIENCE, missing_page, show_page};
+use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, show_page};
 use super::grant::EndTime;
 use super::login;
 use crate::answer_time::{optional_time, time};
-use crate::approvals::{LOOK_EVERY, connect_approvals, get_request, wait_for_approval};
+use crate::approvals::{APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval};
 use crate::connect::send_request;
 use crate::context::Context;
-use crate::failure::{Exit, Failure, unreadable_answer};
+use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::{TableRow, print_note, to_one_line};
 use crate::remote::session::signed_in_identity;
 
@@ -346,13 +346,13 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
     };
     if answer.as_ref().is_err_and(is_too_old) {
         print_note("To approve this, sign in again.");
-        login::sign_in_afresh(context).await?;
+        login::reauthenticate(context).await?;
         answer = send_approval(&request.id, &action_sha256, context).await;
     }
     let answer = answer.map_err(|failure| {
         let own = signed_in_identity(context);
         match own.is_ok_and(|own| own.svid.spiffe_id().to_string() == request.requester) {
-            true => requester::advise_requester(failure, &request),
+            true => requester::add_self_approval_hint(failure, &request),
             false => failure,
         }
     });
@@ -368,7 +368,7 @@ async fn approve_in_browser(
     context: &Context,
 ) -> Result<(), Failure> {
     if page.is_empty() {
-        return Err(missing_page());
+        return Err(no_signing_page_error());
     }
     let code = short_action_code(action_sha256);
     print_note(&format!(
@@ -378,7 +378,7 @@ async fn approve_in_browser(
     let own = signed_in_identity(context)?.svid.spiffe_id().to_string();
     let signed = async {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
             let now = get_request(&request.id, context).await?.request;
             let now = now.unwrap_or_default();
             let is_approved = now.approvals.iter().any(|one| one.operator == own);
@@ -388,7 +388,7 @@ async fn approve_in_browser(
             }
         }
     };
-    let signed = tokio::time::timeout(PATIENCE, signed).await;
+    let signed = tokio::time::timeout(BROWSER_TIMEOUT, signed).await;
     signed.unwrap_or_else(|_| {
         let why = "no authenticator of yours signed on the page within 10 minutes";
         Err(Failure::new("MM-3702", Exit::Usage, "nothing was approved").why(why))
@@ -402,7 +402,7 @@ fn statement<'a>(
 ) -> Result<ActionStatement<'a>, Failure> {
     let id = request.id.parse::<RequestId>();
     let id = id.map_err(|error| {
-        unreadable_answer(format!("the server's answer has no request: {error}"))
+        invalid_response_error(format!("the server's answer has no request: {error}"))
     })?;
     Ok(ActionStatement {
         trust_domain: &cluster.trust_domain,

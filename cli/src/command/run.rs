@@ -22,7 +22,7 @@ use self::openbao::{OpenBaoArgs, OpenBaoSession};
 use self::secret_binding::{SecretBinding, SecretSource};
 use self::secret_files::SecretFiles;
 use self::workload_secret::WorkloadSecretStream;
-use super::dev::exec::cannot_run;
+use super::dev::exec::spawn_error;
 use super::exchange::child::run_child;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -84,7 +84,7 @@ async fn run_with_secrets(
     }
     if args.files.is_empty() && openbao.is_none() {
         let error = command.as_std_mut().exec();
-        return Err(cannot_run(program, &error, &*context.host.disk));
+        return Err(spawn_error(program, &error, &*context.host.disk));
     }
     let mut files = SecretFiles::new(context);
     for binding in &args.files {
@@ -101,13 +101,13 @@ async fn run_with_secrets(
     }
     let renewing = async {
         match &openbao {
-            Some(session) => session.keep_leases().await,
+            Some(session) => session.renew_leases().await,
             None => std::future::pending().await,
         }
     };
     let ended = tokio::select! {
         ended = run_child(command, program, &*context.host.disk) => ended,
-        never = files.keep_current() => match never {},
+        never = files.keep_updated() => match never {},
         never = renewing => match never {},
     };
     files.remove()?;

@@ -20,12 +20,12 @@ use mintmark_proto::spire::entry::entry_client::EntryClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::entry::whole_id;
+use super::entry::resolve_entry_id;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
-use crate::hidden_input::ask_hidden;
+use crate::hidden_input::prompt_hidden;
 use crate::output::TableRow;
 
 /// Commands about secrets.
@@ -122,7 +122,7 @@ impl SecretValueArgs {
         if self.file != Path::new("-") || !std::io::stdin().is_terminal() {
             return Ok(without_last_line_break(context.read(&self.file)?));
         }
-        let typed = ask_hidden("Type the value", SECRET_VALUE_MAX);
+        let typed = prompt_hidden("Type the value", SECRET_VALUE_MAX);
         let typed = typed.map_err(|error| {
             Failure::new("MM-3004", Exit::Usage, "there is no value").with_cause(&error)
         })?;
@@ -296,13 +296,13 @@ pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failur
             context.output.item(&Deleted { deleted: name }, &fields)
         }
         SecretCommand::Allow(SecretEntryArgs { name, entry }) => {
-            let entry_id = whole_id(&mut EntryClient::new(channel), entry).await?;
+            let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;
             let name = name.to_string();
             let asked = client.allow_entry(wire::AllowEntryRequest { name, entry_id });
             print(send_request("allow it", asked).await?.secret, context)
         }
         SecretCommand::Withdraw(SecretEntryArgs { name, entry }) => {
-            let entry_id = whole_id(&mut EntryClient::new(channel), entry).await?;
+            let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;
             let name = name.to_string();
             let asked = client.withdraw_entry(wire::WithdrawEntryRequest { name, entry_id });
             print(send_request("withdraw it", asked).await?.secret, context)
@@ -362,7 +362,7 @@ async fn read_value(
     let name = name.to_string();
     let asked = client.read_secret(wire::ReadSecretRequest { name: name.clone() });
     let read = send_request("read the value", asked).await?;
-    if context.output.is_for_programs() {
+    if context.output.is_machine_readable() {
         return context.output.structured(&ValueDocument {
             name,
             version: read.version,

@@ -13,10 +13,10 @@ use mintmark_proto::spire::types::JoinToken;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::dev::presence::DevSite;
+use super::dev::presence::ExistingDevCluster;
 use super::dev::running::AGENT_NAME;
 use super::entry::document::spiffe_id_to_wire;
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::Failure;
@@ -67,7 +67,7 @@ struct TokenDocument {
 
 /// The part of an agent's configuration that lets it join.
 #[derive(Serialize)]
-struct AgentLines {
+struct AgentJoinConfig {
     trust_domain: String,
     server_addresses: Vec<String>,
     trust_domain_key: String,
@@ -77,7 +77,7 @@ struct AgentLines {
     join_token_file: Option<PathBuf>,
 }
 
-impl AgentLines {
+impl AgentJoinConfig {
     fn of(invitation: Invitation) -> Self {
         Self {
             trust_domain: invitation.trust_domain,
@@ -129,7 +129,7 @@ fn hand_out(
     context: &Context,
 ) -> Result<(), Failure> {
     let join = invitation.as_ref().map(|to| to.for_agent(&made.value));
-    let mut lines = invitation.map(AgentLines::of);
+    let mut lines = invitation.map(AgentJoinConfig::of);
     if let Some(path) = write {
         context.write(&path, &made.value, 0o600)?;
         written(&path, made.expires_at, context)?;
@@ -151,13 +151,13 @@ fn hand_out(
         };
         let expires = Timestamp::from_unix_secs(document.expires_at).to_string();
         let mut fields = vec![("token", document.token.clone()), ("expires", expires)];
-        fields.extend(join.map(|join| ("on its machine", join.to_paste())));
+        fields.extend(join.map(|join| ("on its machine", join.paste_text())));
         context.output.item(&document, &fields)?;
         if let Some(lines) = &mut lines {
             lines.join_token = Some(document.token);
         }
     }
-    let is_for_person = !context.output.is_for_programs();
+    let is_for_person = !context.output.is_machine_readable();
     if let Some(lines) = lines.filter(|lines| is_for_person && lines.may_be_said()) {
         lines.say();
     }
@@ -167,7 +167,7 @@ fn hand_out(
 /// Whether the agent of a development cluster looks for its next token there.
 fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
     let directory = context.args.directory.as_ref();
-    let site = directory.and_then(|directory| DevSite::find(directory, &context.host));
+    let site = directory.and_then(|directory| ExistingDevCluster::find(directory, &context.host));
     site.is_some_and(|site| site.layout.token(AGENT_NAME) == path)
 }
 
@@ -191,7 +191,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             };
             let mut client = AgentClient::new(channel.clone());
             let call = async |asked| client.create_join_token(asked).await;
-            let made = send_critical(context, "make a token", asked, call).await?;
+            let made = send_with_approval(context, "make a token", asked, call).await?;
             hand_out(made, write, invitation(channel).await, context)
         }
         TokenCommand::Server { ttl } => {
@@ -200,7 +200,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             };
             let mut client = ClusterClient::new(channel.clone());
             let call = async |asked| client.create_server_token(asked).await;
-            let made = send_critical(context, "make a server token", asked, call).await?;
+            let made = send_with_approval(context, "make a server token", asked, call).await?;
             let expires = Timestamp::from_unix_millis(made.expires_at_ms);
             let join = invitation(channel).await;
             let join = join.map(|to| to.for_server(&made.token));
@@ -216,7 +216,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
                 ("pin", document.pin.clone().unwrap_or_default()),
                 ("expires", expires.to_string()),
             ];
-            fields.extend(join.map(|join| ("on its machine", join.to_paste())));
+            fields.extend(join.map(|join| ("on its machine", join.paste_text())));
             context.output.item(&document, &fields)
         }
     }

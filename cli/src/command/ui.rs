@@ -86,7 +86,7 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     };
     let fields = [("open", printed.address.clone())];
     context.output.item(&printed, &fields)?;
-    let opened = !args.no_browser && browser::open(&format!("{origin}{}", access.link_for_once()));
+    let opened = !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_link()));
     print_note(match opened {
         true => "Your browser opens it. Ctrl-C ends the page.",
         false => "Open this address in a browser on this machine. Ctrl-C ends the page.",

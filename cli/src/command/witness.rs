@@ -31,7 +31,7 @@ use cosigner::CosignerService;
 use witness_store::WitnessStore;
 
 /// How long requests may still run when the witness ends.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Commands about witnesses.
 #[derive(Debug, Subcommand)]
@@ -83,7 +83,7 @@ impl DaemonConfig for Logging {
     }
 
     fn drain_grace(&self) -> Duration {
-        GRACE
+        SHUTDOWN_GRACE
     }
 }
 
@@ -146,7 +146,7 @@ async fn serve(
         () = process.drain().wait_for_start() => Ok(()),
         panic = tasks.wait_for_panic() => Err(panic),
     };
-    own.start(GRACE);
+    own.start(SHUTDOWN_GRACE);
     let ending = async {
         own.wait_until_finished().await;
         tasks.shutdown(Duration::from_secs(1)).await;
@@ -181,7 +181,7 @@ impl WitnessDocument {
             ("policy line", self.policy.clone()),
         ];
         context.output.item(self, &fields)?;
-        if !context.output.is_for_programs() {
+        if !context.output.is_machine_readable() {
             print_note(
                 "Give the policy line to the operators of the logs. The URL in it has to be the one at which their servers \
                  reach this witness.",

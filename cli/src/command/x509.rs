@@ -97,7 +97,7 @@ fn print_certificates<T: Serialize>(
     fields: impl Fn(&T) -> Vec<(&'static str, String)>,
     context: &Context,
 ) -> Result<(), Failure> {
-    if context.output.is_for_programs() {
+    if context.output.is_machine_readable() {
         return context.output.structured(&documents);
     }
     for (index, document) in documents.iter().enumerate() {

@@ -13,7 +13,7 @@ use mintmark_runtime::disk::{
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use sha2::{Digest as _, Sha256};
 
-use super::file_set::{FileSetLocation, SetFile};
+use super::file_set::{FileSetEntry, FileSetLocation};
 use super::pkcs12;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -54,16 +54,16 @@ impl FileLayout {
                 current: ".numbered",
                 mode: MODE_DIRECTORY,
                 owner: None,
-                owns: is_numbered,
-                inherits: true,
+                is_managed_name: is_numbered,
+                removes_legacy_files: true,
             },
             Self::One { forms, .. } => FileSetLocation {
                 directory,
                 current: ".current",
                 mode: MODE_PARENT_DIRECTORY,
                 owner: forms.owner,
-                owns: is_named,
-                inherits: false,
+                is_managed_name: is_named,
+                removes_legacy_files: false,
             },
         }
     }
@@ -79,7 +79,9 @@ impl FileLayout {
         match self {
             Self::Numbered => Ok(update.identities.iter().collect()),
             Self::One { choice, .. } => {
-                let found = choice.of(update).ok_or_else(|| choice.missing(update))?;
+                let found = choice
+                    .select(update)
+                    .ok_or_else(|| choice.not_found_error(update))?;
                 Ok(vec![found])
             }
         }
@@ -89,7 +91,11 @@ impl FileLayout {
     ///
     /// # Errors
     /// As [`Self::chosen`].
-    pub fn files(&self, update: &X509Update, context: &Context) -> Result<Vec<SetFile>, Failure> {
+    pub fn files(
+        &self,
+        update: &X509Update,
+        context: &Context,
+    ) -> Result<Vec<FileSetEntry>, Failure> {
         let chosen = self.selected_identities(update)?;
         let mut files = Vec::new();
         for (number, identity) in chosen.into_iter().enumerate() {
@@ -117,7 +123,7 @@ impl FileLayout {
         Ok(digest.finalize().into())
     }
 
-    fn federated(&self, update: &X509Update) -> impl Iterator<Item = SetFile> {
+    fn federated(&self, update: &X509Update) -> impl Iterator<Item = FileSetEntry> {
         let domains = update.federated.iter().enumerate();
         domains.map(|(number, (domain, authorities))| {
             let name = match self {
@@ -132,7 +138,11 @@ impl FileLayout {
 }
 
 impl FileOptions {
-    fn files(&self, identity: &X509Identity, context: &Context) -> Result<Vec<SetFile>, Failure> {
+    fn files(
+        &self,
+        identity: &X509Identity,
+        context: &Context,
+    ) -> Result<Vec<FileSetEntry>, Failure> {
         let key_mode = self.key_mode.unwrap_or(MODE_SECRET);
         let mut files = Vec::from(basic(identity, "", key_mode));
         if self.combined {
@@ -153,7 +163,7 @@ impl FileOptions {
                         .with_cause(&e)
                 })?;
                 let name = name.to_owned();
-                files.push(SetFile {
+                files.push(FileSetEntry {
                     name,
                     content,
                     mode,
@@ -164,9 +174,9 @@ impl FileOptions {
     }
 }
 
-fn file(name: String, text: String, mode: u32) -> SetFile {
+fn file(name: String, text: String, mode: u32) -> FileSetEntry {
     let content = text.into_bytes();
-    SetFile {
+    FileSetEntry {
         name,
         content,
         mode,
@@ -178,7 +188,7 @@ fn key_pem(identity: &X509Identity) -> String {
 }
 
 /// Key, certificate and bundle.
-fn basic(identity: &X509Identity, number: &str, key_mode: u32) -> [SetFile; 3] {
+fn basic(identity: &X509Identity, number: &str, key_mode: u32) -> [FileSetEntry; 3] {
     let (chain, bundle) = (&identity.chain, &identity.bundle);
     [
         file(format!("svid{number}.key"), key_pem(identity), key_mode),

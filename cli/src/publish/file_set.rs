@@ -20,7 +20,7 @@ use crate::output::print_note;
 use crate::shell::quote_path;
 
 #[derive(Debug)]
-pub struct SetFile {
+pub struct FileSetEntry {
     /// Its name in the directory.
     pub name: String,
     /// Content of the file.
@@ -40,15 +40,15 @@ pub struct FileSetLocation<'a> {
     /// The owner of the files, if not this process's user.
     pub owner: Option<FileOwner>,
     /// Tells the names that files of such a set have.
-    pub owns: fn(&str) -> bool,
+    pub is_managed_name: fn(&str) -> bool,
     /// Whether files with these names that are not links were written by the first release, and are removed like ours.
-    pub inherits: bool,
+    pub removes_legacy_files: bool,
 }
 
 /// Puts a set in the place of the one before, and returns the paths of its files.
 pub fn replace_file_set(
     location: FileSetLocation<'_>,
-    files: &[SetFile],
+    files: &[FileSetEntry],
     context: &Context,
 ) -> Result<Vec<String>, Failure> {
     let directory = location.directory;
@@ -158,7 +158,7 @@ impl FileSetLocation<'_> {
         let mut is_private = true;
         if let Some(found) = &foreign
             && found.path == directory
-            && !found.is_owned
+            && !found.is_owned_by_other_user
             && disk.is_volume_root(&directory)
         {
             is_private = false;
@@ -170,7 +170,7 @@ impl FileSetLocation<'_> {
             return Ok(is_private);
         };
         let folder = foreign.path.display();
-        let (why, next) = match foreign.is_owned {
+        let (why, next) = match foreign.is_owned_by_other_user {
             true => (
                 format!("{folder} belongs to another user, who could redirect these files with links"),
                 "use a directory that belongs to root, such as /etc/mintmark/tls; `--owner` of `mintmark export` \
@@ -217,7 +217,7 @@ impl FileSetLocation<'_> {
 /// Files that lie under these names already become the first set, so that nobody finds half of them.
 fn take_over(
     location: FileSetLocation<'_>,
-    files: &[SetFile],
+    files: &[FileSetEntry],
     context: &Context,
 ) -> Result<(), Failure> {
     let mut old = Vec::new();
@@ -225,7 +225,7 @@ fn take_over(
         let path = location.directory.join(&file.name);
         // A link may lead to what is not for whoever reads the files.
         if let Ok(found) = context.host.disk.read_foreign(&path, READ_LEN_MAX, false) {
-            old.push(SetFile {
+            old.push(FileSetEntry {
                 name: file.name.clone(),
                 content: found.content,
                 mode: file.mode,
@@ -248,7 +248,7 @@ fn take_over(
 /// other files in it.
 fn write(
     location: FileSetLocation<'_>,
-    files: &[SetFile],
+    files: &[FileSetEntry],
     context: &Context,
 ) -> Result<String, Failure> {
     let folders = location.folders(context);
@@ -268,7 +268,7 @@ fn write(
         .and_then(|()| {
             files.iter().try_for_each(|file| {
                 let path = path.join(&file.name);
-                context.write_for(location.owner, &path, &file.content, file.mode)
+                context.write_with_owner(location.owner, &path, &file.content, file.mode)
             })
         });
     if written.is_err() {
@@ -281,7 +281,7 @@ fn write(
 /// Removes the names that lead to files which this set does not have.
 fn remove_names(
     location: FileSetLocation<'_>,
-    files: &[SetFile],
+    files: &[FileSetEntry],
     context: &Context,
 ) -> Result<bool, Failure> {
     let mut found = false;
@@ -291,13 +291,13 @@ fn remove_names(
         .list(location.directory)
         .unwrap_or_default()
     {
-        if !(location.owns)(&name) || files.iter().any(|file| file.name == name) {
+        if !(location.is_managed_name)(&name) || files.iter().any(|file| file.name == name) {
             continue;
         }
         let path = location.directory.join(&name);
         let is_ours = match context.link_target(&path)? {
             Some(target) => target == location.through(&name),
-            None => location.inherits,
+            None => location.removes_legacy_files,
         };
         if is_ours {
             found |= context.remove(&path)?;
@@ -319,7 +319,9 @@ fn remove_folder(
     }
     let (mut found, mut failure) = (false, None);
     for name in context.host.disk.list(&path).unwrap_or_default() {
-        if (location.owns)(&name) || unfinished(&name).is_some_and(location.owns) {
+        if (location.is_managed_name)(&name)
+            || unfinished(&name).is_some_and(location.is_managed_name)
+        {
             match context.remove(&path.join(name)) {
                 Ok(removed) => found |= removed,
                 Err(error) => failure = Some(error),
@@ -353,8 +355,8 @@ mod tests {
     use crate::connect::ConnectArgs;
     use crate::output::{Output, OutputFormat};
 
-    fn files(content: &str) -> Vec<SetFile> {
-        let file = |name: &str, mode| SetFile {
+    fn files(content: &str) -> Vec<FileSetEntry> {
+        let file = |name: &str, mode| FileSetEntry {
             name: name.to_owned(),
             content: content.as_bytes().to_vec(),
             mode,
@@ -370,14 +372,14 @@ mod tests {
         }
     }
 
-    fn place(directory: &Path, inherits: bool) -> FileSetLocation<'_> {
+    fn place(directory: &Path, removes_legacy_files: bool) -> FileSetLocation<'_> {
         FileSetLocation {
             directory,
             current: ".current",
             mode: 0o700,
             owner: None,
-            owns: |name| name.starts_with("svid."),
-            inherits,
+            is_managed_name: |name| name.starts_with("svid."),
+            removes_legacy_files,
         }
     }
 
@@ -470,8 +472,12 @@ mod tests {
         let secret = folder.path().join("secret");
         std::fs::write(&secret, "of root").unwrap();
         std::os::unix::fs::symlink(&secret, directory.join("svid.0.pem")).unwrap();
-        for inherits in [false, true] {
-            let refused = replace_file_set(place(&directory, inherits), &files("new"), &context);
+        for removes_legacy_files in [false, true] {
+            let refused = replace_file_set(
+                place(&directory, removes_legacy_files),
+                &files("new"),
+                &context,
+            );
             let refused = refused.unwrap_err().to_string();
             assert!(refused.contains("MM-3436"), "{refused}");
             assert!(refused.contains("belongs to another user"), "{refused}");

@@ -18,11 +18,11 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
 /// How long a command may take.
-const LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of a file with a process ID. PostgreSQL's has about a hundred.
 const PID_FILE_MAX: u64 = 4 * 1024;
 /// Tells the command where the files are.
-const DIRECTORY: &str = "MINTMARK_EXPORT_DIR";
+const EXPORT_DIR_VARIABLE: &str = "MINTMARK_EXPORT_DIR";
 
 /// Which process to notify, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,14 +49,14 @@ impl ReloadAction {
             Self::Command(line) => {
                 let mut command = Command::new("sh");
                 command.args(["-c", line]);
-                run(command, line, directory, LIMIT).await
+                run(command, line, directory, COMMAND_TIMEOUT).await
             }
             Self::Reload(unit) => {
                 let mut command = Command::new("systemctl");
                 // Restarts a unit that cannot reload, and leaves one alone that does not run.
                 command.args(["try-reload-or-restart", "--", unit]);
                 let line = format!("systemctl reload {unit}");
-                run(command, &line, directory, LIMIT).await
+                run(command, &line, directory, COMMAND_TIMEOUT).await
             }
             Self::Signal { signal, pid_file } => {
                 let failed = |(why, next): ReloadObstacle| {
@@ -65,11 +65,11 @@ impl ReloadAction {
                         .why(why)
                         .next(next)
                 };
-                let is_silent = |why: String| failed((why, IT_RUNS));
+                let is_silent = |why: String| failed((why, CHECK_RUNNING_HINT));
                 let (disk, path) = (Arc::clone(&context.host.disk), pid_file.clone());
                 // Somebody else's file may lie on a file system that never answers.
                 let found = context.host.disk.run(move || process_of(&*disk, &path));
-                let found = tokio::time::timeout(LIMIT, found).await;
+                let found = tokio::time::timeout(COMMAND_TIMEOUT, found).await;
                 let found = found
                     .map_err(|_| is_silent(format!("{} cannot be read", pid_file.display())))?;
                 let pid = found
@@ -84,8 +84,8 @@ impl ReloadAction {
 /// Why no process can be notified, and what to do.
 type ReloadObstacle = (String, &'static str);
 
-const IT_RUNS: &str = "check that it runs and writes this file";
-const OTHER_WAYS: &str =
+const CHECK_RUNNING_HINT: &str = "check that it runs and writes this file";
+const ALTERNATIVES_HINT: &str =
     "use --reload or --on-renew (`reload` or `on_renew` in a file) instead of a signal";
 
 /// The process that a file names. Root's signals reach everybody, so as root this takes a number only from those who may
@@ -96,27 +96,40 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     let is_root = Uid::effective().is_root();
     let is_foreign = |folder: &Path| is_root && disk.find_foreign_folder(folder).is_some();
     let file = disk.read_foreign(pid_file, PID_FILE_MAX, !is_foreign(folder));
-    let file = file.map_err(|error| (format!("{shown} cannot be read: {error}"), IT_RUNS))?;
+    let file = file.map_err(|error| {
+        (
+            format!("{shown} cannot be read: {error}"),
+            CHECK_RUNNING_HINT,
+        )
+    })?;
     let text = String::from_utf8_lossy(&file.content);
     // PostgreSQL's has more lines.
     let first = text.trim_start().lines().next().unwrap_or_default();
     // 0, 1 and negative numbers mean others.
     let pid = first.trim().parse().ok().filter(|pid: &i32| *pid > 1);
-    let pid = pid.ok_or_else(|| (format!("{shown} does not contain a process ID"), IT_RUNS))?;
+    let pid = pid.ok_or_else(|| {
+        (
+            format!("{shown} does not contain a process ID"),
+            CHECK_RUNNING_HINT,
+        )
+    })?;
     if !is_root {
         return Ok(Pid::from_raw(pid));
     }
     if file.owner != 0 {
-        let users =
-            users_of(disk, pid).ok_or_else(|| (format!("there is no process {pid}"), IT_RUNS))?;
+        let users = users_of(disk, pid)
+            .ok_or_else(|| (format!("there is no process {pid}"), CHECK_RUNNING_HINT))?;
         if !users.contains(&file.owner) {
             let owner = file.owner;
             let why = format!("{shown} belongs to user {owner}, and process {pid} to another");
-            return Err((why, OTHER_WAYS));
+            return Err((why, ALTERNATIVES_HINT));
         }
     } else if folder.parent().is_some_and(is_foreign) {
         // They could lead to a file of root's that has the same name.
-        return Err((format!("others can change the way to {shown}"), OTHER_WAYS));
+        return Err((
+            format!("others can change the way to {shown}"),
+            ALTERNATIVES_HINT,
+        ));
     }
     Ok(Pid::from_raw(pid))
 }
@@ -148,13 +161,13 @@ async fn run(
     let output = std::io::stderr().as_fd().try_clone_to_owned();
     let output = output.map_or_else(|_| Stdio::null(), Stdio::from);
     command
-        .env(DIRECTORY, directory)
+        .env(EXPORT_DIR_VARIABLE, directory)
         .stdin(Stdio::null())
         .stdout(output)
         // A group of its own, so that what it started ends with it.
         .process_group(0);
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
-    let group = Group::of(&child);
+    let group = ProcessGroupGuard::of(&child);
     let ended = tokio::time::timeout(limit, child.wait()).await;
     match ended {
         Ok(Ok(status)) => {
@@ -170,9 +183,9 @@ async fn run(
 }
 
 /// A command and all that it started. They are killed when this is dropped before the command has ended.
-struct Group(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Group {
+impl ProcessGroupGuard {
     fn of(child: &Child) -> Self {
         let number = child.id().and_then(|id| i32::try_from(id).ok());
         Self(number.map(Pid::from_raw))
@@ -184,7 +197,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // It fails if they have ended by now.

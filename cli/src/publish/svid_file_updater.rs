@@ -23,15 +23,15 @@ use super::file_set;
 use super::reload::ReloadAction;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Complaints, print_note};
+use crate::output::{RetryWarnings, print_note};
 use crate::workload_api::workload_api_failure;
 
 /// Pauses between attempts.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What fails when the agent does.
-pub const FETCH: &str = "fetch X.509-SVIDs";
+pub const FETCH_OPERATION: &str = "fetch X.509-SVIDs";
 
 /// Files in a directory, and who reads them.
 #[derive(Debug, Clone)]
@@ -39,11 +39,11 @@ pub struct ExportTarget {
     pub directory: PathBuf,
     pub layout: FileLayout,
     /// Who has to know of new ones.
-    pub tell: Option<ReloadAction>,
+    pub reload_action: Option<ReloadAction>,
 }
 
 /// Hears of each set that was written: what the agent said, and the paths.
-pub type ReportFiles<'a> = dyn Fn(&X509Update, &[String]) -> Result<(), Failure> + 'a;
+pub type OnFilesWritten<'a> = dyn Fn(&X509Update, &[String]) -> Result<(), Failure> + 'a;
 
 /// What the files have to become.
 enum WantedFiles {
@@ -57,14 +57,14 @@ enum WantedFiles {
 /// One target, and what is left to do for it.
 pub struct SvidFileUpdater<'a> {
     target: &'a ExportTarget,
-    report: &'a ReportFiles<'a>,
+    report: &'a OnFilesWritten<'a>,
     context: &'a Context,
     wanted_files: WantedFiles,
     /// What the files were written from, as long as they are there.
     in_force: Option<[u8; 32]>,
     untold: bool,
     written: bool,
-    complaints: Complaints,
+    complaints: RetryWarnings,
     retry_first_write: bool,
     pauses: Backoff,
 }
@@ -73,7 +73,7 @@ impl<'a> SvidFileUpdater<'a> {
     /// A keeper that has done nothing yet.
     pub fn new(
         target: &'a ExportTarget,
-        report: &'a ReportFiles<'a>,
+        report: &'a OnFilesWritten<'a>,
         context: &'a Context,
     ) -> Self {
         Self {
@@ -84,15 +84,15 @@ impl<'a> SvidFileUpdater<'a> {
             in_force: None,
             untold: false,
             written: false,
-            complaints: Complaints::default(),
+            complaints: RetryWarnings::default(),
             retry_first_write: false,
-            pauses: Backoff::new(PAUSE, PAUSE_MAX),
+            pauses: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
         }
     }
 
     /// Also tries again when the very first set cannot be written, because others are kept beside it.
     #[must_use]
-    pub fn patient(mut self) -> Self {
+    pub fn retry_first_write(mut self) -> Self {
         self.retry_first_write = true;
         self
     }
@@ -144,7 +144,7 @@ impl<'a> SvidFileUpdater<'a> {
         timeout(limit, first)
             .await
             .unwrap_or_else(|_| Err(late()))?;
-        self.tell().await
+        self.run_reload_action().await
     }
 
     /// Takes in what happened; says whether there may be something to do.
@@ -152,16 +152,20 @@ impl<'a> SvidFileUpdater<'a> {
         match event {
             Event::Value(identities) => self.wanted_files = WantedFiles::Identities(identities),
             Event::Withdrawn(error) => {
-                self.complaints
-                    .make(&workload_api_failure(FETCH, &error), "trying again");
+                self.complaints.warn_once(
+                    &workload_api_failure(FETCH_OPERATION, &error),
+                    "trying again",
+                );
                 self.wanted_files = WantedFiles::Removed;
             }
             Event::Trouble(error) if !error.is_retryable() => {
-                return Err(workload_api_failure(FETCH, &error));
+                return Err(workload_api_failure(FETCH_OPERATION, &error));
             }
             Event::Trouble(error) => {
-                self.complaints
-                    .make(&workload_api_failure(FETCH, &error), "trying again");
+                self.complaints.warn_once(
+                    &workload_api_failure(FETCH_OPERATION, &error),
+                    "trying again",
+                );
                 return Ok(false);
             }
             _ => return Ok(false),
@@ -173,7 +177,7 @@ impl<'a> SvidFileUpdater<'a> {
     async fn work(&mut self) -> Result<Option<Duration>, Failure> {
         let done = match self.write() {
             Err(failure) if !self.written && !self.retry_first_write => return Err(failure),
-            Ok(()) => self.tell().await,
+            Ok(()) => self.run_reload_action().await,
             failed => failed,
         };
         let Err(failure) = done else {
@@ -197,7 +201,7 @@ impl<'a> SvidFileUpdater<'a> {
             let update = identities.to_update();
             match target.layout.digest(&update) {
                 Err(missing) => {
-                    self.complaints.make(&missing, "waiting for it");
+                    self.complaints.warn_once(&missing, "waiting for it");
                     self.withdraw()?;
                 }
                 Ok(digest) if self.in_force == Some(digest) => self.complaints.end(),
@@ -230,9 +234,11 @@ impl<'a> SvidFileUpdater<'a> {
         Ok(())
     }
 
-    async fn tell(&mut self) -> Result<(), Failure> {
-        if let Some(tell) = self.target.tell.as_ref().filter(|_| self.untold) {
-            tell.run(&self.target.directory, self.context).await?;
+    async fn run_reload_action(&mut self) -> Result<(), Failure> {
+        if let Some(reload_action) = self.target.reload_action.as_ref().filter(|_| self.untold) {
+            reload_action
+                .run(&self.target.directory, self.context)
+                .await?;
         }
         self.untold = false;
         Ok(())

@@ -17,14 +17,14 @@ use mintmark_runtime::network::Address;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Exit, Failure, unwritable};
+use crate::failure::{Exit, Failure, write_error};
 
 /// Stands for the private socket of this machine's server.
 pub const LOCAL_CONTEXT: &str = "local";
 
-const CLUSTER: &str = "context.json";
-const TRUSTED: &str = "trust.json";
-const CURRENT: &str = "current";
+const CONTEXT_FILE: &str = "context.json";
+const TRUST_FILE: &str = "trust.json";
+const CURRENT_CONTEXT_FILE: &str = "current";
 const NAME_MAX: usize = 64;
 
 /// The name of a context: the name of a folder too.
@@ -122,11 +122,11 @@ impl Contexts {
         };
         let config = directory("XDG_CONFIG_HOME");
         let config = config.or_else(|| Some(directory("HOME")?.join(".config")))?;
-        Some(Self::below(&config, Arc::clone(&host.disk)))
+        Some(Self::in_config_dir(&config, Arc::clone(&host.disk)))
     }
 
     /// Those in a folder for configuration files.
-    pub fn below(config: &Path, disk: Arc<dyn Disk>) -> Self {
+    pub fn in_config_dir(config: &Path, disk: Arc<dyn Disk>) -> Self {
         let folder = config.join("mintmark");
         Self { disk, folder }
     }
@@ -151,7 +151,7 @@ impl Contexts {
         let names = names.filter_map(|name| ContextName::parse(&name).ok());
         names
             .filter(|name| {
-                let file = self.folder_of(name).join(CLUSTER);
+                let file = self.folder_of(name).join(CONTEXT_FILE);
                 self.disk.exists(&file).unwrap_or(false)
             })
             .collect()
@@ -159,7 +159,7 @@ impl Contexts {
 
     /// The cluster of this name.
     pub fn get(&self, name: &ContextName) -> Result<ClusterContext, Failure> {
-        let path = self.folder_of(name).join(CLUSTER);
+        let path = self.folder_of(name).join(CONTEXT_FILE);
         self.read(&path)?.ok_or_else(|| {
             let what = format!("there is no context {}", name.as_str());
             Failure::new("MM-3620", Exit::NotFound, what)
@@ -172,7 +172,7 @@ impl Contexts {
         if self.get(name).is_ok_and(|before| before.pin != cluster.pin) {
             self.remove(name)?;
         }
-        self.write(&folder, CLUSTER, cluster)
+        self.write(&folder, CONTEXT_FILE, cluster)
     }
 
     /// Forgets a cluster, with everything that lies in its folder.
@@ -181,7 +181,7 @@ impl Contexts {
         for file in self.disk.list(&folder).unwrap_or_default() {
             let path = folder.join(file);
             let removed = self.disk.remove_file(&path);
-            removed.map_err(|e| unwritable(&path, &e))?;
+            removed.map_err(|e| write_error(&path, &e))?;
         }
         // An empty folder that stays is not a context.
         let _ = self.disk.remove_folder(&folder);
@@ -190,31 +190,34 @@ impl Contexts {
 
     /// The one that commands use unless they are told otherwise.
     pub fn current(&self) -> Option<ContextName> {
-        let text = self.disk.read(&self.folder.join(CURRENT)).ok()?;
+        let text = self
+            .disk
+            .read(&self.folder.join(CURRENT_CONTEXT_FILE))
+            .ok()?;
         ContextName::parse(String::from_utf8(text).ok()?.trim()).ok()
     }
 
     /// Makes one the current one; `None` stands for this machine's server.
     pub fn make_current(&self, name: Option<&ContextName>) -> Result<(), Failure> {
-        let path = self.folder.join(CURRENT);
+        let path = self.folder.join(CURRENT_CONTEXT_FILE);
         let Some(name) = name else {
             return match self.disk.remove_file(&path) {
-                Err(e) if e.kind() != ErrorKind::NotFound => Err(unwritable(&path, &e)),
+                Err(e) if e.kind() != ErrorKind::NotFound => Err(write_error(&path, &e)),
                 _ => Ok(()),
             };
         };
-        self.put_file(&self.folder, CURRENT, name.as_str().as_bytes())
+        self.put_file(&self.folder, CURRENT_CONTEXT_FILE, name.as_str().as_bytes())
     }
 
     /// What was trusted last.
     pub fn load_trust(&self, name: &ContextName) -> Result<SavedTrust, Failure> {
-        let path = self.folder_of(name).join(TRUSTED);
+        let path = self.folder_of(name).join(TRUST_FILE);
         Ok(self.read(&path)?.unwrap_or_default())
     }
 
     /// Remembers what is trusted.
     pub fn save_trust(&self, name: &ContextName, trusted: &SavedTrust) -> Result<(), Failure> {
-        self.write(&self.folder_of(name), TRUSTED, trusted)
+        self.write(&self.folder_of(name), TRUST_FILE, trusted)
     }
 
     /// Reads a file of ours; `None` when there is none.
@@ -238,7 +241,7 @@ impl Contexts {
     /// Writes a file of ours into the folder of a context.
     pub fn write<T: Serialize>(&self, folder: &Path, name: &str, value: &T) -> Result<(), Failure> {
         let text = serde_json::to_vec_pretty(value);
-        let text = text.map_err(|e| unwritable(&folder.join(name), &e))?;
+        let text = text.map_err(|e| write_error(&folder.join(name), &e))?;
         self.put_file(folder, name, &text)
     }
 
@@ -247,7 +250,7 @@ impl Contexts {
         let path = folder.join(name);
         let made = self.disk.create_dir_all(folder, MODE_DIRECTORY);
         let written = made.and_then(|()| self.disk.write_atomic(&path, content, MODE_SECRET));
-        written.map_err(|e| unwritable(&path, &e))
+        written.map_err(|e| write_error(&path, &e))
     }
 }
 
@@ -258,7 +261,7 @@ mod tests {
     use super::*;
 
     fn contexts(folder: &Path) -> Contexts {
-        Contexts::below(folder, Arc::new(OsDisk))
+        Contexts::in_config_dir(folder, Arc::new(OsDisk))
     }
 
     fn cluster(pin: u8) -> ClusterContext {
@@ -304,7 +307,7 @@ mod tests {
         contexts.make_current(Some(&name)).unwrap();
         assert_eq!(contexts.get(&name).unwrap(), cluster(1));
         assert_eq!(contexts.current(), Some(name.clone()));
-        let file = contexts.folder_of(&name).join(CLUSTER);
+        let file = contexts.folder_of(&name).join(CONTEXT_FILE);
         assert_eq!(contexts.disk.exposed_mode(&file).unwrap(), None);
         contexts.make_current(None).unwrap();
         contexts.make_current(None).unwrap();

@@ -24,7 +24,7 @@ use crate::failure::{Exit, Failure};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
 /// Names of key, certificate and bundle, as `x509 fetch --write` gives them with and without a choice.
-const NAMES: [[&str; 3]; 2] = [
+const SVID_FILE_NAMES: [[&str; 3]; 2] = [
     ["svid.key", "svid.pem", "bundle.pem"],
     ["svid.0.key", "svid.0.pem", "bundle.0.pem"],
 ];
@@ -54,7 +54,7 @@ pub enum IdentitySource {
 
 impl IdentitySource {
     /// As the command line and contexts name it.
-    pub fn parse_svid_files(text: &Path) -> Result<Self, Failure> {
+    pub fn parse(text: &Path) -> Result<Self, Failure> {
         let Some(id) = text.to_str().filter(|text| text.starts_with("spiffe://")) else {
             return Ok(Self::Directory(text.to_owned()));
         };
@@ -97,13 +97,16 @@ fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, F
     };
     let disk = &*host.disk;
     let is_there = |names: &&[&str; 3]| disk.exists(&directory.join(names[0])).unwrap_or(false);
-    let names = NAMES.iter().find(is_there).unwrap_or(&NAMES[0]);
+    let names = SVID_FILE_NAMES
+        .iter()
+        .find(is_there)
+        .unwrap_or(&SVID_FILE_NAMES[0]);
     let [key, certificate, bundle] = names.map(|name| directory.join(name));
     let mut attempt = 1;
     let svid = loop {
         let key = disk.read(&key).map_err(|e| unusable(&e))?;
         let chain = disk.read(&certificate).map_err(|e| unusable(&e))?;
-        match parse(&chain, &key) {
+        match parse_svid_files(&chain, &key) {
             Ok(svid) => break svid,
             Err(_) if attempt < ATTEMPTS => attempt += 1,
             Err(error) => return Err(unusable(&*error)),
@@ -123,7 +126,7 @@ fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, F
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An SVID from the texts of its two files.
-pub fn parse(chain: &[u8], key: &[u8]) -> Result<X509Svid, AnyError> {
+pub fn parse_svid_files(chain: &[u8], key: &[u8]) -> Result<X509Svid, AnyError> {
     let key = PrivatePkcs8KeyDer::from_pem_slice(key)?;
     let key = SecretBytes::new(key.secret_pkcs8_der().to_vec());
     Ok(X509Svid::new(pem::parse_certificates(chain)?, key)?)
@@ -154,8 +157,8 @@ async fn from_agent(
             .why(failure.reason())
             .next("sign in with `mintmark login`, or name a directory that has an identity with --identity DIR")
     })?;
-    let chosen = choice.of(&update);
-    let chosen = chosen.ok_or_else(|| choice.missing(&update))?;
+    let chosen = choice.select(&update);
+    let chosen = chosen.ok_or_else(|| choice.not_found_error(&update))?;
     of_agent(chosen).map_err(|e| {
         let what = "the identity that the agent gave cannot be used";
         Failure::new("MM-3622", Exit::Usage, what).with_cause(&*e)

@@ -24,7 +24,7 @@ const ANSWER_MAX: usize = 512 * 1024;
 /// Characters of a refusal that are repeated.
 const SAID_MAX: usize = 300;
 /// Claims with a name for people, the best first. The servers choose in the same way.
-const NAMES: [&str; 3] = ["name", "preferred_username", "email"];
+const DISPLAY_NAME_CLAIMS: [&str; 3] = ["name", "preferred_username", "email"];
 
 /// What a provider gives for a code or a refresh token.
 #[derive(Deserialize)]
@@ -41,7 +41,7 @@ impl ProviderTokens {
         let claims = self.id_token.as_deref()?.split('.').nth(1)?;
         let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;
         let claims: Map<String, Value> = serde_json::from_slice(&claims).ok()?;
-        let mut names = NAMES
+        let mut names = DISPLAY_NAME_CLAIMS
             .iter()
             .filter_map(|claim| claims.get(*claim)?.as_str());
         let name = names.find(|name| !name.trim().is_empty())?;
@@ -72,7 +72,7 @@ pub struct ProviderRefusal {
 
 impl ProviderRefusal {
     /// Whether it would agree if less were asked for. Keycloak says `not_allowed`.
-    pub fn is_about_scopes(&self) -> bool {
+    pub fn is_scope_error(&self) -> bool {
         matches!(&*self.error, "invalid_scope" | "not_allowed")
     }
 }

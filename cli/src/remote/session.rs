@@ -22,10 +22,10 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
-use super::identity::{ClientIdentity, parse};
+use super::identity::{ClientIdentity, parse_svid_files};
 use super::openid::{TokenError, request_tokens};
 use super::trust::load_or_fetch_trust;
-use super::{NamedCluster, RemoteCluster, missing_context};
+use super::{NamedCluster, RemoteCluster, no_context_error};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -38,8 +38,8 @@ const RENEW_BEFORE: Duration = Duration::from_secs(20 * 60);
 /// Between two attempts while the last SVID is still good.
 const RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// While another command renews, its result is waited for.
-const WAIT: Duration = Duration::from_millis(100);
-const WAITS: u32 = 300;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LOCK_POLL_ATTEMPTS: u32 = 300;
 
 /// A session, as it is kept.
 #[derive(Clone, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub struct SignInSession {
     pub until: i64,
     /// How the provider is asked whether it still agrees. None: it gave nothing for that, or was not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    renewal: Option<Renewal>,
+    renewal: Option<RefreshCredentials>,
     /// When somebody began to renew it, and has not succeeded yet, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tried_at: Option<i64>,
@@ -62,7 +62,7 @@ pub struct SignInSession {
 /// How the provider is asked again.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Renewal {
+pub struct RefreshCredentials {
     /// Where it gives tokens.
     pub token_endpoint: String,
     /// What it calls us.
@@ -122,7 +122,7 @@ impl SessionKey {
     pub fn session(
         &self,
         given: &Given,
-        renewal: Option<Renewal>,
+        renewal: Option<RefreshCredentials>,
     ) -> Result<SignInSession, Failure> {
         let pkcs8 = self.key.to_pkcs8().map_err(|e| {
             Failure::new("MM-3425", Exit::Usage, "cannot write the key").with_cause(&e)
@@ -155,7 +155,7 @@ impl SignInSession {
 
     /// The identity, as it is now.
     pub fn identity(&self, cluster: &NamedCluster) -> Result<ClientIdentity, Failure> {
-        let svid = parse(self.certificate.as_bytes(), self.private_key.as_bytes());
+        let svid = parse_svid_files(self.certificate.as_bytes(), self.private_key.as_bytes());
         let svid = svid.map_err(|e| {
             let what = "the session of this context cannot be used";
             Failure::new("MM-3631", Exit::Denied, what).with_cause(&*e)
@@ -181,7 +181,7 @@ impl SignInSession {
             return Ok(Some(identity));
         }
         // Nobody waits for another command, or hears of a provider that is down, while what he has is good.
-        let waits = if now < end { 0 } else { WAITS };
+        let waits = if now < end { 0 } else { LOCK_POLL_ATTEMPTS };
         match renewed(remote, cluster, waits, host).await {
             Ok(session) => session.identity(cluster).map(Some),
             Err(failure) if host.clock.now() < end => {
@@ -213,17 +213,17 @@ async fn renewed(
 ) -> Result<SignInSession, Failure> {
     let _lock = lock(cluster.folder().join(LOCK), waits, host).await?;
     let session =
-        SignInSession::read(cluster)?.ok_or_else(|| session_ended("somebody signed out"))?;
+        SignInSession::read(cluster)?.ok_or_else(|| session_ended_error("somebody signed out"))?;
     let identity = session.identity(cluster)?;
     let now = host.clock.now();
     if identity.svid.validity().not_after.since(now) > RENEW_BEFORE {
         return Ok(session);
     }
     if Timestamp::from_unix_secs(session.until) <= now {
-        return Err(session_ended("a session lasts twelve hours at most"));
+        return Err(session_ended_error("a session lasts twelve hours at most"));
     }
     let Some(renewal) = &session.renewal else {
-        return Err(session_ended(
+        return Err(session_ended_error(
             "it lasts an hour with an API key, or if the identity provider gives no refresh token",
         ));
     };
@@ -237,7 +237,7 @@ async fn renewed(
     let (given, refresh_token) = next(&session, &identity, renewal, remote, cluster, host).await?;
     let session = SignInSession {
         certificate: pem::encode_certificates(&given.certificate_chain),
-        renewal: Some(Renewal {
+        renewal: Some(RefreshCredentials {
             refresh_token,
             ..renewal.clone()
         }),
@@ -252,7 +252,7 @@ async fn renewed(
 async fn next(
     session: &SignInSession,
     identity: &ClientIdentity,
-    renewal: &Renewal,
+    renewal: &RefreshCredentials,
     remote: &RemoteCluster,
     named: &NamedCluster,
     host: &Host,
@@ -266,14 +266,14 @@ async fn next(
     fields.extend(secret.map(|secret| ("client_secret", secret)));
     let tokens = request_tokens(host, &renewal.token_endpoint, &fields).await;
     let tokens = tokens.map_err(|error| match error {
-        TokenError::Refused(_) => session_ended(&error.to_string()),
-        TokenError::Unreachable(_) => provider_unreachable(&error),
+        TokenError::Refused(_) => session_ended_error(&error.to_string()),
+        TokenError::Unreachable(_) => provider_unreachable_error(&error),
     })?;
     let refresh_token = tokens.refresh_token;
     let refresh_token = refresh_token.unwrap_or_else(|| renewal.refresh_token.clone());
     if refresh_token != renewal.refresh_token {
         // Before anything else can fail: the old one is worth nothing any more.
-        let renewal = Some(Renewal {
+        let renewal = Some(RefreshCredentials {
             refresh_token: refresh_token.clone(),
             ..renewal.clone()
         });
@@ -285,7 +285,7 @@ async fn next(
     }
     let id_token = tokens.id_token;
     let id_token =
-        id_token.ok_or_else(|| session_ended("the provider gives no further ID token"))?;
+        id_token.ok_or_else(|| session_ended_error("the provider gives no further ID token"))?;
     let key = identity.svid.private_key().expose();
     let key = SessionKey::of(SigningKey::from_any_pkcs8(key))?;
     let asked = RenewRequest {
@@ -314,7 +314,7 @@ async fn lock(path: PathBuf, waits: u32, host: &Host) -> Result<Box<dyn DiskLock
             Ok(lock) => return Ok(lock),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock && waited < waits => {
                 waited += 1;
-                tokio::time::sleep(WAIT).await;
+                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
             }
             Err(error) => {
                 let what = format!("cannot lock {}", path.display());
@@ -329,7 +329,7 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let named = remote.and_then(|remote| remote.cluster);
     let named = named.ok_or_else(|| {
-        missing_context()
+        no_context_error()
             .why("people approve from their own machines, not at a server's private socket")
     })?;
     let session = SignInSession::read(&named)?;
@@ -343,8 +343,8 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
 /// everybody hears which authorities there are.
 pub async fn is_signed_by_revoked(authority_id: &str, context: &Context) -> Result<bool, Failure> {
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
-    let remote = remote.ok_or_else(missing_context)?;
-    let named = remote.cluster.as_ref().ok_or_else(missing_context)?;
+    let remote = remote.ok_or_else(no_context_error)?;
+    let named = remote.cluster.as_ref().ok_or_else(no_context_error)?;
     let own = signed_in_identity(context)?.svid;
     let leaf = own.chain().first();
     let leaf = leaf.and_then(|leaf| Certificate::parse(leaf.as_ref()).ok());
@@ -358,12 +358,12 @@ pub async fn is_signed_by_revoked(authority_id: &str, context: &Context) -> Resu
 }
 
 /// The session is over.
-pub fn session_ended(why: &str) -> Failure {
+pub fn session_ended_error(why: &str) -> Failure {
     Failure::new("MM-3631", Exit::Denied, "the sign-in is over").why(why)
 }
 
 /// The provider cannot be asked.
-pub fn provider_unreachable(error: &TokenError) -> Failure {
+pub fn provider_unreachable_error(error: &TokenError) -> Failure {
     let what = "the identity provider gives no answer";
     Failure::new("MM-3632", Exit::Unavailable, what).with_cause(error)
 }
@@ -387,7 +387,7 @@ mod tests {
     }
 
     /// A session whose SVID ends in this many minutes.
-    fn session(minutes: i64, renewal: Option<Renewal>) -> SignInSession {
+    fn session(minutes: i64, renewal: Option<RefreshCredentials>) -> SignInSession {
         let key = SessionKey::generate().unwrap();
         let pair = KeyPair::try_from(key.key.to_pkcs8().unwrap().as_slice()).unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -413,7 +413,7 @@ mod tests {
 
     fn named(host: &Host) -> NamedCluster {
         NamedCluster {
-            contexts: Contexts::below(Path::new("/home"), Arc::clone(&host.disk)),
+            contexts: Contexts::in_config_dir(Path::new("/home"), Arc::clone(&host.disk)),
             name: ContextName::parse("prod").unwrap(),
             cluster: ClusterContext {
                 servers: Vec::new(),
@@ -444,7 +444,7 @@ mod tests {
     async fn an_identity_serves_until_it_ends_whatever_the_provider_does() {
         let machine = MemoryHost::new(at(0), 1);
         let provider = FakeIdentityProvider::start(&machine.host(), "127.0.0.1:9000").await;
-        let renewal = Renewal {
+        let renewal = RefreshCredentials {
             token_endpoint: format!("{}/token", provider.issuer),
             client_id: "mintmark".to_owned(),
             refresh_token: "over".to_owned(),
@@ -482,7 +482,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn nobody_asks_twice_in_a_row_or_where_the_answer_cannot_be_kept() {
         let machine = MemoryHost::new(at(0), 1);
-        let renewal = Renewal {
+        let renewal = RefreshCredentials {
             // Nobody listens there, which takes no time.
             token_endpoint: "http://127.0.0.1:9000/token".to_owned(),
             client_id: "mintmark".to_owned(),

@@ -25,10 +25,10 @@ use crate::connect::channel_options;
 use crate::failure::{Exit, Failure};
 
 /// How long a bundle is used without asking again. At most this long, a revoked authority is still trusted.
-const TRUSTED_FOR: Duration = Duration::from_secs(5 * 60);
+const BUNDLE_CACHE_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// Servers to ask, and the pin that verifies their answers.
-pub struct StatementRequest<'a> {
+pub struct BundleStatementRequest<'a> {
     /// API addresses of the servers.
     pub servers: &'a [Address],
     pub trust_domain: &'a TrustDomain,
@@ -38,7 +38,7 @@ pub struct StatementRequest<'a> {
     pub seen: (u64, u64),
 }
 
-impl StatementRequest<'_> {
+impl BundleStatementRequest<'_> {
     /// A statement of the trust-domain key, from the first server that has one.
     pub async fn send(&self, host: &Host) -> Result<VerifiedStatement, Failure> {
         let mut silent = Vec::new();
@@ -105,7 +105,7 @@ pub struct CurrentTrust {
 pub async fn load_or_fetch_trust(
     named: &NamedCluster,
     servers: &[Address],
-    is_doubted: bool,
+    force_refresh: bool,
     host: &Host,
 ) -> Result<CurrentTrust, Failure> {
     let NamedCluster {
@@ -116,8 +116,8 @@ pub async fn load_or_fetch_trust(
     let trusted = contexts.load_trust(name)?;
     let now = host.clock.now();
     let asked_at = Timestamp::from_unix_secs(trusted.asked_at);
-    let is_recent = asked_at <= now && now < asked_at.saturating_add(TRUSTED_FOR);
-    if is_recent && !is_doubted {
+    let is_recent = asked_at <= now && now < asked_at.saturating_add(BUNDLE_CACHE_TTL);
+    if is_recent && !force_refresh {
         let read = ClusterTrust::from_document(&cluster.trust_domain, trusted.bundle.as_bytes());
         if let Ok((trust, _)) = read {
             let trust = Arc::new(trust);
@@ -125,7 +125,7 @@ pub async fn load_or_fetch_trust(
             return Ok(CurrentTrust { trust, is_fresh });
         }
     }
-    let asked = StatementRequest {
+    let asked = BundleStatementRequest {
         servers,
         trust_domain: &cluster.trust_domain,
         pin: cluster.pin,

@@ -157,7 +157,12 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
             log.append(b"leaf");
             match witness.ask(&log.request(old)) {
                 Some((200, _, body)) => {
-                    assert!(witness.key.add_answer(&mut log.note(), &body).is_ok());
+                    assert!(
+                        witness
+                            .key
+                            .add_cosignature_from_answer(&mut log.note(), &body)
+                            .is_ok()
+                    );
                     cosigned = log.frontier.size();
                     old = cosigned;
                 }

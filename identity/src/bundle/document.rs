@@ -156,7 +156,7 @@ impl Bundle {
     /// Writes the bundle document.
     #[must_use]
     pub fn to_document(&self) -> Vec<u8> {
-        to_json(&WrittenDocument::from(self))
+        to_json(&BundleDocumentJson::from(self))
     }
 
     /// Writes the plain JWK Set of the JWT keys for the Workload API.
@@ -167,7 +167,7 @@ impl Bundle {
             .iter()
             .map(|authority| jwt_jwk(JWT_USE, authority))
             .collect();
-        to_json(&WrittenDocument {
+        to_json(&BundleDocumentJson {
             keys,
             spiffe_sequence: None,
             spiffe_refresh_hint: None,
@@ -292,8 +292,8 @@ fn read_authority(key: &JsonObject, earlier: &[JwtAuthority]) -> Result<JwtAutho
 
 /// A document as it is written; the order of members is that of this type.
 #[derive(Serialize)]
-pub(crate) struct WrittenDocument {
-    keys: Vec<WrittenJwk>,
+pub(crate) struct BundleDocumentJson {
+    keys: Vec<JwkJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_sequence: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -301,7 +301,7 @@ pub(crate) struct WrittenDocument {
 }
 
 #[derive(Serialize)]
-struct WrittenJwk {
+struct JwkJson {
     #[serde(rename = "use")]
     usage: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -312,7 +312,7 @@ struct WrittenJwk {
     x5c: Option<[String; 1]>,
 }
 
-impl From<&Bundle> for WrittenDocument {
+impl From<&Bundle> for BundleDocumentJson {
     fn from(bundle: &Bundle) -> Self {
         let x509 = bundle.x509.iter().map(x509_jwk);
         let jwt = bundle.jwt.iter().map(|key| jwt_jwk(JWT_USE, key));
@@ -326,8 +326,8 @@ impl From<&Bundle> for WrittenDocument {
     }
 }
 
-fn x509_jwk(anchor: &BundleCertificate) -> WrittenJwk {
-    WrittenJwk {
+fn x509_jwk(anchor: &BundleCertificate) -> JwkJson {
+    JwkJson {
         usage: X509_USE,
         kid: None,
         key: anchor.public_key().members(),
@@ -335,9 +335,9 @@ fn x509_jwk(anchor: &BundleCertificate) -> WrittenJwk {
     }
 }
 
-fn jwt_jwk(usage: &'static str, authority: &JwtAuthority) -> WrittenJwk {
+fn jwt_jwk(usage: &'static str, authority: &JwtAuthority) -> JwkJson {
     let kid = Some(authority.kid().to_owned());
-    WrittenJwk {
+    JwkJson {
         usage,
         kid,
         key: authority.public_key().members(),

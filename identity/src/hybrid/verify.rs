@@ -15,7 +15,7 @@ use super::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, AlternativeAlgorithm, SUBJECT_ALT_PUBLIC_KEY_INFO,
 };
 use crate::svid::x509::structure::{
-    CertificateParts, ExtensionParts, PublicKeyParts, TbsParts, whole_bytes,
+    CertificateParts, ExtensionParts, PublicKeyParts, TbsParts, bit_string_bytes,
 };
 
 /// Why a certificate fails hybrid verification.
@@ -93,7 +93,7 @@ pub fn verify_alternative(
     let malformed = HybridError::Malformed {
         oid: ALT_SIGNATURE_VALUE,
     };
-    let signature = BitStringRef::from_der(value.value).and_then(whole_bytes);
+    let signature = BitStringRef::from_der(value.value).and_then(bit_string_bytes);
     let signature = signature.map_err(|_| malformed.clone())?;
     if signature.len() != algorithm.signature_length() {
         return Err(malformed);

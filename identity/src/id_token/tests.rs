@@ -52,7 +52,7 @@ fn a_token_of_a_program_is_for_one_audience_alone() {
     let (issuer, audience) = (EXPECTED.issuer, "mintmark:example.org");
     let verify = |changes: Value| {
         let token = signer.sign(&with(&changes));
-        IdToken::verify_of_program(&token, &keys, issuer, audience, now)
+        IdToken::verify_machine_token(&token, &keys, issuer, audience, now)
     };
     let good = json!({ "aud": [audience], "azp": "1234", "level": 3, "protected": true });
     let good = verify(good).unwrap();

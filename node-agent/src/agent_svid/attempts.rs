@@ -58,7 +58,7 @@ impl AttemptHistory {
         self.resumes = resumes;
     }
 
-    pub(super) fn succeeded(&mut self) {
+    pub(super) fn record_success(&mut self) {
         self.backoff.reset();
         self.bundle_recheck.clear();
         self.told.clear();
@@ -66,8 +66,12 @@ impl AttemptHistory {
 
     /// The pause before the next attempt. `None` if the agent should ask for a new bundle at once: pauses are for
     /// servers that cannot answer.
-    pub(super) fn failed(&mut self, is_unverified_server: bool, draw: u64) -> Option<Duration> {
-        let pause = self.backoff.next_delay(draw);
+    pub(super) fn record_failure(
+        &mut self,
+        is_unverified_server: bool,
+        jitter_seed: u64,
+    ) -> Option<Duration> {
+        let pause = self.backoff.next_delay(jitter_seed);
         let failures = self.backoff.failures();
         let asks_at_once =
             self.bundle_recheck
@@ -97,7 +101,7 @@ pub(super) enum AttemptFailure {
 
 impl AttemptFailure {
     /// Sorts a failed call that may be tried again.
-    pub(super) fn of(status: &Status) -> Self {
+    pub(super) fn from_status(status: &Status) -> Self {
         let reason = describe_with_causes(status);
         if is_unknown_authority(status) {
             Self::UnverifiedServer(reason)
@@ -145,7 +149,7 @@ mod tests {
         let mut pause_of = |step| {
             attempts.begin_step(step);
             attempts
-                .failed(false, u64::MAX)
+                .record_failure(false, u64::MAX)
                 .map(|pause| pause.as_millis())
         };
         let renewing: Vec<_> = (0..3).map(|_| pause_of(IdentityStep::Renew)).collect();

@@ -15,11 +15,11 @@ use crate::{
     cache::state::AgentDenial,
     code,
     csr::KeyWithCsr,
-    grpc_status::{NOT_ACTIVE, agent_denial, describe_with_causes, stable_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, stable_code},
 };
 
 /// What a server says when whoever has to confirm evidence cannot be asked.
-const UNCONFIRMED: &str = "MM-1327";
+const EVIDENCE_UNCONFIRMED_CODE: &str = "MM-1327";
 
 impl AgentSvidManager {
     /// Whether the agent can attest whenever it has to.
@@ -34,7 +34,7 @@ impl AgentSvidManager {
         step: IdentityStep,
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
-        let key = self.request_key(identity)?;
+        let key = self.key_for_next_request(identity)?;
         let reason = match self.attest(Some(key)).await {
             Err(AttemptFailure::Unconfirmed(reason)) => reason,
             attested => return attested,
@@ -72,7 +72,7 @@ impl AgentSvidManager {
             .servers
             .call(|address| attest(attestor, self.servers.channel(&address), key.csr.clone()));
         match chain.await {
-            Ok(chain) => self.take(chain, key, evidence),
+            Ok(chain) => self.verify_issued_chain(chain, key, evidence),
             // Never final: the evidence may be accepted later, and ending the agent would take its workloads' SVIDs
             // away.
             Err(status) if attestor.can_reattest() => Err(self.refused_for_now(&status).await),
@@ -80,13 +80,13 @@ impl AgentSvidManager {
                 let reason = describe_with_causes(&status);
                 Err(AttemptFailure::Final(FatalAgentError::Refused { reason }))
             }
-            Err(status) => Err(AttemptFailure::of(&status)),
+            Err(status) => Err(AttemptFailure::from_status(&status)),
         }
     }
 
     /// The trust domain may have denied the agent that had this evidence.
     fn check_not_denied(&self, evidence: &str) -> Result<(), AttemptFailure> {
-        let denied = self.store.denied()?;
+        let denied = self.store.load_denial()?;
         match denied.filter(|denied| denied.evidence == evidence) {
             Some(denied) => Err(AttemptFailure::Final(denied_error(
                 denied.denial(),
@@ -100,19 +100,21 @@ impl AgentSvidManager {
     /// renewed. Only a ban is final.
     async fn refused_for_now(&self, status: &Status) -> AttemptFailure {
         if agent_denial(status) == Some(AgentDenial::Banned) {
-            return self.hear_denial(AgentDenial::Banned, status).await;
+            return self.handle_denial(AgentDenial::Banned, status).await;
         }
         match stable_code(status).as_deref() {
-            Some(UNCONFIRMED) => AttemptFailure::Unconfirmed(describe_with_causes(status)),
+            Some(EVIDENCE_UNCONFIRMED_CODE) => {
+                AttemptFailure::Unconfirmed(describe_with_causes(status))
+            }
             Some(code) if code == code::NOTHING_TO_ATTEST_WITH.to_string() => {
                 AttemptFailure::Unconfirmed(status.message().to_owned())
             }
-            _ => AttemptFailure::of(status),
+            _ => AttemptFailure::from_status(status),
         }
     }
 
     fn nothing_to_attest_with(&self) -> FatalAgentError {
-        match self.store.denied() {
+        match self.store.load_denial() {
             Ok(Some(denied)) => denied_error(denied.denial(), denied.agent_id),
             _ => FatalAgentError::NothingToAttestWith,
         }
@@ -123,7 +125,7 @@ impl AgentSvidManager {
 /// does not when another server was asked too and has just accepted it.
 fn is_final(status: &Status) -> bool {
     let code = stable_code(status);
-    let passes = |code: &str| code.starts_with("MM-13") || code == NOT_ACTIVE;
+    let passes = |code: &str| code.starts_with("MM-13") || code == SVID_SUPERSEDED_CODE;
     matches!(
         status.code(),
         Code::InvalidArgument

@@ -17,7 +17,7 @@ use crate::{
 
 impl AgentSvidManager {
     /// Forgets what was denied. An agent that was evicted attests again, if it can.
-    pub(super) fn begin_again(
+    pub(super) fn reset_after_denial(
         &mut self,
         denial: AgentDenial,
         identity: Option<&StoredIdentity>,
@@ -32,7 +32,11 @@ impl AgentSvidManager {
     }
 
     /// A server says that the trust domain denies this agent. One that knows less than the agent does proves nothing.
-    pub(super) async fn hear_denial(&self, denial: AgentDenial, status: &Status) -> AttemptFailure {
+    pub(super) async fn handle_denial(
+        &self,
+        denial: AgentDenial,
+        status: &Status,
+    ) -> AttemptFailure {
         let reason = describe_with_causes(status);
         let seen = self.cache.current().bundle_position();
         if self

@@ -43,7 +43,7 @@ impl RefusalReason {
     }
 
     /// For an agent that knows another trust-domain key than the servers have.
-    pub fn by_strangers(state: &AgentState, agent: &SpiffeId) -> Self {
+    pub fn for_other_trust_domain_key(state: &AgentState, agent: &SpiffeId) -> Self {
         let reason = "the trust-domain key was replaced while this agent was away, or somebody else answers in their place";
         Self::for_joined_agent(reason.to_owned(), state, agent)
     }

@@ -28,13 +28,13 @@ impl AgentSvidManager {
     ///
     /// All requests that follow one SVID are for one key. A server may carry out an earlier one after a
     /// later one was answered, and then knows the agent by the earlier one's key, which has to be there still.
-    pub(super) fn request_key(
+    pub(super) fn key_for_next_request(
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<KeyWithCsr, AttemptFailure> {
         let id = Some(identity.svid.spiffe_id());
         let serial = identity.svid.serial().to_string();
-        if self.recertified.as_ref() != Some(&serial) {
+        if self.recertified_serial.as_ref() != Some(&serial) {
             let error = match self.store.next_key(id) {
                 Ok(key) => return Ok(key),
                 Err(error) => error,
@@ -43,7 +43,7 @@ impl AgentSvidManager {
                 code = %code::DISK, error = error_text::describe_with_causes(&error),
                 "the agent's next key cannot be saved; its present key is certified again"
             );
-            self.recertified = Some(serial);
+            self.recertified_serial = Some(serial);
         }
         KeyWithCsr::from_pkcs8(identity.svid.private_key().expose(), id)
             .map_err(|error| AttemptFailure::Retryable(error.to_string()))
@@ -54,7 +54,7 @@ impl AgentSvidManager {
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
-        let key = self.request_key(identity)?;
+        let key = self.key_for_next_request(identity)?;
         let request = IssueX509Request {
             items: Vec::new(),
             agent_csr: key.csr.clone(),
@@ -70,21 +70,21 @@ impl AgentSvidManager {
                 .ok_or_else(|| IssueError::invalid_answer("the answer has no agent SVID"))
                 .and_then(issued_chain),
             Err(status) => match agent_denial(&status) {
-                Some(denial) => return Err(self.hear_denial(denial, &status).await),
+                Some(denial) => return Err(self.handle_denial(denial, &status).await),
                 // An SVID was used that this agent could not keep, and it was started again; or servers lost the
                 // authority that signed this one.
                 None if is_svid_rejected(&status) => return self.resume(identity).await,
-                None => return Err(AttemptFailure::of(&status)),
+                None => return Err(AttemptFailure::from_status(&status)),
             },
         };
         let issued = issued.map_err(|error| AttemptFailure::Retryable(error.to_string()))?;
-        let fresh = self.take(issued.chain, key, identity.evidence.clone())?;
+        let fresh = self.verify_issued_chain(issued.chain, key, identity.evidence.clone())?;
         self.log_checks.add_own_svid(&fresh.chain, issued.leaf);
-        same_agent(identity, fresh)
+        ensure_same_agent(identity, fresh)
     }
 
     /// Verifies a chain for the key of a request.
-    pub(super) fn take(
+    pub(super) fn verify_issued_chain(
         &self,
         chain: Vec<Vec<u8>>,
         key: KeyWithCsr,
@@ -120,7 +120,7 @@ impl AgentSvidManager {
 }
 
 /// Refuses an SVID that makes another agent of this one.
-pub(super) fn same_agent(
+pub(super) fn ensure_same_agent(
     identity: &StoredIdentity,
     fresh: StoredIdentity,
 ) -> Result<StoredIdentity, AttemptFailure> {

@@ -21,17 +21,17 @@ use mintmark_runtime::{
 use tonic::{Code, Status};
 
 use super::{
-    AgentSvidManager, AttemptFailure, refusal::RefusalReason, renewing::same_agent,
+    AgentSvidManager, AttemptFailure, refusal::RefusalReason, renewing::ensure_same_agent,
     store::StoredIdentity,
 };
 use crate::{
     attestation::join_token::JoinTokenAttestor,
     csr::KeyWithCsr,
-    grpc_status::{NOT_ACTIVE, agent_denial, describe_with_causes, stable_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, stable_code},
 };
 
 /// Begins what the proof signs, so that the signature fits no other protocol.
-const DOMAIN: &[u8] = b"mintmark-resume-v1\0";
+const SIGNATURE_CONTEXT: &[u8] = b"mintmark-resume-v1\0";
 
 impl AgentSvidManager {
     /// Resumes with whichever server answers and whichever of the agent's keys it knows.
@@ -39,7 +39,7 @@ impl AgentSvidManager {
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
-        let key = self.request_key(identity)?;
+        let key = self.key_for_next_request(identity)?;
         let mut refused = None;
         // A server may have certified a new key although its answer was lost, so it may know any of these.
         for last in self.store.known_keys()? {
@@ -48,17 +48,18 @@ impl AgentSvidManager {
                 .call(|address| self.ask(address, identity, &last, &key));
             match asked.await {
                 Ok(issued) => {
-                    let fresh = self.take(issued.chain, key, identity.evidence.clone())?;
+                    let fresh =
+                        self.verify_issued_chain(issued.chain, key, identity.evidence.clone())?;
                     self.log_checks.add_own_svid(&fresh.chain, issued.leaf);
-                    return same_agent(identity, fresh);
+                    return ensure_same_agent(identity, fresh);
                 }
                 Err(status) => {
                     if let Some(denial) = agent_denial(&status) {
-                        return Err(self.hear_denial(denial, &status).await);
+                        return Err(self.handle_denial(denial, &status).await);
                     }
                     // Nothing was said about the key: another one would fare no better now.
                     if !is_refusal(&status) {
-                        return Err(AttemptFailure::of(&status));
+                        return Err(AttemptFailure::from_status(&status));
                     }
                     refused = Some(status);
                 }
@@ -151,7 +152,7 @@ impl AgentSvidManager {
             signature,
             public_key_spki,
             last_chain: identity.chain.iter().map(|one| one.to_vec()).collect(),
-            known_statement: self.pinned_trust_domain_key.kept_statement(),
+            known_statement: self.pinned_trust_domain_key.saved_statement(),
         };
         let response = client.resume(request).await?.into_inner();
         response
@@ -169,7 +170,7 @@ fn prove(
     let broken = |_| Status::internal("the agent's key cannot sign");
     let key = SigningKey::from_pkcs8(KeyAlgorithm::EcP256, last.expose()).map_err(broken)?;
     let csr_hash = digest::digest(&digest::SHA256, csr);
-    let message = [DOMAIN, exporter, nonce, csr_hash.as_ref()].concat();
+    let message = [SIGNATURE_CONTEXT, exporter, nonce, csr_hash.as_ref()].concat();
     Ok((key.sign(&message).map_err(broken)?, key.spki_der().to_vec()))
 }
 
@@ -178,7 +179,7 @@ fn prove(
 /// asked too, has just resumed the agent.
 fn is_refusal(status: &Status) -> bool {
     let code = stable_code(status);
-    let passes = matches!(code.as_deref(), Some("MM-1210" | NOT_ACTIVE));
+    let passes = matches!(code.as_deref(), Some("MM-1210" | SVID_SUPERSEDED_CODE));
     let codes = [
         Code::PermissionDenied,
         Code::Unauthenticated,

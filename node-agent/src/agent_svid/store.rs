@@ -31,7 +31,7 @@ pub struct IdentityStore {
     disk: Arc<dyn Disk>,
     trust_domain: TrustDomain,
     record: PathBuf,
-    load_denial: PathBuf,
+    denial_path: PathBuf,
     key: PathBuf,
     load_or_create_next_key: PathBuf,
 }
@@ -131,7 +131,7 @@ impl IdentityStore {
             disk,
             trust_domain,
             record: data_dir.join("agent.json"),
-            load_denial: data_dir.join("denied.json"),
+            denial_path: data_dir.join("denied.json"),
             key: keys_dir.join("agent.key"),
             load_or_create_next_key: keys_dir.join("agent.next.key"),
         })
@@ -297,7 +297,7 @@ impl IdentityStore {
             })?;
         self.write(&self.record, &bytes, MODE_PUBLIC)?;
         self.drop_or_promote(identity)?;
-        self.remove(&self.load_denial)?;
+        self.remove(&self.denial_path)?;
         Ok(())
     }
 
@@ -353,18 +353,18 @@ impl IdentityStore {
     fn note(&self, denied: &DenialRecord) -> Result<(), IdentityStoreError> {
         let bytes =
             serde_json::to_vec_pretty(denied).map_err(|error| IdentityStoreError::Damaged {
-                path: self.load_denial.clone(),
+                path: self.denial_path.clone(),
                 reason: error.to_string(),
             })?;
-        self.write(&self.load_denial, &bytes, MODE_PUBLIC)
+        self.write(&self.denial_path, &bytes, MODE_PUBLIC)
     }
 
     /// Whether, and how, the agent that was here before was denied.
     ///
     /// # Errors
     /// When the note cannot be read.
-    pub fn denied(&self) -> Result<Option<DenialRecord>, IdentityStoreError> {
-        let Some(bytes) = self.read(&self.load_denial)? else {
+    pub fn load_denial(&self) -> Result<Option<DenialRecord>, IdentityStoreError> {
+        let Some(bytes) = self.read(&self.denial_path)? else {
             return Ok(None);
         };
         // A note that cannot be read says nothing that keeps a new token from being tried.

@@ -13,13 +13,13 @@ use mintmark_runtime::backoff::Backoff;
 use tokio::sync::watch;
 
 /// The first pause before an SVID is replaced, and the longest.
-const PAUSE: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const REPLACE_DELAY_FIRST: Duration = Duration::from_millis(500);
+const REPLACE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What was heard, and when it is acted upon.
 #[derive(Debug)]
 pub struct SupersededSvid {
-    heard: watch::Receiver<u64>,
+    rejected_version: watch::Receiver<u64>,
     pauses: Backoff,
     due: Option<(u64, Timestamp)>,
 }
@@ -27,30 +27,35 @@ pub struct SupersededSvid {
 impl SupersededSvid {
     /// Hears the number of an identity that servers do not accept.
     #[must_use]
-    pub const fn new(heard: watch::Receiver<u64>) -> Self {
+    pub const fn new(rejected_version: watch::Receiver<u64>) -> Self {
         Self {
-            heard,
-            pauses: Backoff::new(PAUSE, PAUSE_MAX),
+            rejected_version,
+            pauses: Backoff::new(REPLACE_DELAY_FIRST, REPLACE_DELAY_MAX),
             due: None,
         }
     }
 
     /// Waits for news; forever when the stream of updates has ended and there will be none.
     pub async fn wait_for_change(&mut self) {
-        if self.heard.changed().await.is_err() {
+        if self.rejected_version.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
     /// When to replace this identity, if servers do not accept it.
-    pub fn replace_at(&mut self, identity: u64, now: Timestamp, draw: u64) -> Option<Timestamp> {
-        if identity == 0 || *self.heard.borrow_and_update() != identity {
+    pub fn replace_at(
+        &mut self,
+        svid_version: u64,
+        now: Timestamp,
+        jitter_seed: u64,
+    ) -> Option<Timestamp> {
+        if svid_version == 0 || *self.rejected_version.borrow_and_update() != svid_version {
             return None;
         }
-        let due = self.due.filter(|(of, _)| *of == identity);
+        let due = self.due.filter(|(of, _)| *of == svid_version);
         let (_, at) = *self.due.insert(due.unwrap_or_else(|| {
-            let pause = self.pauses.next_delay(draw);
-            (identity, now.saturating_add(pause))
+            let pause = self.pauses.next_delay(jitter_seed);
+            (svid_version, now.saturating_add(pause))
         }));
         Some(at)
     }
@@ -72,8 +77,8 @@ mod tests {
 
     #[test]
     fn only_the_identity_that_was_named_is_replaced() {
-        let (tell, heard) = watch::channel(0);
-        let mut superseded = SupersededSvid::new(heard);
+        let (tell, rejected_version) = watch::channel(0);
+        let mut superseded = SupersededSvid::new(rejected_version);
         assert_eq!(superseded.replace_at(0, at(0), 0), None, "there is none");
         assert_eq!(superseded.replace_at(1, at(0), 0), None);
         tell.send(1).unwrap();
@@ -88,11 +93,11 @@ mod tests {
 
     #[test]
     fn pauses_grow_until_an_svid_lives_as_long_as_it_should() {
-        let (tell, heard) = watch::channel(0);
-        let mut superseded = SupersededSvid::new(heard);
-        let pause = |superseded: &mut SupersededSvid, identity| {
-            tell.send(identity).unwrap();
-            superseded.replace_at(identity, at(0), 0)
+        let (tell, rejected_version) = watch::channel(0);
+        let mut superseded = SupersededSvid::new(rejected_version);
+        let pause = |superseded: &mut SupersededSvid, svid_version| {
+            tell.send(svid_version).unwrap();
+            superseded.replace_at(svid_version, at(0), 0)
         };
         let pauses: Vec<_> = (1..=3)
             .map(|n| pause(&mut superseded, n).unwrap())
@@ -100,8 +105,8 @@ mod tests {
         assert_eq!(pauses, [at(250), at(500), at(1_000)]);
         superseded.reset();
         assert_eq!(pause(&mut superseded, 4), Some(at(250)));
-        for identity in 5..20 {
-            assert!(pause(&mut superseded, identity).unwrap() <= at(60_000));
+        for svid_version in 5..20 {
+            assert!(pause(&mut superseded, svid_version).unwrap() <= at(60_000));
         }
     }
 }

@@ -43,8 +43,8 @@ use crate::{
 };
 
 /// When the trust-domain key is asked for again, at first and at most, if it was not learned.
-const LEARN_RETRY: Duration = Duration::from_secs(1);
-const LEARN_RETRY_MAX: Duration = Duration::from_secs(300);
+const PIN_FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
+const PIN_FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
 
 impl AgentContext {
     pub(super) fn new(
@@ -85,7 +85,7 @@ impl AgentContext {
             cache: cache.clone(),
             jwt_svid_cache: JwtSvidCache::new(config.limits.jwt_svids),
             issuer,
-            new_tokens: Arc::new(RateLimiter::new(config.limits.new_jwt_svid_rate())),
+            token_rate_limiter: Arc::new(RateLimiter::new(config.limits.new_jwt_svid_rate())),
             caller_log: CallerLogLimiter::default(),
             workloads,
             streams: StreamLimiter::new(config.limits.streams_per_uid, metrics.streams.clone()),
@@ -96,7 +96,7 @@ impl AgentContext {
         let core = Self {
             local_api: surface,
             cache,
-            saved_position: opened.keeper.kept(),
+            saved_position: opened.cache_writer.watch_saved(),
             own_svid: own,
             refusal: CurrentRefusal::default(),
             servers,
@@ -125,13 +125,13 @@ impl AgentContext {
             trust,
             pinned_trust_domain_key: pinning,
             attestor,
-            keeper,
+            cache_writer,
             state: _,
         } = opened;
         let host = &self.local_api.host;
         let shown = self.show_kept(own.as_ref());
         let identity = watch::Sender::new(shown);
-        let reached = LoopWaker::new();
+        let server_reached = LoopWaker::new();
         let (superseded, heard_superseded) = watch::channel(0);
         let updates = UpdateStream {
             host: host.clone(),
@@ -140,19 +140,19 @@ impl AgentContext {
             servers: self.servers.clone(),
             own: self.own_svid.clone(),
             identity: identity.subscribe(),
-            kept: keeper.kept(),
-            trusted: trust.kept(),
+            saved_position: cache_writer.watch_saved(),
+            saved_trust_sequence: trust.watch_saved(),
             superseded,
             trust: trust.clone(),
             pinned_trust_domain_key: pinning.clone(),
-            shown_in: 0,
+            statement_sent_in_epoch: 0,
             refusal: self.refusal.clone(),
-            reached: reached.clone(),
+            server_reached: server_reached.clone(),
             connected: Arc::clone(&self.connected),
             metrics: Arc::clone(&self.metrics),
         };
-        let rotation = self.rotation(config, reached);
-        let keeper = keeper.run(
+        let rotation = self.rotation(config, server_reached);
+        let cache_writer = cache_writer.run(
             self.cache.clone(),
             self.own_svid.clone(),
             tasks.cancellation_token(),
@@ -173,7 +173,7 @@ impl AgentContext {
             identity,
             svid_version: shown,
             superseded: SupersededSvid::new(heard_superseded),
-            recertified: None,
+            recertified_serial: None,
             log_checks: self.log_check_queue.clone(),
             metrics: Arc::clone(&self.metrics),
         };
@@ -189,7 +189,7 @@ impl AgentContext {
         });
         tasks.spawn("updates", updates.run(tasks.cancellation_token()));
         tasks.spawn("rotation", rotation.run(tasks.cancellation_token()));
-        tasks.spawn("cache", keeper);
+        tasks.spawn("cache", cache_writer);
         self.look_up(pinning.clone(), pending_log_checks, tasks);
         self.learn(trust, pinning, readiness, tasks);
         (lock, failure)
@@ -254,7 +254,7 @@ impl AgentContext {
         u64::from(holds.is_some())
     }
 
-    fn rotation(&self, config: &Config, reached: LoopWaker) -> SvidRotation {
+    fn rotation(&self, config: &Config, server_reached: LoopWaker) -> SvidRotation {
         SvidRotation {
             host: self.local_api.host.clone(),
             cache: self.cache.clone(),
@@ -262,7 +262,7 @@ impl AgentContext {
             issuer: Arc::clone(&self.local_api.issuer),
             metrics: Arc::clone(&self.metrics),
             cache_limit: config.limits.x509_svids,
-            loop_waker: reached,
+            loop_waker: server_reached,
         }
     }
 
@@ -284,10 +284,10 @@ impl AgentContext {
         let told = |state: &Arc<AgentState>| state.defaults.trust_domain_key_pin.clone();
         let mut heard = self.cache.watch();
         let learning = async {
-            let mut backoff = Backoff::new(LEARN_RETRY, LEARN_RETRY_MAX);
+            let mut backoff = Backoff::new(PIN_FETCH_RETRY_FIRST, PIN_FETCH_RETRY_MAX);
             loop {
                 let is_due =
-                    states.wait_for(|state| pinned_trust_domain_key.should_learn(&told(state)));
+                    states.wait_for(|state| pinned_trust_domain_key.should_learn_pin(&told(state)));
                 if is_due.await.is_err()
                     || connected.wait_for(|connected| *connected).await.is_err()
                 {
@@ -299,7 +299,7 @@ impl AgentContext {
                         .learn_pin(self.servers.channel(&server), seen)
                         .await;
                 }
-                if pinned_trust_domain_key.should_learn(&told(&self.cache.current())) {
+                if pinned_trust_domain_key.should_learn_pin(&told(&self.cache.current())) {
                     let draw = draw_u64(self.local_api.host.entropy.as_ref());
                     tokio::time::sleep(backoff.next_delay(draw)).await;
                 } else {

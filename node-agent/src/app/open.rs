@@ -36,7 +36,7 @@ pub(super) struct OpenedFiles {
     pub trust: ServerTrust,
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     pub attestor: Option<Box<dyn NodeAttestor>>,
-    pub keeper: CacheFileWriter,
+    pub cache_writer: CacheFileWriter,
     pub state: AgentState,
 }
 
@@ -75,7 +75,7 @@ pub(super) fn open_files(host: &Host, config: &Config) -> Result<OpenedFiles, St
         now,
     )?;
     let attestor = attestor(host, config, own.is_some())?;
-    let (keeper, state) = keeper(host, config, own.as_ref(), now);
+    let (cache_writer, state) = cache_writer(host, config, own.as_ref(), now);
     trust.update_from_cache(&state);
     Ok(OpenedFiles {
         lock,
@@ -84,7 +84,7 @@ pub(super) fn open_files(host: &Host, config: &Config) -> Result<OpenedFiles, St
         trust,
         pinned_trust_domain_key: pinning,
         attestor,
-        keeper,
+        cache_writer,
         state,
     })
 }
@@ -136,7 +136,7 @@ fn attestor(
 
 /// The sealed cache, when the agent has an identity that it can belong to. Without a place for
 /// its key there is none: SVIDs do not lie beside the key that opens them.
-fn keeper(
+fn cache_writer(
     host: &Host,
     config: &Config,
     identity: Option<&StoredIdentity>,

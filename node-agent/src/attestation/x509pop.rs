@@ -277,7 +277,7 @@ mod tests {
     use mintmark_identity::{
         clock::Timestamp,
         svid::x509::Certificate,
-        x509pop::{PossessedKey, read_payload},
+        x509pop::{X509PopPublicKey, read_payload},
     };
     use mintmark_runtime::{
         disk::{MODE_DIRECTORY, MODE_SECRET},
@@ -335,7 +335,7 @@ mod tests {
         );
         assert_ne!(renew(), first);
         let certificate = Certificate::parse(&first).unwrap();
-        let key = PossessedKey::from_spki(certificate.parts.tbs.spki).unwrap();
+        let key = X509PopPublicKey::from_spki(certificate.parts.tbs.spki).unwrap();
         let challenge = key.challenge(&[7; 32]).unwrap();
         let answer = attestor.answer_challenge(&challenge).await.unwrap();
         assert!(key.verify_answer(&[7; 32], answer.expose()).is_ok());

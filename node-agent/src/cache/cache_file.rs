@@ -1,7 +1,7 @@
 //! Keeps the cache on disk, sealed, so that a restart serves the same SVIDs at once.
 //!
 //! Responsible for: reading the cache file at start, and following the state from then on by
-//! appending what changed. Always holds: [`CacheFileWriter::kept`] never names a position before all
+//! appending what changed. Always holds: [`CacheFileWriter::watch_saved`] never names a position before all
 //! that leads up to it, denials above all, is durable or nothing stale is left on disk; a
 //! damaged file costs its content and a warning, never the agent. Not here: what is in the
 //! frames (`record`), the seal (`frames`).
@@ -33,7 +33,7 @@ use super::{
 use crate::{code, server_tls::OwnSvid};
 
 /// Below this size the file is never rewritten: it is read in an instant.
-const COMPACT_MIN: usize = 1 << 20;
+const COMPACT_BYTES_MIN: usize = 1 << 20;
 /// A file that has grown to this many times its content is rewritten.
 const COMPACT_FACTOR: usize = 4;
 
@@ -121,7 +121,7 @@ pub struct CacheFileWriter {
     /// Whose cache it is; what is sealed for one agent does not open for another.
     agent: Option<String>,
     written: Option<WrittenFile>,
-    watch_saved_position: watch::Sender<Option<SavedPosition>>,
+    saved_position: watch::Sender<Option<SavedPosition>>,
     empty: AgentState,
 }
 
@@ -134,7 +134,7 @@ impl CacheFileWriter {
             cache_file: None,
             agent: None,
             written: None,
-            watch_saved_position: watch::Sender::new(None),
+            saved_position: watch::Sender::new(None),
             empty,
         }
     }
@@ -176,7 +176,7 @@ impl CacheFileWriter {
                 cache_file: Some(cache_file),
                 agent,
                 written,
-                watch_saved_position: kept,
+                saved_position: kept,
                 empty,
             },
             state,
@@ -185,8 +185,8 @@ impl CacheFileWriter {
 
     /// Follows the position up to which the disk agrees with the cache.
     #[must_use]
-    pub fn kept(&self) -> watch::Receiver<Option<SavedPosition>> {
-        self.watch_saved_position.subscribe()
+    pub fn watch_saved(&self) -> watch::Receiver<Option<SavedPosition>> {
+        self.saved_position.subscribe()
     }
 
     /// Follows the cache until the token is cancelled, and writes what is left then. `own` tells
@@ -244,16 +244,14 @@ impl CacheFileWriter {
     /// no SVIDs after a restart are better than those that were taken back.
     async fn keep(&mut self, state: &AgentState) -> io::Result<()> {
         let Some(place) = &self.cache_file else {
-            self.watch_saved_position
-                .send_replace(SavedPosition::of(state));
+            self.saved_position.send_replace(SavedPosition::of(state));
             return Ok(());
         };
         if state.denied.is_some() {
             self.written = None;
             // A restart must not bring back what the trust domain has denied.
             remove_checked(&self.host, &place.file)?;
-            self.watch_saved_position
-                .send_replace(SavedPosition::of(state));
+            self.saved_position.send_replace(SavedPosition::of(state));
             return Ok(());
         }
         let appended = match &mut self.written {
@@ -275,8 +273,7 @@ impl CacheFileWriter {
             }
             tracing::warn!(code = %code::DISK, %error, "the cache is in memory only for now");
         }
-        self.watch_saved_position
-            .send_replace(SavedPosition::of(state));
+        self.saved_position.send_replace(SavedPosition::of(state));
         Ok(())
     }
 
@@ -320,7 +317,7 @@ async fn append(
     let plain = Zeroizing::new(frame.encode_to_vec());
     let live = content_size(state)
         .saturating_mul(COMPACT_FACTOR)
-        .max(COMPACT_MIN);
+        .max(COMPACT_BYTES_MIN);
     if written.length.saturating_add(plain.len()) > live {
         return Ok(false);
     }

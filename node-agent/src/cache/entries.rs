@@ -12,7 +12,7 @@ use std::{
 
 use mintmark_identity::{
     clock::Timestamp,
-    entry::{DEVELOPMENT_USER, EntryId, RegistrationEntry},
+    entry::{DEVELOPMENT_USER_ENTRY_ID, EntryId, RegistrationEntry},
     selector::{Selector, Selectors},
     spiffe_id::SpiffeId,
 };
@@ -37,7 +37,7 @@ impl CachedEntry {
     }
 
     fn rank(&self) -> (bool, Timestamp, &EntryId) {
-        let is_for_everything = self.entry.id.as_str() == DEVELOPMENT_USER;
+        let is_for_everything = self.entry.id.as_str() == DEVELOPMENT_USER_ENTRY_ID;
         (is_for_everything, self.entry.created_at, &self.entry.id)
     }
 }
@@ -127,13 +127,13 @@ impl CachedEntries {
     /// default identity (WLA-N1), and of entries that share a hint only the oldest remains
     /// (WLA-19).
     #[must_use]
-    pub fn matching(&self, have: &Selectors, now: Timestamp) -> Vec<CachedEntry> {
-        let mut found: Vec<&CachedEntry> = have
+    pub fn matching(&self, caller_selectors: &Selectors, now: Timestamp) -> Vec<CachedEntry> {
+        let mut found: Vec<&CachedEntry> = caller_selectors
             .iter()
             .filter_map(|selector| self.by_selector.get(selector))
             .flatten()
             .filter_map(|id| self.by_id.get(id))
-            .filter(|held| held.is_served(now) && held.entry.matches(have))
+            .filter(|held| held.is_served(now) && held.entry.matches(caller_selectors))
             .collect();
         found.sort_by(|a, b| a.rank().cmp(&b.rank()));
         let mut hints: BTreeSet<&str> = BTreeSet::new();
@@ -147,20 +147,25 @@ impl CachedEntries {
     /// Entries that these selectors miss by little, nearest first: they share at least one
     /// selector with the caller, or differ in nothing but values. At most `limit`.
     #[must_use]
-    pub fn near_matches(&self, have: &Selectors, now: Timestamp, limit: usize) -> Vec<NearMatch> {
-        let kinds: BTreeSet<&str> = have.iter().map(kind_and_key).collect();
+    pub fn near_matches(
+        &self,
+        caller_selectors: &Selectors,
+        now: Timestamp,
+        limit: usize,
+    ) -> Vec<NearMatch> {
+        let kinds: BTreeSet<&str> = caller_selectors.iter().map(kind_and_key).collect();
         let mut near: Vec<NearMatch> = self
             .by_id
             .values()
-            .filter(|held| held.is_served(now) && !held.entry.matches(have))
+            .filter(|held| held.is_served(now) && !held.entry.matches(caller_selectors))
             .filter(|held| {
                 held.entry.selectors.iter().any(|selector| {
-                    have.contains(selector) || kinds.contains(kind_and_key(selector))
+                    caller_selectors.contains(selector) || kinds.contains(kind_and_key(selector))
                 })
             })
             .map(|held| NearMatch {
                 entry: held.clone(),
-                missing: held.entry.missing(have),
+                missing: held.entry.missing(caller_selectors),
             })
             .collect();
         near.sort_by(|a, b| {
@@ -243,8 +248,8 @@ mod tests {
             ids(&entries.matching(&selectors(&["unix:uid:1"]), at(200))),
             Vec::<&str>::new()
         );
-        let have = selectors(&["unix:uid:1", "unix:gid:2", "unix:user:x"]);
-        assert_eq!(ids(&entries.matching(&have, at(200))), ["a"]);
+        let caller_selectors = selectors(&["unix:uid:1", "unix:gid:2", "unix:user:x"]);
+        assert_eq!(ids(&entries.matching(&caller_selectors, at(200))), ["a"]);
     }
 
     #[test]
@@ -256,11 +261,11 @@ mod tests {
         let mut tie = entry("a", "/a", &["unix:uid:1"]);
         tie.created_at = at(9);
         // The one of a development cluster that every program has is nobody's default.
-        let everything = entry(DEVELOPMENT_USER, "/user", &["unix:uid:1"]);
+        let everything = entry(DEVELOPMENT_USER_ENTRY_ID, "/user", &["unix:uid:1"]);
         let entries = held(vec![young, everything, old, tie]);
         assert_eq!(
             ids(&entries.matching(&selectors(&["unix:uid:1"]), at(200))),
-            ["z", "a", "b", DEVELOPMENT_USER]
+            ["z", "a", "b", DEVELOPMENT_USER_ENTRY_ID]
         );
     }
 

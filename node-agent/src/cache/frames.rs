@@ -19,7 +19,7 @@ pub const FORMAT_VERSION: u16 = 1;
 /// Bytes of the cache key and of a file's salt.
 pub const KEY_LEN: usize = 32;
 /// The smallest piece that a disk writes whole.
-const BLOCK: usize = 512;
+const DISK_BLOCK_LEN: usize = 512;
 /// The largest frame that is read back: a whole agent's cache fits several times.
 pub const FRAME_MAX: usize = 64 << 20;
 
@@ -209,10 +209,10 @@ pub fn open(file: &[u8], key: &[u8; KEY_LEN], context: &[u8]) -> Result<OpenedFr
 }
 
 /// A sealed frame, and what follows it.
-type Split<'a> = (&'a [u8], &'a [u8]);
+type FrameAndRest<'a> = (&'a [u8], &'a [u8]);
 
 /// Splits the first frame off; `None` when the file ends inside it.
-fn next_frame(rest: &[u8]) -> Result<Option<Split<'_>>, FrameError> {
+fn next_frame(rest: &[u8]) -> Result<Option<FrameAndRest<'_>>, FrameError> {
     let Some((length, body)) = rest.split_first_chunk::<LENGTH_LEN>() else {
         return Ok(None);
     };
@@ -228,14 +228,16 @@ fn next_frame(rest: &[u8]) -> Result<Option<Split<'_>>, FrameError> {
 /// read as zeros, which a block of a sealed frame never is. Only the last frame can be torn: one
 /// that is followed by others was durable.
 fn is_torn(offset: usize, rest: &[u8], after: &[u8]) -> bool {
-    let (in_first_block, others) =
-        rest.split_at(rest.len().min(BLOCK.saturating_sub(offset % BLOCK)));
+    let (in_first_block, others) = rest.split_at(
+        rest.len()
+            .min(DISK_BLOCK_LEN.saturating_sub(offset % DISK_BLOCK_LEN)),
+    );
     let is_lost = |block: &[u8]| !block.is_empty() && block.iter().all(|byte| *byte == 0);
     // The upper bytes of a length are zeros anyway.
     let first_lost = in_first_block.len() >= LENGTH_LEN && is_lost(in_first_block);
-    let second_lost = others.chunks(BLOCK).next().is_some_and(is_lost);
+    let second_lost = others.chunks(DISK_BLOCK_LEN).next().is_some_and(is_lost);
     let length_lost = first_lost || in_first_block.len() < LENGTH_LEN && second_lost;
-    length_lost || after.is_empty() && others.chunks(BLOCK).any(is_lost)
+    length_lost || after.is_empty() && others.chunks(DISK_BLOCK_LEN).any(is_lost)
 }
 
 #[cfg(test)]
@@ -327,7 +329,7 @@ mod tests {
             open(&bytes, &KEY, b"agent")
         };
         let blocks: Vec<usize> = (two.len()..all.len())
-            .filter(|at| *at == two.len() || at % BLOCK == 0)
+            .filter(|at| *at == two.len() || at % DISK_BLOCK_LEN == 0)
             .chain([all.len()])
             .collect();
         for block in blocks.windows(2) {
@@ -340,7 +342,7 @@ mod tests {
         assert_eq!(lose(1024, 1536).unwrap_err(), FrameError::Damaged(1));
         let middle = blocks[2];
         assert_eq!(
-            lose(middle + 1, middle + BLOCK).unwrap_err(),
+            lose(middle + 1, middle + DISK_BLOCK_LEN).unwrap_err(),
             FrameError::Damaged(2)
         );
     }

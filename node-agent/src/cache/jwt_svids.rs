@@ -114,7 +114,7 @@ impl JwtSvidCache {
             return Ok(token);
         }
         let turn = self.with(|inner| Arc::clone(inner.fetching.entry(key.clone()).or_default()));
-        let _done = Done {
+        let _done = FetchGuard {
             jwt_svid_cache: self,
             key: &key,
         };
@@ -225,12 +225,12 @@ impl JwtSvidCache {
 }
 
 /// Removes a key from the fetching table when its last caller leaves.
-struct Done<'a> {
+struct FetchGuard<'a> {
     jwt_svid_cache: &'a JwtSvidCache,
     key: &'a JwtSvidKey,
 }
 
-impl Drop for Done<'_> {
+impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
         self.jwt_svid_cache.with(|inner| {
             // Two handles are left when this is the last caller: the table's and its own.
@@ -249,7 +249,7 @@ impl Drop for Done<'_> {
 ///
 /// # Errors
 /// What the server said, or that none answered.
-pub async fn fetch_once<T>(
+pub async fn fetch_uncached<T>(
     call: impl Future<Output = Result<T, IssueError>>,
 ) -> Result<T, IssueError> {
     within(FETCH_TIMEOUT, call).await

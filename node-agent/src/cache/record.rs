@@ -87,7 +87,7 @@ struct SvidRecord {
     #[prost(int64, tag = "12")]
     renew_at_ms: i64,
     #[prost(uint64, tag = "13")]
-    draw: u64,
+    jitter_seed: u64,
     /// Empty when it is the same as `authority_id`.
     #[prost(string, tag = "14")]
     anchor_id: String,
@@ -283,7 +283,7 @@ impl SvidRecord {
             not_after_ms: svid.validity.not_after.unix_millis(),
             received_at_ms: svid.received_at.unix_millis(),
             renew_at_ms: svid.renew_at.unix_millis(),
-            draw: svid.draw,
+            jitter_seed: svid.jitter_seed,
             anchor_id: if svid.anchor_id == svid.authority_id {
                 String::new()
             } else {
@@ -319,7 +319,7 @@ impl SvidRecord {
             },
             received_at: Timestamp::from_unix_millis(self.received_at_ms),
             renew_at: Timestamp::from_unix_millis(self.renew_at_ms),
-            draw: self.draw,
+            jitter_seed: self.jitter_seed,
         })
     }
 }

@@ -13,7 +13,7 @@ use std::{
 
 use mintmark_identity::{clock::Timestamp, entry::EntryId};
 
-use mintmark_runtime::backoff::fraction;
+use mintmark_runtime::backoff::random_fraction;
 
 use super::{
     entries::CachedEntry,
@@ -29,7 +29,7 @@ pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
 /// Longest wait between attempts.
 pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// While an SVID is valid, there is always time for at least this many more attempts.
-const RETRIES_PER_REST: u32 = 4;
+const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
 
 /// What is under way or went wrong for one entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,7 +39,7 @@ pub struct IssueAttempt {
     /// Whether it was a renewal: there was an SVID already.
     pub is_renewal: bool,
     /// When it failed. A clock that shows less was set back since.
-    pub noted_at: Timestamp,
+    pub failed_at: Timestamp,
     /// No new attempt before this.
     pub retry_at: Timestamp,
     /// What the last failure was, for `explain`.
@@ -161,20 +161,20 @@ pub fn plan_rotation(inputs: &PlanInputs<'_>) -> RotationPlan {
 /// Whether workloads are without any valid SVID although they had some. First SVIDs that are on their way do not
 /// count. It needs the last answer (`lacked`), because expired SVIDs are dropped before the next ones arrive.
 #[must_use]
-pub fn lacks_svids(inputs: &PlanInputs<'_>, lacked: bool) -> bool {
+pub fn lacks_svids(inputs: &PlanInputs<'_>, lacked_before: bool) -> bool {
     let svids = &inputs.state.svids;
     let holds = |svid: &CachedSvid| inputs.now <= svid.validity.not_after;
     if svids.values().any(|svid| holds(svid)) {
         return false;
     }
-    (lacked || !svids.is_empty()) && !kept_fresh(inputs, &Live::new()).is_empty()
+    (lacked_before || !svids.is_empty()) && !kept_fresh(inputs, &LiveSvids::new()).is_empty()
 }
 
-type Live<'a> = BTreeMap<&'a EntryId, &'a CachedSvid>;
+type LiveSvids<'a> = BTreeMap<&'a EntryId, &'a CachedSvid>;
 
 /// Plans to drop what time has ended, and returns the SVIDs that remain.
-fn drop_ended<'a>(inputs: &PlanInputs<'a>, plan: &mut RotationPlan) -> Live<'a> {
-    let mut live = Live::new();
+fn drop_ended<'a>(inputs: &PlanInputs<'a>, plan: &mut RotationPlan) -> LiveSvids<'a> {
+    let mut live = LiveSvids::new();
     for (id, svid) in inputs.state.svids.iter() {
         let served = inputs
             .state
@@ -208,7 +208,7 @@ fn drop_ended<'a>(inputs: &PlanInputs<'a>, plan: &mut RotationPlan) -> Live<'a> 
 /// then the oldest of the rest.
 fn kept_fresh<'a>(
     inputs: &PlanInputs<'a>,
-    live: &Live<'a>,
+    live: &LiveSvids<'a>,
 ) -> BTreeMap<&'a EntryId, &'a CachedEntry> {
     let served = inputs
         .state
@@ -239,7 +239,7 @@ fn kept_fresh<'a>(
 /// have to be renewed and while the cache has room; the soonest to expire go first.
 fn drop_unused(
     inputs: &PlanInputs<'_>,
-    live: &Live<'_>,
+    live: &LiveSvids<'_>,
     fresh: &BTreeMap<&EntryId, &CachedEntry>,
     plan: &mut RotationPlan,
 ) {
@@ -277,7 +277,7 @@ fn drop_unused(
 /// Streams have to look again when an entry has expired, and when the clock was set back, which makes expired
 /// entries valid again.
 fn tell_ends(inputs: &PlanInputs<'_>, plan: &mut RotationPlan) {
-    let told = inputs.state.notified_until;
+    let told = inputs.state.expiry_notified_until;
     if told > inputs.now || inputs.state.entries.expired_between(told, inputs.now) {
         plan.actions.push(RotationAction::Notify);
     }
@@ -303,7 +303,7 @@ fn replaced_at(inputs: &PlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> 
     }
     inputs
         .state
-        .taint_replacement_time(&svid.authority_id, svid.draw)
+        .taint_replacement_time(&svid.authority_id, svid.jitter_seed)
 }
 
 /// When this SVID is to be renewed, and why then.
@@ -330,7 +330,7 @@ fn not_before(inputs: &PlanInputs<'_>, entry: &CachedEntry, has_svid: bool) -> T
         .progress
         .attempts
         .get(&entry.entry.id)
-        .filter(|attempt| attempt.arrival == entry.arrival && attempt.noted_at <= inputs.now)
+        .filter(|attempt| attempt.arrival == entry.arrival && attempt.failed_at <= inputs.now)
         .filter(|attempt| !attempt.is_renewal || has_svid)
         .map_or(Timestamp::UNIX_EPOCH, |attempt| attempt.retry_at)
 }
@@ -346,7 +346,7 @@ fn wake(plan: &mut RotationPlan, at: Timestamp) {
 pub fn retry_at(
     now: Timestamp,
     failures: u32,
-    draw: u64,
+    jitter_seed: u64,
     not_after: Option<Timestamp>,
 ) -> Timestamp {
     let doublings = failures.saturating_sub(1).min(16);
@@ -357,7 +357,7 @@ pub fn retry_at(
         renewal_pause_max(now, end, RETRY_WAIT_FIRST)
     });
     let half = step.min(rest) / 2;
-    let wait = half.saturating_add(fraction(half, draw));
+    let wait = half.saturating_add(random_fraction(half, jitter_seed));
     let at = now.saturating_add(wait);
     end.map_or(at, |end| at.min(end))
 }
@@ -366,7 +366,7 @@ pub fn retry_at(
 /// it, but no less than `least`.
 #[must_use]
 pub fn renewal_pause_max(now: Timestamp, end: Timestamp, least: Duration) -> Duration {
-    (end.since(now) / RETRIES_PER_REST).max(least)
+    (end.since(now) / RETRIES_BEFORE_EXPIRY_MIN).max(least)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use mintmark_identity::{
     validity::Validity,
 };
 
-use mintmark_runtime::backoff::fraction;
+use mintmark_runtime::backoff::random_fraction;
 
 use super::{
     entries::{CachedEntries, CachedEntry},
@@ -32,7 +32,7 @@ use super::{
 };
 
 /// How many keys are remembered after they left the bundle. All tokens of the oldest have expired by then.
-const LEFT_KEYS_MAX: usize = 64;
+const REMOVED_KEYS_MAX: usize = 64;
 
 /// A position in the trust domain's history, compared epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -89,7 +89,7 @@ pub struct CachedSvid {
     /// When to renew it: drawn once, when it was received.
     pub renew_at: Timestamp,
     /// The draw behind `renew_at`, which also spreads forced renewals.
-    pub draw: u64,
+    pub jitter_seed: u64,
 }
 
 /// What the trust domain tells every agent.
@@ -209,7 +209,7 @@ pub struct AgentState {
     /// Set when this agent may serve nothing any more.
     pub denied: Option<AgentDenial>,
     /// Streams have heard of all entries that expired up to this time.
-    pub notified_until: Timestamp,
+    pub expiry_notified_until: Timestamp,
     /// JWT keys that left the own bundle, the latest last.
     left_keys: Arc<Vec<String>>,
     next_arrival: u64,
@@ -242,7 +242,7 @@ impl AgentState {
             node: NodeNames::default(),
             svids: Arc::default(),
             denied: None,
-            notified_until: Timestamp::UNIX_EPOCH,
+            expiry_notified_until: Timestamp::UNIX_EPOCH,
             left_keys: Arc::default(),
             next_arrival: 1,
         }
@@ -271,11 +271,15 @@ impl AgentState {
 
     /// When to replace an SVID with this draw that this authority signed; `None` unless the authority is tainted.
     #[must_use]
-    pub fn taint_replacement_time(&self, authority_id: &str, draw: u64) -> Option<Timestamp> {
+    pub fn taint_replacement_time(
+        &self,
+        authority_id: &str,
+        jitter_seed: u64,
+    ) -> Option<Timestamp> {
         let since = self.tainted.get(authority_id)?;
         let spread = self.taint_spreads.get(authority_id);
         let spread = spread.copied().unwrap_or(TAINT_SPREAD);
-        Some(since.saturating_add(fraction(spread, draw)))
+        Some(since.saturating_add(random_fraction(spread, jitter_seed)))
     }
 
     /// Whether it holds no SVID of a tainted authority for any workload.
@@ -294,11 +298,15 @@ impl AgentState {
 
     /// What a caller with these selectors may have, in the order it is shown.
     #[must_use]
-    pub fn identities(&self, have: &Selectors, now: Timestamp) -> Vec<WorkloadIdentity> {
+    pub fn identities(
+        &self,
+        caller_selectors: &Selectors,
+        now: Timestamp,
+    ) -> Vec<WorkloadIdentity> {
         if self.denied.is_some() {
             return Vec::new();
         }
-        let found = self.entries.matching(have, now);
+        let found = self.entries.matching(caller_selectors, now);
         found
             .into_iter()
             .map(|held| {
@@ -479,7 +487,7 @@ impl AgentState {
             .filter(|kid| now.jwt_authority(kid).is_none())
             .collect();
         if !left.iter().eq(self.left_keys.iter()) {
-            let old = left.len().saturating_sub(LEFT_KEYS_MAX);
+            let old = left.len().saturating_sub(REMOVED_KEYS_MAX);
             let left = left.into_iter().skip(old).map(str::to_owned);
             self.left_keys = Arc::new(left.collect());
         }

@@ -23,7 +23,7 @@ use crate::{
     broker_api::permissions::BrokerOptions,
     code,
     csi::{CsiOptions, DEFAULT_DRIVER, DEFAULT_KUBELET_DIR},
-    sds::secrets::SecretNames,
+    sds::secrets::SdsResourceNames,
     workload::registry::WorkloadOptions,
 };
 
@@ -159,7 +159,7 @@ pub struct Config {
     /// The driver that gives pods their sockets.
     pub csi: Option<CsiOptions>,
     /// Names in secret discovery.
-    pub sds: SecretNames,
+    pub sds: SdsResourceNames,
     /// How log lines look.
     pub log_format: LogFormat,
     /// What is logged.
@@ -190,7 +190,7 @@ impl Config {
             limits: Limits::default(),
             workload: WorkloadOptions::default(),
             csi: None,
-            sds: SecretNames::default(),
+            sds: SdsResourceNames::default(),
             log_format: LogFormat::default(),
             log_filter: "info".to_owned(),
         }
@@ -318,9 +318,9 @@ fn limits(raw: &super::RawLimits) -> Limits {
     }
 }
 
-fn names(raw: super::RawSds) -> SecretNames {
-    let defaults = SecretNames::default();
-    SecretNames {
+fn names(raw: super::RawSds) -> SdsResourceNames {
+    let defaults = SdsResourceNames::default();
+    SdsResourceNames {
         svid: raw.default_svid_name.unwrap_or(defaults.svid),
         bundle: raw.default_bundle_name.unwrap_or(defaults.bundle),
         all_bundles: raw.default_all_bundles_name.unwrap_or(defaults.all_bundles),

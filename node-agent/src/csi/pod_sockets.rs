@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     CsiOptions,
-    pod_volume::{CSI_VOLUMES, PODS, PodVolume},
+    pod_volume::{CSI_VOLUMES_DIR, PODS_DIR, PodVolume},
 };
 use crate::{code, workload::path_lookup::is_mount_root};
 
@@ -276,9 +276,9 @@ fn refuse_foreign_mount(folder: &Path) -> io::Result<()> {
 /// The volumes of a driver that the kubelet knows.
 fn find_volumes(disk: &dyn Disk, options: &CsiOptions) -> Vec<PodVolume> {
     let (kubelet, mut found) = (&options.kubelet_dir, Vec::new());
-    let pods = kubelet.join(PODS);
+    let pods = kubelet.join(PODS_DIR);
     for pod in disk.list(&pods).unwrap_or_default() {
-        let volumes = disk.list(&pods.join(&pod).join(CSI_VOLUMES));
+        let volumes = disk.list(&pods.join(&pod).join(CSI_VOLUMES_DIR));
         let volumes = volumes.unwrap_or_default().into_iter();
         let volumes = volumes.map(|name| PodVolume::new(&pod, &name));
         found.extend(volumes.filter(|volume| {

@@ -5,9 +5,9 @@
 use std::path::{Component, Path, PathBuf};
 
 /// Folder of the pods, below the kubelet's.
-pub const PODS: &str = "pods";
+pub const PODS_DIR: &str = "pods";
 /// Folder of a pod's volumes from drivers, below the pod's.
-pub const CSI_VOLUMES: &str = "volumes/kubernetes.io~csi";
+pub const CSI_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 /// Folder that the pod sees, below the volume's.
 const MOUNT: &str = "mount";
 
@@ -22,7 +22,7 @@ impl PodVolume {
     /// The volume that is at this path. `None` if there is none.
     #[must_use]
     pub fn parse(kubelet_dir: &Path, target: &Path) -> Option<Self> {
-        let path = target.strip_prefix(kubelet_dir.join(PODS)).ok()?;
+        let path = target.strip_prefix(kubelet_dir.join(PODS_DIR)).ok()?;
         let names = path.components().map(|part| match part {
             Component::Normal(name) => name.to_str(),
             _ => None,
@@ -31,7 +31,8 @@ impl PodVolume {
         let [pod_uid, volumes, kind, name, MOUNT] = names.as_slice() else {
             return None;
         };
-        (Path::new(volumes).join(kind) == Path::new(CSI_VOLUMES)).then(|| Self::new(pod_uid, name))
+        (Path::new(volumes).join(kind) == Path::new(CSI_VOLUMES_DIR))
+            .then(|| Self::new(pod_uid, name))
     }
 
     /// The volume of a pod that has these names on disk.
@@ -57,8 +58,8 @@ impl PodVolume {
     /// The folder in which the kubelet keeps that one, and what it knows of the volume.
     #[must_use]
     pub fn parent_folder(&self, kubelet_dir: &Path) -> PathBuf {
-        let pod = kubelet_dir.join(PODS).join(&self.pod_uid);
-        pod.join(CSI_VOLUMES).join(&self.name)
+        let pod = kubelet_dir.join(PODS_DIR).join(&self.pod_uid);
+        pod.join(CSI_VOLUMES_DIR).join(&self.name)
     }
 }
 

@@ -10,7 +10,7 @@ use mintmark_identity::{clock::Timestamp, selector::Selectors};
 use mintmark_runtime::{disk::Disk, unix::UnixPeer};
 use tonic::{Code, Status};
 
-use super::{AttestedCaller, LOOK_AGE_MAX, LocalApi};
+use super::{ATTESTATION_AGE_MAX, AttestedCaller, LocalApi};
 use crate::{
     broker_api::{permissions::BrokerPermission, reference::WorkloadReference},
     cache::state::{AgentState, WorkloadIdentity},
@@ -22,11 +22,11 @@ use crate::{
 };
 
 /// How soon it is noticed that a process has ended.
-const PROCESS_CHECK: Duration = Duration::from_millis(500);
+const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The same for a pod, of which the kubelet's list tells.
-const POD_CHECK: Duration = Duration::from_secs(1);
+const POD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How old that list may be: a node with many pods answers with a megabyte.
-const POD_LIST_AGE: Duration = Duration::from_secs(4);
+const POD_LIST_AGE_MAX: Duration = Duration::from_secs(4);
 
 /// One particular process or pod, whatever later has its name.
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ impl ReferencedWorkload {
                     })
             }
             Self::Pod(pod) => {
-                let attested = workloads.attest_pod(pod, LOOK_AGE_MAX).await;
+                let attested = workloads.attest_pod(pod, ATTESTATION_AGE_MAX).await;
                 let attested = attested.map_err(|error| match error {
                     PodNotAttested::NotFound => grpc_status::workload_not_found(&error.to_string()),
                     PodNotAttested::Ambiguous => grpc_status::reference_invalid(&error.to_string()),
@@ -103,12 +103,12 @@ impl ReferencedWorkload {
         loop {
             let has_ended = match self {
                 Self::Process(process) => {
-                    tokio::time::sleep(PROCESS_CHECK).await;
+                    tokio::time::sleep(PROCESS_CHECK_INTERVAL).await;
                     !process.is_alive()
                 }
                 Self::Pod(pod) => {
-                    tokio::time::sleep(POD_CHECK).await;
-                    let attested = workloads.attest_pod(pod, POD_LIST_AGE).await;
+                    tokio::time::sleep(POD_CHECK_INTERVAL).await;
+                    let attested = workloads.attest_pod(pod, POD_LIST_AGE_MAX).await;
                     attested == Err(PodNotAttested::NotFound)
                 }
             };
@@ -126,10 +126,7 @@ fn not_attested(reason: &str) -> Status {
 }
 
 impl RepresentedWorkload {
-    pub(super) async fn attest_again(
-        &mut self,
-        workloads: &WorkloadAttestors,
-    ) -> Result<(), Status> {
+    pub(super) async fn reattest(&mut self, workloads: &WorkloadAttestors) -> Result<(), Status> {
         self.selectors = self.workload.attest(workloads).await?;
         Ok(())
     }
@@ -174,7 +171,7 @@ impl LocalApi {
     ///
     /// # Errors
     /// When there is no such workload, or it cannot be attested.
-    pub async fn represent(
+    pub async fn attest_for_broker(
         &self,
         broker: AttestedCaller,
         permission: &Arc<BrokerPermission>,

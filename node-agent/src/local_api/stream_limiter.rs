@@ -17,17 +17,17 @@ use crate::{code, grpc_status};
 pub struct StreamLimiter {
     open: Arc<Mutex<BTreeMap<String, usize>>>,
     per_owner: usize,
-    counted: Gauge,
+    open_streams: Gauge,
 }
 
 impl StreamLimiter {
     /// At most this many streams for each; `counted` shows how many there are in all.
     #[must_use]
-    pub fn new(per_owner: usize, counted: Gauge) -> Self {
+    pub fn new(per_owner: usize, open_streams: Gauge) -> Self {
         Self {
             open: Arc::default(),
             per_owner,
-            counted,
+            open_streams,
         }
     }
 
@@ -55,7 +55,7 @@ impl StreamLimiter {
             ));
         }
         *count = count.saturating_add(1);
-        self.counted.inc();
+        self.open_streams.inc();
         Ok(StreamSlot {
             streams: self.clone(),
             owner: owner.to_owned(),
@@ -82,7 +82,7 @@ pub struct StreamSlot {
 
 impl Drop for StreamSlot {
     fn drop(&mut self) {
-        self.streams.counted.dec();
+        self.streams.open_streams.dec();
         let mut open = self
             .streams
             .open

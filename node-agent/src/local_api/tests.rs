@@ -145,7 +145,7 @@ impl Scene {
             cache: AgentCache::new(state),
             jwt_svid_cache: JwtSvidCache::new(1),
             issuer: Arc::new(Nobody),
-            new_tokens: Arc::new(RateLimiter::new(Rate {
+            token_rate_limiter: Arc::new(RateLimiter::new(Rate {
                 burst: 2,
                 per_second: 1,
             })),
@@ -304,7 +304,7 @@ async fn a_first_message_waits_for_missing_svids_but_not_for_ever() {
     let mut patient = scene.stream().await;
     assert!(is_silent(&mut patient).await);
     assert!(
-        scene.surface.cache.wanted().contains(&late.id),
+        scene.surface.cache.wanted_entries().contains(&late.id),
         "the stream wants it"
     );
     let mut impatient = scene.stream().await;
@@ -320,7 +320,7 @@ async fn a_first_message_waits_for_missing_svids_but_not_for_ever() {
         ["app-100", "late-170"]
     );
     drop((patient, impatient));
-    assert!(scene.surface.cache.wanted().is_empty());
+    assert!(scene.surface.cache.wanted_entries().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -382,7 +382,10 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
     let mut stream = scene.stream().await;
     next(&mut stream).await.unwrap();
     scene.clock.set(at_second(300));
-    scene.surface.cache.set_notified_until(at_second(300));
+    scene
+        .surface
+        .cache
+        .set_expiry_notified_until(at_second(300));
     assert_eq!(
         next(&mut stream).await.unwrap_err().code(),
         Code::PermissionDenied

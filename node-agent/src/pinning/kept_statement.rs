@@ -16,7 +16,7 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse, Statement};
 use mintmark_runtime::{
     Host,
-    backoff::{Backoff, fraction},
+    backoff::{Backoff, random_fraction},
     disk::MODE_PUBLIC,
 };
 use prost::Message;
@@ -26,10 +26,10 @@ use super::PinnedTrustDomainKey;
 use crate::{cache::AgentCache, code, server_client::ServerClient, statement::VerifiedStatement};
 
 /// Over how long the agents of a fleet spread their questions after the bundle has changed.
-const SPREAD: Duration = Duration::from_secs(2);
+const FETCH_JITTER: Duration = Duration::from_secs(2);
 /// When a statement that was not given is asked for again, at first and at most.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+const FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
+const FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// Epoch and sequence of a bundle.
 type BundlePosition = (u64, u64);
@@ -43,7 +43,7 @@ struct StatementRecord {
 
 /// The statement. A clone is another handle of the same.
 #[derive(Clone, Debug)]
-pub struct KeptStatement {
+pub struct SavedStatement {
     host: Host,
     file: PathBuf,
     statement_record: Arc<Mutex<Option<StatementRecord>>>,
@@ -59,7 +59,7 @@ fn decode(bytes: &[u8]) -> Option<StatementRecord> {
     })
 }
 
-impl KeptStatement {
+impl SavedStatement {
     /// Reads what was kept. A file that cannot be read counts as none: there will be another statement.
     pub fn open(host: Host, file: PathBuf) -> Self {
         let kept = match host.disk.read(&file) {
@@ -78,7 +78,7 @@ impl KeptStatement {
     }
 
     /// The statement, to be shown to servers.
-    pub fn for_servers(&self) -> Option<GetStatementResponse> {
+    pub fn to_response(&self) -> Option<GetStatementResponse> {
         let kept = self
             .statement_record
             .lock()
@@ -147,7 +147,7 @@ impl PinnedTrustDomainKey {
         mut connected: watch::Receiver<bool>,
     ) {
         let mut states = cache.watch();
-        let mut backoff = Backoff::new(RETRY, RETRY_MAX);
+        let mut backoff = Backoff::new(FETCH_RETRY_FIRST, FETCH_RETRY_MAX);
         loop {
             let is_due = states.wait_for(|state| {
                 state.position.is_some() && self.kept.is_older(state.bundle_position())
@@ -157,7 +157,7 @@ impl PinnedTrustDomainKey {
                 return;
             }
             let draw = draw_u64(self.host.entropy.as_ref());
-            tokio::time::sleep(fraction(SPREAD, draw)).await;
+            tokio::time::sleep(random_fraction(FETCH_JITTER, draw)).await;
             if self.keep_statement(&servers, &cache).await {
                 backoff.reset();
             } else {
@@ -172,13 +172,13 @@ impl PinnedTrustDomainKey {
         let Some(server) = servers.current() else {
             return false;
         };
-        let seen = cache.current().bundle_position();
+        let min_position = cache.current().bundle_position();
         // Without a nonce, so that the server signs once for all agents. The connection has verified it, and what is older
         // than `seen` does not count.
         let question = GetStatementRequest::default();
-        let asked = self.signed_statement(servers.channel(&server), question, None, seen);
+        let asked = self.signed_statement(servers.channel(&server), question, None, min_position);
         match asked.await {
-            Ok((statement, signed)) if statement.names_authorities => {
+            Ok((statement, signed)) if statement.lists_authorities => {
                 self.kept.keep(statement, signed).await;
                 true
             }

@@ -35,11 +35,11 @@ const SPIFFE_VALIDATOR: &str = "envoy.tls.cert_validator.spiffe";
 const DISABLE_KEY: &str = "disable_spiffe_cert_validation";
 
 /// What the name of a secret that the servers keep begins with.
-const WORKLOAD_SECRET: &str = "secret:";
+const WORKLOAD_SECRET_PREFIX: &str = "secret:";
 
 /// The names with a meaning of their own.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SecretNames {
+pub struct SdsResourceNames {
     /// Of the first identity.
     pub svid: String,
     /// Of the own trust domain's bundle.
@@ -50,7 +50,7 @@ pub struct SecretNames {
     pub disable_spiffe_validator: bool,
 }
 
-impl Default for SecretNames {
+impl Default for SdsResourceNames {
     fn default() -> Self {
         Self {
             svid: "default".to_owned(),
@@ -107,14 +107,14 @@ impl WantedSecrets {
     /// Names of secrets that the servers keep.
     pub fn workload_secrets(&self) -> impl Iterator<Item = &str> {
         let names = self.0.iter();
-        names.filter_map(|name| name.strip_prefix(WORKLOAD_SECRET))
+        names.filter_map(|name| name.strip_prefix(WORKLOAD_SECRET_PREFIX))
     }
 
     /// What else is wanted; `None`: nothing.
     #[must_use]
     pub fn without_workload_secrets(&self) -> Option<Self> {
         let others = self.0.iter();
-        let others = others.filter(|name| !name.starts_with(WORKLOAD_SECRET));
+        let others = others.filter(|name| !name.starts_with(WORKLOAD_SECRET_PREFIX));
         let others: BTreeSet<String> = others.cloned().collect();
         (self.0.is_empty() || !others.is_empty()).then_some(Self(others))
     }
@@ -150,7 +150,7 @@ pub fn build_secrets(
     state: &AgentState,
     identities: &[WorkloadIdentity],
     wanted_secrets: &WantedSecrets,
-    names: &SecretNames,
+    names: &SdsResourceNames,
     envoy: EnvoyFeatures,
 ) -> Result<Option<Vec<Secret>>, Status> {
     let own = state.trust_bundle();
@@ -211,7 +211,7 @@ fn has_certificates(bundle: &Bundle) -> bool {
 fn bundle_names<'a>(
     own: &'a Arc<Bundle>,
     federated: &'a BTreeMap<TrustDomain, Arc<Bundle>>,
-    names: &SecretNames,
+    names: &SdsResourceNames,
 ) -> Vec<(String, &'a Arc<Bundle>)> {
     let mut named = vec![
         (own.trust_domain.id().to_string(), own),
@@ -225,7 +225,7 @@ fn bundle_names<'a>(
     named
 }
 
-fn unknown_name(name: &str, names: &SecretNames, spiffe: bool) -> Status {
+fn unknown_name(name: &str, names: &SdsResourceNames, spiffe: bool) -> Status {
     let name: String = name.chars().take(100).collect();
     let text = if name == names.all_bundles && !spiffe {
         format!("{name:?} needs the SPIFFE validator, which this Envoy lacks or has turned off")
@@ -247,7 +247,7 @@ fn inline(bytes: Vec<u8>) -> Option<DataSource> {
 #[must_use]
 pub fn workload_secret(name: &str, value: &[u8]) -> Secret {
     Secret {
-        name: format!("{WORKLOAD_SECRET}{name}"),
+        name: format!("{WORKLOAD_SECRET_PREFIX}{name}"),
         r#type: Some(Type::GenericSecret(GenericSecret {
             secret: inline(value.to_vec()),
         })),

@@ -20,7 +20,7 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
 use super::secrets::{
-    EnvoyFeatures, SecretNames, WantedSecrets, build_secrets, check_type, workload_secret,
+    EnvoyFeatures, SdsResourceNames, WantedSecrets, build_secrets, check_type, workload_secret,
 };
 use crate::{
     cache::{SvidDemand, state::AgentState},
@@ -38,7 +38,7 @@ pub struct SdsStream {
     /// When the servers are asked for them again; `None`: at once.
     next_check: Option<tokio::time::Instant>,
     caller: AttestedCaller,
-    names: Arc<SecretNames>,
+    names: Arc<SdsResourceNames>,
     changes: watch::Receiver<Arc<AgentState>>,
     want: Option<SvidDemand>,
     asked: Option<(WantedSecrets, EnvoyFeatures)>,
@@ -60,7 +60,7 @@ impl SdsStream {
         fetcher: SecretFetcher,
         caller: AttestedCaller,
         slot: StreamSlot,
-        names: Arc<SecretNames>,
+        names: Arc<SdsResourceNames>,
     ) -> Self {
         let changes = fetcher.local_api.cache.watch();
         Self {

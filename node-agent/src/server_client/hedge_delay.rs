@@ -7,12 +7,12 @@
 use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::entropy::{Entropy, draw_u64};
-use mintmark_runtime::backoff::fraction;
+use mintmark_runtime::backoff::random_fraction;
 
 /// The shortest; longer than an election should take.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
+const HEDGE_DELAY_MIN: Duration = Duration::from_secs(1);
 /// The longest that a call begins with.
-const PATIENCE_MAX: Duration = Duration::from_secs(3);
+const FIRST_HEDGE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// How long servers usually take.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,7 +29,7 @@ impl ResponseTimes {
     /// How long the first server of a call is waited for: twice the usual, within bounds.
     pub(super) fn first_delay(self) -> Duration {
         let twice = self.usual.saturating_mul(2);
-        twice.clamp(PATIENCE_MIN, PATIENCE_MAX)
+        twice.clamp(HEDGE_DELAY_MIN, FIRST_HEDGE_DELAY_MAX)
     }
 
     /// The waits of one call.
@@ -51,7 +51,7 @@ pub(super) struct HedgeDelays {
 impl HedgeDelays {
     /// The present wait.
     pub(super) fn next_delay(&self) -> Duration {
-        let jitter = fraction(self.step / 4, draw_u64(self.entropy.as_ref()));
+        let jitter = random_fraction(self.step / 4, draw_u64(self.entropy.as_ref()));
         self.step.saturating_add(jitter)
     }
 
@@ -74,17 +74,17 @@ mod tests {
     #[test]
     fn it_follows_what_is_usual_within_bounds() {
         let mut patience = ResponseTimes::default();
-        assert_eq!(patience.first_delay(), PATIENCE_MIN);
+        assert_eq!(patience.first_delay(), HEDGE_DELAY_MIN);
         patience.record(ms(4_000));
         assert_eq!(patience.first_delay(), ms(2_000));
         for _ in 0..20 {
             patience.record(ms(60_000));
         }
-        assert_eq!(patience.first_delay(), PATIENCE_MAX);
+        assert_eq!(patience.first_delay(), FIRST_HEDGE_DELAY_MAX);
         for _ in 0..30 {
             patience.record(ms(5));
         }
-        assert_eq!(patience.first_delay(), PATIENCE_MIN);
+        assert_eq!(patience.first_delay(), HEDGE_DELAY_MIN);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! Responsible for: when the next server is asked, and whose answer counts. Always holds: a server
 //! that fails is followed by the next at once, one that is silent after a patience that doubles; no
-//! more than [`AT_ONCE`] are asked at a time, of which the older is given up for the next one; each
+//! more than [`CONCURRENT_CALLS_MAX`] are asked at a time, of which the older is given up for the next one; each
 //! is asked once, and again only while another keeps the call waiting; when one denies the agent, all
 //! others are asked at once, and what most servers deny is denied; a call ends within
 //! [`CALL_DEADLINE`]. Not here: which server comes first (`order`), how long the patience is
@@ -25,7 +25,7 @@ use super::hedge_delay::HedgeDelays;
 /// How long a call may take, whoever is asked; longer than an election.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(20);
 /// How many servers are asked at a time, while none denies the agent.
-const AT_ONCE: usize = 2;
+const CONCURRENT_CALLS_MAX: usize = 2;
 
 /// What a failure says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +52,7 @@ pub(super) enum ServerObservation {
     /// It cannot answer.
     Failed,
     /// Another was quicker, although this one was asked before.
-    Silent,
+    Overtaken,
 }
 
 /// Asks `servers` in their order; see the module.
@@ -64,8 +64,8 @@ pub(super) async fn call_with_hedging<T, E, F>(
     servers: Vec<Address>,
     mut hedge_delays: HedgeDelays,
     ask: impl Fn(Address) -> F,
-    judge: impl Fn(&Address, &E) -> CallFailure,
-    see: impl Fn(&Address, ServerObservation),
+    classify_failure: impl Fn(&Address, &E) -> CallFailure,
+    observe: impl Fn(&Address, ServerObservation),
 ) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
@@ -83,21 +83,21 @@ where
             (asked, answer) = round.answered() => match answer {
                 Ok(answer) => {
                     for earlier in round.asked_before(&asked) {
-                        see(&earlier.server, ServerObservation::Silent);
+                        observe(&earlier.server, ServerObservation::Overtaken);
                     }
-                    see(&asked.server, ServerObservation::Answered(asked.since.elapsed()));
+                    observe(&asked.server, ServerObservation::Answered(asked.since.elapsed()));
                     return Ok(answer);
                 }
                 Err(error) => {
-                    let failure = judge(&asked.server, &error);
+                    let failure = classify_failure(&asked.server, &error);
                     failures.note(failure, error);
                     match failure {
                         CallFailure::Server => {
-                            see(&asked.server, ServerObservation::Failed);
+                            observe(&asked.server, ServerObservation::Failed);
                             // Only such a server may have another answer later.
                             round.again.push_back(asked.server);
                         }
-                        CallFailure::UnverifiedServer => see(&asked.server, ServerObservation::Failed),
+                        CallFailure::UnverifiedServer => observe(&asked.server, ServerObservation::Failed),
                         CallFailure::Denial | CallFailure::Request => {}
                     }
                     if failures.most_agree() {
@@ -114,8 +114,8 @@ where
                 if due >= end || failures.ends_after_patience(&round) {
                     break;
                 }
-                if let Some(given_up) = round.ask_too(&ask, &see) {
-                    see(&given_up, ServerObservation::Silent);
+                if let Some(given_up) = round.ask_too(&ask, &observe) {
+                    observe(&given_up, ServerObservation::Overtaken);
                     round.again.push_back(given_up);
                 }
                 hedge_delays.double();
@@ -124,7 +124,7 @@ where
         }
     }
     for silent in &round.asked {
-        see(&silent.server, ServerObservation::Silent);
+        observe(&silent.server, ServerObservation::Overtaken);
     }
     Err(failures.into_error(!round.asked.is_empty()))
 }
@@ -151,7 +151,7 @@ impl<F> CallRound<F> {
         Self {
             fresh: servers.into(),
             again: VecDeque::new(),
-            asked: Vec::with_capacity(AT_ONCE),
+            asked: Vec::with_capacity(CONCURRENT_CALLS_MAX),
         }
     }
 
@@ -173,11 +173,12 @@ impl<F> CallRound<F> {
     fn ask_too(
         &mut self,
         ask: impl Fn(Address) -> F,
-        see: impl Fn(&Address, ServerObservation),
+        observe: impl Fn(&Address, ServerObservation),
     ) -> Option<Address> {
         let next = self.fresh.pop_front().or_else(|| self.again.pop_front())?;
-        let given_up = (self.asked.len() >= AT_ONCE).then(|| self.asked.remove(0).server);
-        see(&next, ServerObservation::Hedged);
+        let given_up =
+            (self.asked.len() >= CONCURRENT_CALLS_MAX).then(|| self.asked.remove(0).server);
+        observe(&next, ServerObservation::Hedged);
         self.ask(next, ask);
         given_up
     }

@@ -76,9 +76,9 @@ fn certificate(key: &AuthorityKey) -> Vec<u8> {
 fn check(
     response: &GetStatementResponse,
     pin: Option<TrustDomainKeyPin>,
-    seen: (u64, u64),
+    min_position: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
-    verify_answer(response, b"nonce", &test_trust_domain(), pin, seen)
+    verify_answer(response, b"nonce", &test_trust_domain(), pin, min_position)
 }
 
 #[test]

@@ -31,14 +31,14 @@ pub enum ConvertError {
 }
 
 /// Nobody keeps a tainted authority's SVIDs longer than a day.
-const SPREAD_MAX: Duration = Duration::from_secs(24 * 3600);
+const TAINT_SPREAD_MAX: Duration = Duration::from_secs(24 * 3600);
 
 fn taint_spreads(wire: Vec<pb::TaintSpread>) -> BTreeMap<String, Duration> {
     wire.into_iter()
         .map(|one| {
             (
                 one.authority_id,
-                Duration::from_secs(one.seconds).min(SPREAD_MAX),
+                Duration::from_secs(one.seconds).min(TAINT_SPREAD_MAX),
             )
         })
         .collect()

@@ -135,7 +135,7 @@ async fn what_the_cache_held_before_a_statement_does_not_come_back_with_its_next
     let cache = AgentCache::new(AgentState::new(test_trust_domain()));
     let stop = CancellationToken::new();
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy);
-    let mut replaced = trust.replaced();
+    let mut replaced = trust.watch_replacements();
     let following = trust
         .clone()
         .follow_cache(entropy, cache.clone(), stop.clone());
@@ -145,7 +145,9 @@ async fn what_the_cache_held_before_a_statement_does_not_come_back_with_its_next
         trust.update(Arc::clone(&stated));
         for _ in 0..3 {
             cache.update(|state| {
-                state.notified_until = state.notified_until.saturating_add(Duration::from_secs(1))
+                state.expiry_notified_until = state
+                    .expiry_notified_until
+                    .saturating_add(Duration::from_secs(1))
             });
             tokio::task::yield_now().await;
         }

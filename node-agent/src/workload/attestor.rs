@@ -84,7 +84,7 @@ pub enum AttestError {
 impl AttestError {
     /// What it means that a file of a process cannot be read.
     #[must_use]
-    pub fn of_io(pid: u32, error: &io::Error) -> Self {
+    pub fn from_io_error(pid: u32, error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::NotFound => Self::Gone,
             _ => Self::Unreadable {
@@ -157,7 +157,7 @@ impl AttestationSlot {
     /// Whether a process waits for the answer, so that what is not known yet is worth waiting for. An explanation says
     /// what is known now.
     #[must_use]
-    pub fn is_of_caller(&self) -> bool {
+    pub fn has_waiting_caller(&self) -> bool {
         self.0.is_some()
     }
 }

@@ -12,7 +12,7 @@ const CONTAINER_DIGITS: usize = 64;
 /// Digits of a pod's UID. That of a pod from a file on the node is written without hyphens.
 const POD_DIGITS: usize = 32;
 /// Where a process is above what the agent sees, cgroup_namespaces(7).
-const ABOVE: &str = "..";
+const PARENT_SEGMENT: &str = "..";
 /// Services of the system below which there are pods, where the runtime was told to use systemd but does not.
 const RUNTIMES: [&str; 5] = [
     "containerd.service",
@@ -121,7 +121,8 @@ fn in_pod(names: &[String], shared: usize) -> Option<PodContainer> {
             });
         }
         if at >= shared && is_of_others(name) {
-            let is_beside_agent = at > 0 && names.iter().take(at).all(|name| name == ABOVE);
+            let is_beside_agent =
+                at > 0 && names.iter().take(at).all(|name| name == PARENT_SEGMENT);
             return container(name)
                 .filter(|_| is_beside_agent)
                 .map(|id| PodContainer {
@@ -139,14 +140,14 @@ fn pod(name: &str) -> Option<String> {
     let name = name.split(':').next()?;
     let name = name.strip_suffix(".slice").unwrap_or(name);
     let (before, uid) = name.rsplit_once("pod")?;
-    let digits = uid_digits(uid);
+    let digits = strip_uid_separators(uid);
     let is_pod = before.is_empty() || before.ends_with('-');
     (is_pod && is_hex(&digits, POD_DIGITS)).then_some(digits)
 }
 
 /// The UID of a pod without what is between its digits, which systemd does not allow in names.
 #[must_use]
-pub fn uid_digits(uid: &str) -> String {
+pub fn strip_uid_separators(uid: &str) -> String {
     uid.chars().filter(|c| !matches!(c, '-' | '_')).collect()
 }
 

@@ -36,7 +36,7 @@ pub const SELECTOR_NAMES: [&str; 4] = ["label", "env", "image_id", "image_config
 /// For one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// When a request is tried again while the engine does not answer, as SPIRE's agent does.
-const RETRIES: [Duration; 3] = [
+const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_millis(100),
     Duration::from_millis(200),
     Duration::from_millis(400),
@@ -44,9 +44,9 @@ const RETRIES: [Duration; 3] = [
 /// Bytes of the answer about one container.
 const ANSWER_MAX: usize = 4 << 20;
 /// Containers around one process that are asked about: anybody may nest groups with such names.
-const NESTED_MAX: usize = 4;
+const NESTED_CONTAINERS_MAX: usize = 4;
 /// Containers that are remembered, for when the engine does not answer.
-const KNOWN_MAX: usize = 1_024;
+const KNOWN_CONTAINERS_MAX: usize = 1_024;
 
 /// Attests workloads by their Docker or Podman container.
 #[derive(Debug)]
@@ -115,12 +115,15 @@ impl DockerAttestor {
         let proc = Arc::clone(&self.process_info);
         let look = move || {
             let (agent, groups) = (proc.control_groups(None)?, proc.control_groups(Some(pid))?);
-            let ids = groups.containers(&agent).into_iter().take(NESTED_MAX);
+            let ids = groups
+                .containers(&agent)
+                .into_iter()
+                .take(NESTED_CONTAINERS_MAX);
             let ids = ids.map(str::to_owned).collect();
             Ok((groups, ids))
         };
         let found = self.disk.run(look).await.and_then(|found| found);
-        found.map_err(|error| AttestError::of_io(pid, &error))
+        found.map_err(|error| AttestError::from_io_error(pid, &error))
     }
 
     /// What the engine answers; `None` if it does not know what is asked for.
@@ -167,7 +170,7 @@ impl DockerAttestor {
     }
 
     async fn send(&self, path: &str, waits: bool) -> Result<Response<Bytes>, DependencyProblem> {
-        let mut retries = RETRIES.iter().filter(|_| waits);
+        let mut retries = RETRY_DELAYS.iter().filter(|_| waits);
         loop {
             let request = Request::get(path).body(Bytes::new());
             let request = request.map_err(|error| self.problem(&error.to_string()))?;
@@ -216,7 +219,7 @@ impl DockerAttestor {
         };
         let mut all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         all.insert(id.to_owned(), known.clone());
-        if all.len() > KNOWN_MAX {
+        if all.len() > KNOWN_CONTAINERS_MAX {
             all.pop_first();
         }
         Ok(Some(known))
@@ -234,7 +237,7 @@ impl WorkloadAttestor for DockerAttestor {
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
-        let waits = attestation_slot.is_of_caller();
+        let waits = attestation_slot.has_waiting_caller();
         drop(attestation_slot);
         let mut attested = AttestedProcess::default();
         let (groups, ids) = self.look(pid).await?;

@@ -20,10 +20,10 @@ use super::{
 };
 
 /// What the kernel adds to the path of an executable that has lost its name, proc_pid_exe(5).
-const DELETED: &str = " (deleted)";
+const DELETED_SUFFIX: &str = " (deleted)";
 
 /// How many processes are remembered before those that have ended are removed.
-const SWEEP_MIN: usize = 1_024;
+const SWEEP_THRESHOLD_MIN: usize = 1_024;
 
 /// The executable of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,7 +66,7 @@ pub struct ExecutablePaths(Mutex<SeenProcess>);
 
 #[derive(Debug, Default)]
 struct SeenProcess {
-    processes: BTreeMap<u32, Origin>,
+    processes: BTreeMap<u32, ExecutableOrigin>,
     /// How many there are when those that are gone are looked for: twice as many as were left the last time, so that
     /// there are never more than twice as many as processes.
     sweep_at: usize,
@@ -74,7 +74,7 @@ struct SeenProcess {
 
 /// What a process was seen to run, and where that was.
 #[derive(PartialEq, Eq, Debug)]
-struct Origin {
+struct ExecutableOrigin {
     started_at: u64,
     inode: Inode,
     path: PathBuf,
@@ -95,8 +95,8 @@ impl ExecutablePaths {
             path,
             location: place,
         } = program;
-        let origin = |path: &Path| -> io::Result<Origin> {
-            Ok(Origin {
+        let origin = |path: &Path| -> io::Result<ExecutableOrigin> {
+            Ok(ExecutableOrigin {
                 started_at: process_info.started_at(pid)?,
                 inode: place.inode,
                 path: path.to_owned(),
@@ -105,7 +105,7 @@ impl ExecutablePaths {
         let way = process_info.resolve_path(path, place.inode.device)?;
         if way.end.is_some_and(|found| found.inode == place.inode) {
             // A later file can have the same number, and only its birth tells that it is another.
-            if place.inode.born.is_some() {
+            if place.inode.birth_time.is_some() {
                 self.remember(process_info, pid, origin(path)?);
             }
             return Ok(path.clone());
@@ -129,10 +129,10 @@ impl ExecutablePaths {
         Err(NoExecutablePath::Replaced { path })
     }
 
-    fn remember(&self, process_info: &dyn ProcessInfo, pid: u32, origin: Origin) {
+    fn remember(&self, process_info: &dyn ProcessInfo, pid: u32, origin: ExecutableOrigin) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.processes.insert(pid, origin);
-        if known.processes.len() >= known.sweep_at.max(SWEEP_MIN) {
+        if known.processes.len() >= known.sweep_at.max(SWEEP_THRESHOLD_MIN) {
             known.processes.retain(|pid, origin| {
                 process_info
                     .started_at(*pid)
@@ -142,7 +142,7 @@ impl ExecutablePaths {
         }
     }
 
-    fn remembers(&self, pid: u32, origin: &Origin) -> bool {
+    fn remembers(&self, pid: u32, origin: &ExecutableOrigin) -> bool {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.processes.get(&pid) == Some(origin)
     }
@@ -150,7 +150,7 @@ impl ExecutablePaths {
 
 fn before_deletion(path: &Path) -> Option<&Path> {
     let path = path.as_os_str().as_bytes();
-    let before = path.strip_suffix(DELETED.as_bytes())?;
+    let before = path.strip_suffix(DELETED_SUFFIX.as_bytes())?;
     Some(Path::new(OsStr::from_bytes(before)))
 }
 
@@ -183,7 +183,7 @@ mod tests {
             inode: Inode {
                 device: (8, 1),
                 number,
-                born: Some((1, 0)),
+                birth_time: Some((1, 0)),
             },
             links: 1,
             mount,
@@ -269,7 +269,7 @@ mod tests {
     {
         let machine = Machine::new();
         let later = Inode {
-            born: Some((2, 0)),
+            birth_time: Some((2, 0)),
             ..file(10, OTHER).inode
         };
         let reused = FileLocation {
@@ -329,20 +329,20 @@ mod tests {
     fn processes_that_are_gone_are_forgotten_and_the_others_are_not() {
         let (mut machine, programs) = (Machine::new(), ExecutablePaths::default());
         let app = program(APP, file(10, OTHER));
-        for pid in (8..).take(3 * SWEEP_MIN) {
+        for pid in (8..).take(3 * SWEEP_THRESHOLD_MIN) {
             machine.started_at.insert(pid, 1);
             programs.path(&machine, pid, &app).unwrap();
             machine.started_at.remove(&pid);
         }
         programs.path(&machine, 7, &app).unwrap();
-        assert!(programs.0.lock().unwrap().processes.len() <= SWEEP_MIN);
+        assert!(programs.0.lock().unwrap().processes.len() <= SWEEP_THRESHOLD_MIN);
         machine
             .started_at
-            .extend((8..).take(3 * SWEEP_MIN).map(|pid| (pid, 1)));
-        for pid in (8..).take(3 * SWEEP_MIN) {
+            .extend((8..).take(3 * SWEEP_THRESHOLD_MIN).map(|pid| (pid, 1)));
+        for pid in (8..).take(3 * SWEEP_THRESHOLD_MIN) {
             programs.path(&machine, pid, &app).unwrap();
         }
         let known = programs.0.lock().unwrap();
-        assert_eq!(known.processes.len(), 3 * SWEEP_MIN + 1);
+        assert_eq!(known.processes.len(), 3 * SWEEP_THRESHOLD_MIN + 1);
     }
 }

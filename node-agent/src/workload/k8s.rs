@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::{
     kubelet::{KubeletAnswer, KubeletClient},
-    pods::{ContainerUnclear, SelectorValues},
+    pods::{ContainerLookupError, SelectorValues},
 };
 use super::{
     attestor::{
@@ -31,7 +31,7 @@ pub use self::pods::SELECTOR_NAMES;
 pub const SELECTOR_KIND: &str = "k8s";
 
 /// How long a process waits until the kubelet knows its container, as SPIRE's agent lets it wait.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONTAINER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Attests workloads by their Kubernetes pod.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ enum MissingReason {
     /// The kubelet does not answer, or not yet.
     Silent(DependencyProblem),
     /// What is known contradicts itself.
-    Unclear(ContainerUnclear),
+    Unclear(ContainerLookupError),
 }
 
 impl K8sAttestor {
@@ -74,7 +74,7 @@ impl K8sAttestor {
             place.map_err(io::Error::other)
         };
         let place = self.disk.run(look).await.and_then(|place| place);
-        place.map_err(|error| AttestError::of_io(pid, &error))
+        place.map_err(|error| AttestError::from_io_error(pid, &error))
     }
 
     /// What the kubelet says of a container. A young one it may not know yet.
@@ -84,7 +84,7 @@ impl K8sAttestor {
         waits: bool,
     ) -> Result<(SelectorValues, Option<DependencyProblem>), MissingReason> {
         let now = Instant::now();
-        let end = now.checked_add(PATIENCE).unwrap_or(now);
+        let end = now.checked_add(CONTAINER_WAIT_TIMEOUT).unwrap_or(now);
         let mut missing = MissingReason::Unlisted;
         loop {
             let Ok((next, answer)) = timeout_at(end, self.kubelet.pods()).await else {
@@ -101,7 +101,7 @@ impl K8sAttestor {
                 },
                 KubeletAnswer::NoAnswer {
                     problem,
-                    may_pass,
+                    is_transient,
                     before,
                 } => {
                     // Restarting a kubelet, or the API that it depends on, must not take identities away.
@@ -109,7 +109,7 @@ impl K8sAttestor {
                         return Ok((found, Some(problem)));
                     }
                     missing = MissingReason::Silent(problem);
-                    !may_pass
+                    !is_transient
                 }
             };
             if is_final || !waits || next >= end {
@@ -142,7 +142,7 @@ impl WorkloadAttestor for K8sAttestor {
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
-        let waits = attestation_slot.is_of_caller();
+        let waits = attestation_slot.has_waiting_caller();
         drop(attestation_slot);
         let mut attested = AttestedProcess::default();
         let Some(place) = self.place(pid).await? else {
@@ -189,7 +189,7 @@ impl WorkloadAttestor for K8sAttestor {
         pod: &PodReference,
         age_max: Duration,
     ) -> Option<Result<AttestedPod, PodNotAttested>> {
-        let found = match self.kubelet.pods_of_age(age_max).await {
+        let found = match self.kubelet.pods_no_older_than(age_max).await {
             KubeletAnswer::Pods(pods) => pods.find_pod(pod).map(attested_pod),
             KubeletAnswer::NoAnswer {
                 problem, before, ..
@@ -213,7 +213,7 @@ impl WorkloadAttestor for K8sAttestor {
                 before?
             }
         };
-        for (name, value) in pods.describe(container)? {
+        for (name, value) in pods.selectors_by_container_name(container)? {
             described.add(SELECTOR_KIND, name, &value);
         }
         Some(described)

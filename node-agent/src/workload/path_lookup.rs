@@ -15,7 +15,7 @@ use rustix::{
 };
 
 /// To look at what is there, not to read it. The last name of a path that is opened so is not mounted on demand.
-const LOOK: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const PATH_ONLY_FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Major and minor number of a device.
 pub type Device = (u32, u32);
@@ -28,7 +28,7 @@ pub struct Inode {
     /// Its number there, which a later file may have again.
     pub number: u64,
     /// When it was made, seconds and nanoseconds, if the file system keeps that. Its owner cannot set it.
-    pub born: Option<(i64, u32)>,
+    pub birth_time: Option<(i64, u32)>,
 }
 
 /// A file, and how it was reached.
@@ -66,7 +66,7 @@ pub fn locate_file(file: &OwnedFd) -> io::Result<FileLocation> {
 /// # Errors
 /// `NotFound`, and when the agent may not go there.
 pub fn is_mount_root(path: &Path) -> io::Result<bool> {
-    Ok(look(&openat(CWD, path, LOOK, Mode::empty())?)?.1)
+    Ok(look(&openat(CWD, path, PATH_ONLY_FLAGS, Mode::empty())?)?.1)
 }
 
 /// Goes to a path. On the way it may wait for this device.
@@ -76,7 +76,7 @@ pub fn is_mount_root(path: &Path) -> io::Result<bool> {
 pub fn resolve_path(path: &Path, device: Device) -> io::Result<ResolvedPath> {
     let mut way = ResolvedPath::default();
     let mut names = path.iter().skip(1);
-    let mut here = openat(CWD, c"/", LOOK, Mode::empty())?;
+    let mut here = openat(CWD, c"/", PATH_ONLY_FLAGS, Mode::empty())?;
     loop {
         let (place, is_mount_root) = look(&here)?;
         way.mounts.extend(place.mount.filter(|_| is_mount_root));
@@ -95,11 +95,17 @@ pub fn resolve_path(path: &Path, device: Device) -> io::Result<ResolvedPath> {
 /// Opens what has this name in a folder. The kernel has in memory where programs are that run from a local disk, so a
 /// file server is about all that may have to be waited for.
 fn step(folder: &OwnedFd, name: &OsStr, may_wait: bool) -> Result<OwnedFd, Errno> {
-    match openat2(folder, name, LOOK, Mode::empty(), ResolveFlags::CACHED) {
+    match openat2(
+        folder,
+        name,
+        PATH_ONLY_FLAGS,
+        Mode::empty(),
+        ResolveFlags::CACHED,
+    ) {
         Err(Errno::AGAIN) if !may_wait => Err(Errno::AGAIN),
         // The others: before Linux 5.12, or behind a filter of system calls that does not know this one.
         Err(Errno::AGAIN | Errno::NOSYS | Errno::INVAL | Errno::PERM) => {
-            openat(folder, name, LOOK, Mode::empty())
+            openat(folder, name, PATH_ONLY_FLAGS, Mode::empty())
         }
         opened => opened,
     }
@@ -112,12 +118,12 @@ fn look(file: &OwnedFd) -> io::Result<(FileLocation, bool)> {
     let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
     let found = statx(file, c"", flags, wanted)?;
     let told = StatxFlags::from_bits_retain(found.stx_mask);
-    let born = (found.stx_btime.tv_sec, found.stx_btime.tv_nsec);
+    let birth_time = (found.stx_btime.tv_sec, found.stx_btime.tv_nsec);
     let place = FileLocation {
         inode: Inode {
             device: (found.stx_dev_major, found.stx_dev_minor),
             number: found.stx_ino,
-            born: told.contains(StatxFlags::BTIME).then_some(born),
+            birth_time: told.contains(StatxFlags::BTIME).then_some(birth_time),
         },
         links: found.stx_nlink,
         mount: told
@@ -146,7 +152,7 @@ mod tests {
     }
 
     fn place(path: &Path) -> FileLocation {
-        locate_file(&openat(CWD, path, LOOK, Mode::empty()).unwrap()).unwrap()
+        locate_file(&openat(CWD, path, PATH_ONLY_FLAGS, Mode::empty()).unwrap()).unwrap()
     }
 
     #[test]
@@ -178,7 +184,7 @@ mod tests {
         let (device, unknown) = (place(&folder).inode.device, folder.join("none"));
         assert_eq!(resolve_path(&unknown, NOWHERE).unwrap().end, None);
         // Nobody has asked the disk for it, so the kernel still does not know that it is not there.
-        let folder = openat(CWD, &folder, LOOK, Mode::empty()).unwrap();
+        let folder = openat(CWD, &folder, PATH_ONLY_FLAGS, Mode::empty()).unwrap();
         let asked = |may_wait| step(&folder, OsStr::new("none"), may_wait).unwrap_err();
         assert_eq!(asked(false), Errno::AGAIN);
         assert_eq!(asked(true), Errno::NOENT);

@@ -37,7 +37,7 @@ pub struct WorkloadOptions {
 impl WorkloadAttestors {
     /// Attests with all that these options turn on.
     #[must_use]
-    pub fn configured(host: &Host, options: &WorkloadOptions) -> Self {
+    pub fn from_options(host: &Host, options: &WorkloadOptions) -> Self {
         let proc = Arc::new(OsProcessInfo::new(Arc::clone(&host.disk)));
         let unix = UnixAttestor::new(Arc::clone(&host.disk), proc.clone(), options.unix);
         let mut attestors: Vec<Box<dyn WorkloadAttestor>> = vec![Box::new(unix)];

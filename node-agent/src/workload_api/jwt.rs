@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 use crate::{
     cache::{
         entries::CachedEntry,
-        jwt_svids::fetch_once,
+        jwt_svids::fetch_uncached,
         state::{AgentState, WorkloadIdentity},
     },
     code, grpc_status,
@@ -84,7 +84,7 @@ pub async fn fetch_jwt_svids(
     if let Some(id) = &jwt_svid_query.spiffe_id {
         // A broker gets no tokens of people: they agreed to what the program does, and not to others in its place.
         let may_be_delegated = caller.represented_workload().is_none();
-        if may_be_delegated && is_person(id, &state) {
+        if may_be_delegated && can_delegate(id, &state) {
             let audience = &jwt_svid_query.audience;
             let delegated = fetch_delegated_svid(local_api, &mut caller, audience, id).await?;
             let svids = vec![delegated.svid];
@@ -95,7 +95,7 @@ pub async fn fetch_jwt_svids(
     if identities.is_empty() {
         return Err(caller.no_identity());
     }
-    let issuer = ForUser::new(local_api, &caller);
+    let issuer = RateLimitedIssuer::new(local_api, &caller);
     let tokens = identities
         .iter()
         .map(|identity| one(local_api, &issuer, identity, &jwt_svid_query.audience));
@@ -126,7 +126,7 @@ fn is_still_held(now: &[WorkloadIdentity], asked: &WorkloadIdentity) -> bool {
 }
 
 /// Whether an ID is that of somebody who may let programs act for them.
-pub(super) fn is_person(id: &SpiffeId, state: &AgentState) -> bool {
+pub(super) fn can_delegate(id: &SpiffeId, state: &AgentState) -> bool {
     id.operator().is_some() && id.is_member_of(&state.trust_domain)
 }
 
@@ -149,11 +149,11 @@ pub(super) async fn fetch_delegated_svid(
     person: &SpiffeId,
 ) -> Result<DelegatedSvid, Status> {
     let identities = local_api.identities_for(&local_api.cache.current(), caller)?;
-    let issuer = ForUser::new(local_api, caller);
+    let issuer = RateLimitedIssuer::new(local_api, caller);
     let mut refused = Vec::new();
     for identity in &identities {
         let asked = issuer.issue_jwt(&identity.entry, audience, Some(person));
-        match fetch_once(asked).await {
+        match fetch_uncached(asked).await {
             Ok(token) => {
                 let expires_at = token.expires_at;
                 let svid = hand_out_now(local_api, caller, identity, token).await?;
@@ -214,19 +214,19 @@ fn hand_out(
 /// The servers, as one user may ask them: each new token is a leaf in the audit log for good, and what one user
 /// asks for must not keep others from theirs.
 #[derive(Debug)]
-struct ForUser<'a> {
+struct RateLimitedIssuer<'a> {
     issuer: &'a dyn SvidIssuer,
-    new_tokens: &'a RateLimiter,
+    token_rate_limiter: &'a RateLimiter,
     uid: u32,
     /// By whom new tokens are counted.
     quota_holder: String,
 }
 
-impl<'a> ForUser<'a> {
+impl<'a> RateLimitedIssuer<'a> {
     fn new(local_api: &'a LocalApi, caller: &AttestedCaller) -> Self {
         Self {
             issuer: local_api.issuer.as_ref(),
-            new_tokens: &local_api.new_tokens,
+            token_rate_limiter: &local_api.token_rate_limiter,
             uid: caller.uid(),
             quota_holder: caller.token_quota_holder(),
         }
@@ -234,7 +234,7 @@ impl<'a> ForUser<'a> {
 }
 
 #[async_trait]
-impl SvidIssuer for ForUser<'_> {
+impl SvidIssuer for RateLimitedIssuer<'_> {
     async fn issue_x509(
         &self,
         items: Vec<X509Request>,
@@ -248,15 +248,15 @@ impl SvidIssuer for ForUser<'_> {
         audience: &Audience,
         person: Option<&SpiffeId>,
     ) -> Result<IssuedToken, IssueError> {
-        let taken = self.new_tokens.take(&self.quota_holder, 1);
-        taken.map_err(|wait| IssueError::too_many(&self.quota_holder, wait))?;
+        let taken = self.token_rate_limiter.take(&self.quota_holder, 1);
+        taken.map_err(|wait| IssueError::rate_limited(&self.quota_holder, wait))?;
         self.issuer.issue_jwt(entry, audience, person).await
     }
 }
 
 async fn one(
     local_api: &LocalApi,
-    issuer: &ForUser<'_>,
+    issuer: &RateLimitedIssuer<'_>,
     identity: &WorkloadIdentity,
     audience: &Audience,
 ) -> Result<IssuedToken, Status> {
@@ -270,7 +270,7 @@ async fn one(
 /// What the caller hears when there is no token.
 fn no_token(
     local_api: &LocalApi,
-    issuer: &ForUser<'_>,
+    issuer: &RateLimitedIssuer<'_>,
     identity: &WorkloadIdentity,
     error: &IssueError,
 ) -> Status {

@@ -2,7 +2,7 @@
 
 use mintmark_identity::{
     svid::x509::Certificate,
-    x509pop::{NONCE_LENGTH, PossessedKey, read_payload},
+    x509pop::{NONCE_LENGTH, X509PopPublicKey, read_payload},
 };
 use node_agent::attestation::{
     NodeAttestor as _,
@@ -25,7 +25,7 @@ async fn an_agent_shows_an_svid_from_another_agent_and_proves_that_it_has_the_ke
     let shown = Certificate::parse(&chain[0]).unwrap();
     assert!(shown.content.names.uris[0].ends_with("/spire-exchange/rack/7"));
 
-    let key = PossessedKey::from_spki(shown.parts.tbs.spki).unwrap();
+    let key = X509PopPublicKey::from_spki(shown.parts.tbs.spki).unwrap();
     let nonce = [7; NONCE_LENGTH];
     let challenge = key.challenge(&nonce).unwrap();
     let answer = attestor.answer_challenge(&challenge).await.unwrap();

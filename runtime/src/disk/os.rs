@@ -18,7 +18,7 @@ use nix::sys::statvfs::statvfs;
 use rustix::fs::{XattrFlags, setxattr};
 
 use super::{
-    Disk, DiskLock, DiskSpace, FileOwner, ForeignFile, ForeignFolder, MODE_PARENT_DIRECTORY,
+    Disk, DiskLock, DiskSpace, FileOwner, ForeignFile, InsecureFolder, MODE_PARENT_DIRECTORY,
     MODE_SECRET, READ_LEN_MAX, StoreBackend,
 };
 
@@ -138,7 +138,7 @@ impl Disk for OsDisk {
         }
     }
 
-    fn find_foreign_folder(&self, path: &Path) -> Option<ForeignFolder> {
+    fn find_foreign_folder(&self, path: &Path) -> Option<InsecureFolder> {
         // The way as it was written has the owners of links, the real one those of what they lead to.
         let real = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut folders = path.ancestors().chain(real.ancestors());
@@ -275,15 +275,15 @@ fn is_trusted(user: u32) -> bool {
 
 /// What is foreign about a folder or a link. In one with the sticky bit, others cannot replace what is not theirs; that
 /// does not help if it is the last of the way.
-fn foreign(folder: &Path, is_last: bool) -> Option<ForeignFolder> {
+fn foreign(folder: &Path, is_last: bool) -> Option<InsecureFolder> {
     let found = std::fs::symlink_metadata(folder).ok()?;
-    let is_owned = !is_trusted(found.uid());
+    let is_owned_by_other_user = !is_trusted(found.uid());
     let is_sticky = found.mode() & MODE_STICKY != 0 && !is_last;
     // Everybody may write to a link, by its mode, and nobody can.
     let is_open = found.is_dir() && found.mode() & MODE_WRITABLE != 0 && !is_sticky;
-    (is_owned || is_open).then(|| ForeignFolder {
+    (is_owned_by_other_user || is_open).then(|| InsecureFolder {
         path: folder.to_owned(),
-        is_owned,
+        is_owned_by_other_user,
     })
 }
 

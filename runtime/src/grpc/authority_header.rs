@@ -36,7 +36,7 @@ const LIST_ABUSE_FACTOR: usize = 4;
 const CONTINUATIONS_MAX: usize = 8;
 
 /// Memory that is kept from one header block to the next; few are larger.
-const BUFFER_KEPT: usize = 4096;
+const RETAINED_BUFFER_MAX: usize = 4096;
 
 const HEAD_LEN: usize = 9;
 const PRIORITY_LEN: usize = 5;
@@ -343,7 +343,7 @@ impl AuthorityFilter {
     ) -> Result<(), AuthorityFilterError> {
         let rewritten = &mut self.rewritten;
         rewritten.clear();
-        rewritten.shrink_to(BUFFER_KEPT);
+        rewritten.shrink_to(RETAINED_BUFFER_MAX);
         let (mut size, mut replaced) = (0_usize, false);
         self.decoder.decode(&block.fragments, |mut field| {
             if field.name == b":authority" && Authority::try_from(field.value).is_err() {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::response_body::last_words;
+use super::response_body::error_trailers;
 
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
@@ -75,7 +75,7 @@ impl CallDeadlines {
             return response;
         }
         response.map(|body| {
-            Body::new(BoundBody {
+            Body::new(DeadlineBody {
                 body: Some(body),
                 sleep: Box::pin(tokio::time::sleep_until(deadline)),
             })
@@ -110,13 +110,13 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 /// A response body that ends with `DEADLINE_EXCEEDED` when its time is up.
-struct BoundBody {
+struct DeadlineBody {
     /// Gone once the deadline has passed, so that the handler's work is dropped.
     body: Option<Body>,
     sleep: Pin<Box<Sleep>>,
 }
 
-impl http_body::Body for BoundBody {
+impl http_body::Body for DeadlineBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -134,7 +134,7 @@ impl http_body::Body for BoundBody {
             return Poll::Pending;
         }
         self.body = None;
-        Poll::Ready(Some(last_words(&expired())))
+        Poll::Ready(Some(error_trailers(&expired())))
     }
 
     fn is_end_stream(&self) -> bool {

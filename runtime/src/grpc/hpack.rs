@@ -153,7 +153,7 @@ impl Decoder {
 }
 
 /// Memory for strings that a connection keeps; few need more.
-const STRING_KEPT: usize = 1024;
+const RETAINED_STRING_MAX: usize = 1024;
 
 /// What is left of a block.
 struct BlockReader<'a>(&'a [u8]);
@@ -197,7 +197,7 @@ impl<'a> BlockReader<'a> {
     /// RFC 7541 section 5.2. The text replaces what is in `into`.
     fn string(&mut self, into: &mut Vec<u8>) -> Result<(), HpackError> {
         into.clear();
-        into.shrink_to(STRING_KEPT);
+        into.shrink_to(RETAINED_STRING_MAX);
         let huffman = self.0.first().is_some_and(|first| first & 0x80 != 0);
         let length = self.integer(7)?;
         let text = self.take(length)?;

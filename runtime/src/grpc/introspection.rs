@@ -14,7 +14,7 @@ use tonic_reflection::pb::v1alpha::server_reflection_server::SERVICE_NAME as REF
 
 /// The largest question of reflection and health, which anybody may ask: the name of a service, a file or
 /// a symbol. Reflection repeats it in its answer.
-const QUESTION_MAX: usize = 4 * 1024;
+const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
 /// Reflection could not be set up: a descriptor set is damaged.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub fn with_health(routes: Routes, services: &'static [&'static str]) -> (Routes
     let health = ServiceHealth { reporter, services };
     // It begins as if all were well, and nobody else has it yet, so there is nothing to wait for.
     health.set_serving(false).now_or_never();
-    let server = server.max_decoding_message_size(QUESTION_MAX);
+    let server = server.max_decoding_message_size(REQUEST_BYTES_MAX);
     (routes.add_service(server), health)
 }
 
@@ -76,6 +76,6 @@ pub fn with_reflection(
     let v1 = builder(REFLECTION_V1).build_v1()?;
     let v1alpha = builder(REFLECTION_V1ALPHA).build_v1alpha()?;
     Ok(routes
-        .add_service(v1.max_decoding_message_size(QUESTION_MAX))
-        .add_service(v1alpha.max_decoding_message_size(QUESTION_MAX)))
+        .add_service(v1.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(v1alpha.max_decoding_message_size(REQUEST_BYTES_MAX)))
 }

@@ -24,9 +24,9 @@ use super::open_calls::OpenCall;
 use crate::serve::{ConnectionSlot, ListenerMetrics, ReservedBytes};
 
 /// What a call takes before its first byte has come, mostly for the buffer in which tonic gathers it.
-const CALL_BYTES: usize = 8 * 1024;
+const CALL_OVERHEAD_BYTES: usize = 8 * 1024;
 /// What a header takes besides its text.
-const HEADER_BYTES: usize = 128;
+const HEADER_OVERHEAD_BYTES: usize = 128;
 
 /// A flag and the length, before each message of gRPC.
 const PREFIX_LEN: usize = 5;
@@ -39,7 +39,7 @@ pub(super) struct MessageLimits {
 }
 
 /// What one call is charged, from its headers to the end of its answer.
-pub(super) struct CallCharge {
+pub(super) struct CallMemoryReservation {
     /// For its headers and itself.
     own: usize,
     /// Also for its largest message: the buffer that held it is not given back before.
@@ -50,7 +50,7 @@ pub(super) struct CallCharge {
     _open: Option<OpenCall>,
 }
 
-impl CallCharge {
+impl CallMemoryReservation {
     /// Begins a call on the connection that has this place.
     ///
     /// # Errors
@@ -62,9 +62,9 @@ impl CallCharge {
         open: Option<OpenCall>,
     ) -> Result<Arc<Self>, Status> {
         let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
-            name.as_str().len() + value.len() + HEADER_BYTES
+            name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES
         };
-        let own = CALL_BYTES + headers.iter().map(text).sum::<usize>();
+        let own = CALL_OVERHEAD_BYTES + headers.iter().map(text).sum::<usize>();
         let metrics = slot.metrics().clone();
         let held = slot
             .reserve_bytes(own)
@@ -101,7 +101,7 @@ impl CallCharge {
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` when too much of what the client asked for waits for it already.
-    pub(super) fn charge_response(&self, length: usize) -> Result<ReservedBytes, Status> {
+    pub(super) fn reserve_response_memory(&self, length: usize) -> Result<ReservedBytes, Status> {
         self.slot.reserve_bytes(length).map_err(|whose| {
             self.metrics.count_refused_request(whose);
             Status::resource_exhausted("too many answers are waiting to be read: read those first")
@@ -118,7 +118,7 @@ fn exhausted(metrics: &ListenerMetrics, whose: &'static str) -> Status {
 pub(super) struct RequestBody<B> {
     /// Gone after the end or an error, so that HTTP/2 drops what it still has.
     body: Option<B>,
-    call: Arc<CallCharge>,
+    call: Arc<CallMemoryReservation>,
     place: MessagePosition,
     timer: Timer,
 }
@@ -132,15 +132,15 @@ enum MessagePosition {
     Message(usize),
 }
 
-const BETWEEN: MessagePosition = MessagePosition::Prefix([0; PREFIX_LEN], 0);
+const BETWEEN_MESSAGES: MessagePosition = MessagePosition::Prefix([0; PREFIX_LEN], 0);
 
 impl<B> RequestBody<B> {
-    pub(super) fn new(body: B, call: Arc<CallCharge>) -> Self {
+    pub(super) fn new(body: B, call: Arc<CallMemoryReservation>) -> Self {
         let timer = Timer::started(call.limits.timeout);
         Self {
             body: Some(body),
             call,
-            place: BETWEEN,
+            place: BETWEEN_MESSAGES,
             timer,
         }
     }
@@ -172,7 +172,7 @@ impl<B> RequestBody<B> {
                 }
             }
             if let MessagePosition::Message(0) = self.place {
-                self.place = BETWEEN;
+                self.place = BETWEEN_MESSAGES;
                 self.timer.stop();
             }
         }

@@ -17,18 +17,18 @@ use http_body::{Body as _, Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::request_body::CallCharge;
+use super::request_body::CallMemoryReservation;
 use crate::serve::ReservedBytes;
 
 /// An answer whose parts are charged.
-struct ChargedBody {
+struct MemoryAccountedBody {
     /// Gone after a refusal, so that the handler's work is dropped.
     body: Option<Body>,
     /// Made before the client was ready for it.
     first: Option<Result<Frame<Bytes>, Status>>,
     /// Why it was broken off.
     refused: Option<Status>,
-    call: Arc<CallCharge>,
+    call: Arc<CallMemoryReservation>,
 }
 
 /// Bytes that the client has not taken yet.
@@ -44,15 +44,15 @@ impl AsRef<[u8]> for UnsentBytes {
 }
 
 /// Charges an answer to its call, and keeps the call's own charges until the answer was handed on.
-pub(super) async fn charge_response(
+pub(super) async fn reserve_response_memory(
     response: Response<Body>,
-    call: Arc<CallCharge>,
+    call: Arc<CallMemoryReservation>,
 ) -> Response<Body> {
     if response.body().is_end_stream() {
         return response;
     }
     let (parts, body) = response.into_parts();
-    let mut answer = ChargedBody {
+    let mut answer = MemoryAccountedBody {
         body: Some(body),
         first: None,
         refused: None,
@@ -70,27 +70,27 @@ pub(super) async fn charge_response(
     Response::from_parts(parts, Body::new(answer))
 }
 
-impl ChargedBody {
+impl MemoryAccountedBody {
     fn charge(&self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, Status> {
         let bytes = match frame.into_data() {
             Ok(bytes) if !bytes.is_empty() => bytes,
             Ok(empty) => return Ok(Frame::data(empty)),
             Err(trailers) => return Ok(trailers),
         };
-        let held = self.call.charge_response(bytes.len())?;
+        let held = self.call.reserve_response_memory(bytes.len())?;
         let waiting = UnsentBytes { bytes, _held: held };
         Ok(Frame::data(Bytes::from_owner(waiting)))
     }
 }
 
 /// The end of an answer that is broken off.
-pub(super) fn last_words(status: &Status) -> Result<Frame<Bytes>, Status> {
+pub(super) fn error_trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
 }
 
-impl http_body::Body for ChargedBody {
+impl http_body::Body for MemoryAccountedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -111,7 +111,7 @@ impl http_body::Body for ChargedBody {
         };
         let charged = this.charge(frame).or_else(|refused| {
             this.body = None;
-            let last = last_words(&refused);
+            let last = error_trailers(&refused);
             this.refused = Some(refused);
             last
         });

@@ -106,7 +106,7 @@ impl FromStr for WebFolder {
 impl<P> WebLocation<P> {
     /// Host and port.
     #[must_use]
-    pub const fn place(&self) -> &Address {
+    pub const fn host_and_port(&self) -> &Address {
         &self.address
     }
 
@@ -178,7 +178,7 @@ mod tests {
             ("http://[::1]:7380/a/b", "[::1]:7380", "/a/b/size"),
         ] {
             let folder: WebFolder = text.parse().unwrap();
-            assert_eq!(folder.place().to_string(), place);
+            assert_eq!(folder.host_and_port().to_string(), place);
             assert_eq!(folder.file_path("size"), path);
         }
         for text in [

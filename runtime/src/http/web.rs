@@ -82,9 +82,9 @@ impl WebClient {
     pub async fn get_with_bearer(
         &self,
         address: &WebAddress,
-        word: &str,
+        token: &str,
     ) -> Result<Response<Bytes>, WebError> {
-        self.send(Method::GET, address, Bytes::new(), Some(word))
+        self.send(Method::GET, address, Bytes::new(), Some(token))
             .await
     }
 
@@ -115,7 +115,7 @@ impl WebClient {
             source,
         };
         let trust = address.is_secure().then(|| system_web_trust(&self.host));
-        let target = web_target(&self.host, address.place(), trust);
+        let target = web_target(&self.host, address.host_and_port(), trust);
         let client = HttpClient {
             network: Arc::clone(&self.host.network),
             target: target.map_err(|error| unable(error.into()))?,
@@ -130,8 +130,8 @@ impl WebClient {
         let headers = request.headers_mut();
         let json = HeaderValue::from_static("application/json");
         headers.insert(header::ACCEPT, json);
-        if let Some(word) = bearer {
-            let mut value = HeaderValue::from_str(&format!("Bearer {word}"))
+        if let Some(token) = bearer {
+            let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
                 .map_err(|error| unable(error.into()))?;
             value.set_sensitive(true);
             headers.insert(header::AUTHORIZATION, value);

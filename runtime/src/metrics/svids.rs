@@ -25,12 +25,12 @@ pub enum SvidKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Kind {
+struct KindLabel {
     kind: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Refusal {
+struct RefusalLabels {
     kind: &'static str,
     reason: String,
 }
@@ -38,9 +38,9 @@ struct Refusal {
 /// The numbers. A clone counts into the same ones.
 #[derive(Clone, Debug)]
 pub struct SvidMetrics {
-    issued: Family<Kind, Counter>,
-    refused: Family<Refusal, Counter>,
-    seconds: Family<Kind, Histogram>,
+    issued: Family<KindLabel, Counter>,
+    refused: Family<RefusalLabels, Counter>,
+    seconds: Family<KindLabel, Histogram>,
 }
 
 impl Default for SvidMetrics {
@@ -79,13 +79,13 @@ impl SvidMetrics {
             match refused {
                 None => issued = issued.saturating_add(1),
                 Some(reason) => {
-                    let refusal = Refusal { kind, reason };
+                    let refusal = RefusalLabels { kind, reason };
                     self.refused.get_or_create(&refusal).inc();
                 }
             }
         }
         if issued > 0 {
-            let kind = Kind { kind };
+            let kind = KindLabel { kind };
             self.issued.get_or_create(&kind).inc_by(issued);
             self.seconds
                 .get_or_create(&kind)

@@ -22,8 +22,8 @@ sockopt_impl!(
 );
 
 /// How often the system is asked, and for how long. The last packets are acknowledged within one round trip.
-const PAUSE: Duration = Duration::from_millis(2);
-const TRIES: u32 = 2_500;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POLLS_MAX: u32 = 2_500;
 
 /// Tells of one connection what has arrived, also when the connection itself is wrapped up in TLS.
 #[derive(Debug, Default)]
@@ -46,12 +46,12 @@ impl DeliveryTracker {
         let Some(socket) = &self.0 else {
             return Ok(());
         };
-        for _ in 0..TRIES {
+        for _ in 0..POLLS_MAX {
             // In this order: a reset empties the queue.
             let waiting = getsockopt(socket, TcpInfo)?.tcpi_unacked;
             match getsockopt(socket, sockopt::SocketError)? {
                 0 if waiting == 0 => return Ok(()),
-                0 => tokio::time::sleep(PAUSE).await,
+                0 => tokio::time::sleep(POLL_INTERVAL).await,
                 error => return Err(io::Error::from_raw_os_error(error)),
             }
         }

@@ -20,9 +20,9 @@ use crate::network::{ConnectionPeer, rate_limit_address};
 
 /// How long a TLS handshake is let alone, however many others wait: two round trips to the other side
 /// of the world.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(2);
+const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 /// How often a longer one is looked at.
-const HANDSHAKE_CHECK: Duration = Duration::from_millis(500);
+const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// User ids in one range. Containers and user namespaces get ids in ranges of this size, so one user may have a
 /// whole range.
@@ -224,7 +224,7 @@ impl QuotaLedger {
     }
 }
 
-const ONE: Quota = Quota {
+const ONE_CONNECTION: Quota = Quota {
     connections: 1,
     bytes: 0,
 };
@@ -260,7 +260,7 @@ impl ConnectionAdmission {
         let id = ledger.next_connection;
         ledger.next_connection = id.wrapping_add(1);
         let parties = standing.parties(id);
-        if let Some(full) = ledger.add(&parties, ONE, &self.0.limits) {
+        if let Some(full) = ledger.add(&parties, ONE_CONNECTION, &self.0.limits) {
             self.0.metrics.count_refused_connection(full.name());
             return None;
         }
@@ -287,9 +287,9 @@ impl ConnectionSlot {
     /// Returns when a handshake has lasted long while others wait for places, so that slow ones keep
     /// nobody out.
     pub(super) async fn wait_until_crowded_out(&self) {
-        tokio::time::sleep(HANDSHAKE_PATIENCE).await;
+        tokio::time::sleep(HANDSHAKE_GRACE).await;
         while !self.is_crowded() {
-            tokio::time::sleep(HANDSHAKE_CHECK).await;
+            tokio::time::sleep(HANDSHAKE_CHECK_INTERVAL).await;
         }
         self.admission
             .0
@@ -321,8 +321,8 @@ impl ConnectionSlot {
         };
         let next = self.peer_identity.parties(self.id);
         let mut ledger = self.admission.ledger();
-        ledger.subtract(&std::mem::take(&mut self.parties), ONE);
-        if let Some(full) = ledger.add(&next, ONE, &self.admission.0.limits) {
+        ledger.subtract(&std::mem::take(&mut self.parties), ONE_CONNECTION);
+        if let Some(full) = ledger.add(&next, ONE_CONNECTION, &self.admission.0.limits) {
             self.admission
                 .0
                 .metrics
@@ -358,7 +358,9 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.admission.ledger().subtract(&self.parties, ONE);
+        self.admission
+            .ledger()
+            .subtract(&self.parties, ONE_CONNECTION);
         self.admission.0.metrics.open.dec();
     }
 }

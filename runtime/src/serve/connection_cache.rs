@@ -21,8 +21,8 @@ impl ConnectionCache {
     }
 
     /// Takes a note in place of the last one.
-    pub fn set<T: Send + Sync + 'static>(&self, note: Arc<T>) {
-        *self.lock() = Some(note);
+    pub fn set<T: Send + Sync + 'static>(&self, value: Arc<T>) {
+        *self.lock() = Some(value);
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<CachedValue>> {

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 
 /// Which bound was reached.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Refusal {
+struct RefusalLabels {
     reason: &'static str,
 }
 
@@ -28,8 +28,8 @@ pub struct ListenerMetrics {
     pub idle_closed: Counter,
     /// Failures to accept, such as too many open files.
     pub accept_errors: Counter,
-    connections_refused: Family<Refusal, Counter>,
-    requests_refused: Family<Refusal, Counter>,
+    connections_refused: Family<RefusalLabels, Counter>,
+    requests_refused: Family<RefusalLabels, Counter>,
 }
 
 impl ListenerMetrics {
@@ -58,7 +58,7 @@ impl ListenerMetrics {
     #[must_use]
     pub fn connections_refused(&self, reason: &'static str) -> u64 {
         self.connections_refused
-            .get_or_create(&Refusal { reason })
+            .get_or_create(&RefusalLabels { reason })
             .get()
     }
 
@@ -67,19 +67,19 @@ impl ListenerMetrics {
     #[must_use]
     pub fn requests_refused(&self, reason: &'static str) -> u64 {
         self.requests_refused
-            .get_or_create(&Refusal { reason })
+            .get_or_create(&RefusalLabels { reason })
             .get()
     }
 
     pub(crate) fn count_refused_connection(&self, reason: &'static str) {
         self.connections_refused
-            .get_or_create(&Refusal { reason })
+            .get_or_create(&RefusalLabels { reason })
             .inc();
     }
 
     pub(crate) fn count_refused_request(&self, reason: &'static str) {
         self.requests_refused
-            .get_or_create(&Refusal { reason })
+            .get_or_create(&RefusalLabels { reason })
             .inc();
     }
 }

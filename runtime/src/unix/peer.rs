@@ -114,12 +114,12 @@ pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
     let liveness: Arc<dyn ProcessLiveness> = match getsockopt(&socket.as_fd(), sockopt::PeerPidfd) {
         Ok(pidfd) => Arc::new(Pidfd(pidfd)),
         // Some kernels refuse a pidfd for a peer that is reaped already.
-        Err(Errno::ESRCH | Errno::EINVAL | Errno::ENODATA) => Arc::new(Gone),
+        Err(Errno::ESRCH | Errno::EINVAL | Errno::ENODATA) => Arc::new(ExitedProcess),
         // Older than Linux 6.5.
         Err(Errno::ENOPROTOOPT | Errno::EOPNOTSUPP) => match pid.map(ProcEntry::open) {
             Some(Ok(entry)) => Arc::new(entry),
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => Arc::new(Gone),
+            _ => Arc::new(ExitedProcess),
         },
         Err(error) => return Err(error.into()),
     };
@@ -145,9 +145,9 @@ impl ProcessLiveness for Pidfd {
 
 /// The peer was gone before we could take hold of it.
 #[derive(Debug)]
-struct Gone;
+struct ExitedProcess;
 
-impl ProcessLiveness for Gone {
+impl ProcessLiveness for ExitedProcess {
     fn is_alive(&self) -> bool {
         false
     }

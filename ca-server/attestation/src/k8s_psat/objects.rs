@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Where tokens are reviewed.
 pub(crate) const TOKEN_REVIEWS_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 /// How the user of a service account begins.
-const ACCOUNT: &str = "system:serviceaccount:";
+const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -141,7 +141,10 @@ pub struct Node {
 impl TokenUser {
     /// Namespace and name of the service account, if this is one.
     pub(crate) fn account(&self) -> Option<(&str, &str)> {
-        let (namespace, name) = self.username.strip_prefix(ACCOUNT)?.split_once(':')?;
+        let (namespace, name) = self
+            .username
+            .strip_prefix(SERVICE_ACCOUNT_PREFIX)?
+            .split_once(':')?;
         Some((valid_path_name(namespace)?, valid_path_name(name)?))
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{AT_ONCE, AT_ONCE_FROM};
+use super::{CONCURRENT_REVIEWS_MAX, REVIEWS_PER_ADDRESS_MAX};
 
 /// The places for reviews at one API.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(super) struct ReviewSlot {
 impl Default for ReviewSlots {
     fn default() -> Self {
         Self {
-            all: Arc::new(Semaphore::new(AT_ONCE)),
+            all: Arc::new(Semaphore::new(CONCURRENT_REVIEWS_MAX)),
             from: Mutex::default(),
         }
     }
@@ -37,8 +37,8 @@ impl Default for ReviewSlots {
 
 impl ReviewSlots {
     /// Waits for a place for somebody at this address.
-    pub(super) async fn acquire(&self, neighbourhood: &str) -> ReviewSlot {
-        let from = self.places_from(neighbourhood);
+    pub(super) async fn acquire(&self, source_address: &str) -> ReviewSlot {
+        let from = self.places_from(source_address);
         // Never closed.
         let from = from.acquire_owned().await.ok();
         let of_all = Arc::clone(&self.all).acquire_owned().await.ok();
@@ -48,11 +48,11 @@ impl ReviewSlots {
         }
     }
 
-    fn places_from(&self, neighbourhood: &str) -> Arc<Semaphore> {
+    fn places_from(&self, source_address: &str) -> Arc<Semaphore> {
         let mut from = self.from.lock().unwrap_or_else(PoisonError::into_inner);
         from.retain(|_, places| Arc::strong_count(places) > 1);
-        let places = from.entry(neighbourhood.to_owned());
-        let places = places.or_insert_with(|| Arc::new(Semaphore::new(AT_ONCE_FROM)));
+        let places = from.entry(source_address.to_owned());
+        let places = places.or_insert_with(|| Arc::new(Semaphore::new(REVIEWS_PER_ADDRESS_MAX)));
         Arc::clone(places)
     }
 }
@@ -67,8 +67,10 @@ mod tests {
     fn an_address_takes_half_of_the_places_and_others_find_the_rest() {
         let places = ReviewSlots::default();
         let take = |from: &str| places.acquire(from).now_or_never();
-        let taken: Vec<_> = (0..AT_ONCE).map_while(|_| take("a")).collect();
-        assert_eq!(taken.len(), AT_ONCE_FROM);
+        let taken: Vec<_> = (0..CONCURRENT_REVIEWS_MAX)
+            .map_while(|_| take("a"))
+            .collect();
+        assert_eq!(taken.len(), REVIEWS_PER_ADDRESS_MAX);
         assert!(take("b").is_some());
         drop(taken);
         assert!(take("a").is_some());

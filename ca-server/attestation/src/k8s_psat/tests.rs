@@ -311,7 +311,9 @@ async fn an_api_that_does_not_answer_delays_its_own_nodes_only() {
     bed.change(|world| world.answers = Answer::Never);
     let since = tokio::time::Instant::now();
     let token = good_token();
-    let many = futures_util::future::join_all((0..2 * AT_ONCE).map(|_| bed.attest("prod", &token)));
+    let many = futures_util::future::join_all(
+        (0..2 * CONCURRENT_REVIEWS_MAX).map(|_| bed.attest("prod", &token)),
+    );
     let quick = async {
         other.attest("prod", &token).await.unwrap();
         since.elapsed()

@@ -40,21 +40,23 @@ impl ClusterSettings {
         let is_ours = |one| self.audiences.contains(one);
         if !review.authenticated || !review.audiences.iter().any(is_ours) {
             let audiences = self.audiences.join(", ");
-            return Err(self.refusal(&format!("the token is not known to be for {audiences}")));
+            return Err(
+                self.refusal_error(&format!("the token is not known to be for {audiences}"))
+            );
         }
         let account = review.user.account();
         let (namespace, account) =
-            account.ok_or_else(|| self.refusal("the token is of no service account"))?;
+            account.ok_or_else(|| self.refusal_error("the token is of no service account"))?;
         let full_name = format!("{namespace}:{account}");
         if !self.service_accounts.contains(&full_name) {
-            return Err(self.refusal(&format!(
+            return Err(self.refusal_error(&format!(
                 "the service account {full_name} is not allowed: name it in the cluster's service_accounts on the \
                  server, or run the agent under one that is"
             )));
         }
         let pod = review.user.pod();
         let (pod_name, pod_uid) = pod.ok_or_else(|| {
-            self.refusal(
+            self.refusal_error(
                 "the token is for no pod: mount a projected one, as docs/node-attestation.md shows",
             )
         })?;
@@ -69,7 +71,7 @@ impl ClusterSettings {
     /// The node that a pod runs on.
     pub(super) fn node_name<'a>(&self, pod: &'a Pod) -> Result<&'a str, AttestationError> {
         valid_path_name(&pod.spec.node_name)
-            .ok_or_else(|| self.refusal("the pod is on no node yet"))
+            .ok_or_else(|| self.refusal_error("the pod is on no node yet"))
     }
 
     /// What the answers show.
@@ -87,7 +89,7 @@ impl ClusterSettings {
         // Another pod may have got the name meanwhile.
         if pod.metadata.uid != agent.pod_uid {
             return Err(
-                self.refusal("the pod was deleted: the agent in its place has its own token")
+                self.refusal_error("the pod was deleted: the agent in its place has its own token")
             );
         }
         let facts = [
@@ -124,7 +126,7 @@ impl ClusterSettings {
         Ok(Verified::repeatable(METHOD, agent_id, selectors, token))
     }
 
-    pub(super) fn refusal(&self, problem: &str) -> AttestationError {
+    pub(super) fn refusal_error(&self, problem: &str) -> AttestationError {
         AttestationError::Refused(format!("cluster {:?}: {problem}", self.name))
     }
 }

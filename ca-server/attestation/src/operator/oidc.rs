@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::id_token::{ExpectedToken, IdToken, IdTokenError};
-use mintmark_identity::operator::{FRESH_SIGN_IN, OPERATOR_SELECTORS_MAX, REMEMBERED_SELECTOR};
+use mintmark_identity::operator::{
+    FRESH_SIGN_IN_AGE_MAX, OPERATOR_SELECTORS_MAX, SILENT_SIGN_IN_SELECTOR,
+};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_proto::mintmark::state::v1 as settings;
 use sha2::{Digest as _, Sha256};
@@ -22,7 +24,7 @@ use super::{SignInError, selector};
 /// when they are made.
 const RENEWAL_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// Claims with what people call somebody; the first that there is counts.
-const NAMES: [&str; 3] = ["name", "preferred_username", "email"];
+const DISPLAY_NAME_CLAIMS: [&str; 3] = ["name", "preferred_username", "email"];
 /// Bytes of a name that are kept.
 const NAME_MAX: usize = 200;
 
@@ -40,7 +42,7 @@ pub async fn verify(
         issuer: &settings.issuer,
         client_id: &settings.client_id,
     };
-    let known = provider.known(&settings.issuer).await?;
+    let known = provider.cached_metadata(&settings.issuer).await?;
     match IdToken::verify(token, &known.keys, expected, now) {
         // A provider that was set up again may give its new key the name of the old one.
         Err(IdTokenError::UnknownKey { .. } | IdTokenError::Signature) => {
@@ -91,8 +93,8 @@ pub fn token_selectors(
     let mut own = Vec::from_iter(subject_selector(&settings.issuer, &token.subject));
     own.extend(selector("flow", &["browser"]));
     let authenticated_at = token.authenticated_at();
-    if authenticated_at.is_some_and(|at| token.issued_at.since(at) > FRESH_SIGN_IN) {
-        let (kind, value) = REMEMBERED_SELECTOR;
+    if authenticated_at.is_some_and(|at| token.issued_at.since(at) > FRESH_SIGN_IN_AGE_MAX) {
+        let (kind, value) = SILENT_SIGN_IN_SELECTOR;
         own.extend(selector(kind, &[value]));
     }
     let factors = [
@@ -121,7 +123,9 @@ pub fn token_selectors(
 /// What people call who signed in.
 #[must_use]
 pub fn display_name(token: &IdToken) -> Option<String> {
-    let mut names = NAMES.iter().filter_map(|claim| token.claim_text(claim));
+    let mut names = DISPLAY_NAME_CLAIMS
+        .iter()
+        .filter_map(|claim| token.claim_text(claim));
     let name = names.find(|name| !name.trim().is_empty())?;
     let text = name.chars().filter(|c| !c.is_control());
     let mut short = String::new();

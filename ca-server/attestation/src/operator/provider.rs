@@ -26,17 +26,17 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of each.
 const ANSWER_MAX: usize = 256 * 1024;
 /// How long an answer is used before the provider is asked again.
-const KNOWN_FOR: Duration = Duration::from_secs(3600);
+const METADATA_TTL: Duration = Duration::from_secs(3600);
 /// How long an answer is used while the provider cannot be asked: it may have withdrawn a key since.
-const KNOWN_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
+const STALE_METADATA_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Between two questions that tokens with unknown keys cause.
 const REFRESH_PAUSE: Duration = Duration::from_secs(60);
 /// Between two questions while the provider does not answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// With this scope, a provider agrees to be asked again without the person.
-const OFFLINE: &str = "offline_access";
+const OFFLINE_ACCESS_SCOPE: &str = "offline_access";
 /// Where a provider describes itself (OpenID Connect Discovery section 4).
-const DISCOVERY: &str = "/.well-known/openid-configuration";
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 
 /// Why the provider's metadata is not available.
 #[derive(Debug, Clone, Error)]
@@ -88,13 +88,16 @@ impl ProviderMetadata {
     /// What to ask it for, unless an operator says: who somebody is, to be asked again, and groups. Some providers refuse
     /// scopes that they do not name. Dex and Okta tell the groups only if they are asked for them.
     #[must_use]
-    pub fn usual_scopes(&self) -> Vec<String> {
+    pub fn default_scopes(&self) -> Vec<String> {
         let names = |scope| {
             let scopes = self.scopes.as_ref();
             scopes.map(|scopes| scopes.iter().any(|one| one == scope))
         };
         let optional = [
-            (OFFLINE, names(OFFLINE).unwrap_or(true)),
+            (
+                OFFLINE_ACCESS_SCOPE,
+                names(OFFLINE_ACCESS_SCOPE).unwrap_or(true),
+            ),
             ("groups", names("groups").unwrap_or(false)),
         ];
         let optional = optional.into_iter().filter(|(_, is_asked)| *is_asked);
@@ -155,13 +158,16 @@ impl OidcProvider {
     ///
     /// # Errors
     /// When it cannot be asked, and has not answered within the last day.
-    pub async fn known(&self, issuer: &str) -> Result<Arc<ProviderMetadata>, ProviderError> {
+    pub async fn cached_metadata(
+        &self,
+        issuer: &str,
+    ) -> Result<Arc<ProviderMetadata>, ProviderError> {
         let known = self.kept(issuer);
         match known {
-            Some(known) if known.asked_at.elapsed() < KNOWN_FOR => Ok(known),
-            Some(known) => match self.ask(issuer, KNOWN_FOR).await {
+            Some(known) if known.asked_at.elapsed() < METADATA_TTL => Ok(known),
+            Some(known) => match self.ask(issuer, METADATA_TTL).await {
                 // A short outage must not stop everybody whose key is known.
-                Err(_) if known.asked_at.elapsed() < KNOWN_FOR_MAX => Ok(known),
+                Err(_) if known.asked_at.elapsed() < STALE_METADATA_AGE_MAX => Ok(known),
                 asked => asked,
             },
             None => self.ask(issuer, Duration::ZERO).await,
@@ -229,7 +235,7 @@ impl OidcProvider {
             issuer: issuer.to_owned(),
             why,
         };
-        let place = format!("{}{DISCOVERY}", issuer.trim_end_matches('/'));
+        let place = format!("{}{DISCOVERY_PATH}", issuer.trim_end_matches('/'));
         let place: WebAddress = place
             .parse()
             .map_err(|error| nonsense(format!("its own address {error}")))?;
@@ -278,7 +284,7 @@ impl OidcProvider {
     ) -> Result<Bytes, ProviderError> {
         let mut web = self.web.clone();
         // An admin chose the issuer's host. The issuer chose any other, and its name may resolve to a private address.
-        let is_elsewhere = address.place().host() != home.place().host();
+        let is_elsewhere = address.host_and_port().host() != home.host_and_port().host();
         if self.provider_use == ProviderUse::ProgramTokens && is_elsewhere {
             web.host.network = Arc::new(PublicNetwork(Arc::clone(&self.web.host.network)));
         }
@@ -295,9 +301,9 @@ impl OidcProvider {
 /// Whether an issuer at `issuer` can have its keys there. It must not lead a server to what only the server reaches, and
 /// addresses of that are mostly numbers. This judges only the text; what a name resolves to is checked when connecting.
 fn may_have_keys_at(issuer: &WebAddress, keys: &WebAddress) -> bool {
-    let (own, other) = (issuer.place().host(), keys.place().host());
+    let (own, other) = (issuer.host_and_port().host(), keys.host_and_port().host());
     let is_number = other.parse::<std::net::IpAddr>().is_ok();
-    own == other || !is_number && !keys.place().is_loopback() && other.contains('.')
+    own == other || !is_number && !keys.host_and_port().is_loopback() && other.contains('.')
 }
 
 #[cfg(test)]
@@ -330,28 +336,28 @@ mod tests {
         assert_eq!(fake.behaviour().keys_asked, 0);
 
         // Its own host is private too, but an admin chose it.
-        provider.known(&fake.issuer).await.unwrap();
+        provider.cached_metadata(&fake.issuer).await.unwrap();
         assert_eq!(fake.behaviour().keys_asked, 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn keys_of_an_issuer_that_is_down_count_for_a_day_and_no_longer() {
         let (fake, provider) = issuer_and_provider().await;
-        let first = provider.known(&fake.issuer).await.unwrap();
+        let first = provider.cached_metadata(&fake.issuer).await.unwrap();
         fake.behaviour().is_down = true;
         tokio::time::advance(Duration::from_secs(23 * 3600)).await;
-        let kept = provider.known(&fake.issuer).await.unwrap();
+        let kept = provider.cached_metadata(&fake.issuer).await.unwrap();
         assert!(Arc::ptr_eq(&first, &kept));
 
         tokio::time::advance(Duration::from_secs(3600)).await;
-        let refused = provider.known(&fake.issuer).await.unwrap_err();
+        let refused = provider.cached_metadata(&fake.issuer).await.unwrap_err();
         assert!(matches!(refused, ProviderError::Unreachable { .. }));
 
         // It is asked again after the short pause, and no sooner.
         fake.behaviour().is_down = false;
-        provider.known(&fake.issuer).await.unwrap_err();
+        provider.cached_metadata(&fake.issuer).await.unwrap_err();
         tokio::time::advance(RETRY_PAUSE).await;
-        provider.known(&fake.issuer).await.unwrap();
+        provider.cached_metadata(&fake.issuer).await.unwrap();
         assert_eq!(fake.behaviour().keys_asked, 2);
     }
 

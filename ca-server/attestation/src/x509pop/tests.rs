@@ -235,7 +235,7 @@ async fn an_authority_that_is_taken_out_of_the_file_vouches_for_nobody_from_then
     let refused = attest(&attestor, &leaf, &key).await;
     assert!(matches!(refused, Err(AttestationError::Refused(_))));
     assert!(
-        attestor.renewal_by_key_max().is_zero(),
+        attestor.max_time_without_reattestation().is_zero(),
         "nor does its key help"
     );
 }

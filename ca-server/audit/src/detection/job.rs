@@ -37,7 +37,7 @@ use crate::tail::{
 /// How often the rules look at what is new.
 pub const DETECTION_PERIOD: Duration = Duration::from_secs(5);
 /// Leaves without a finding after which it is recorded how far the rules have come.
-const NOTED_AFTER: u64 = 10_000;
+const PROGRESS_INTERVAL_LEAVES: u64 = 10_000;
 /// How far back a new leader looks for what rules may still count.
 const LOOK_BACK_MAX: u64 = 100_000;
 
@@ -93,7 +93,7 @@ pub struct DetectionJob {
 }
 
 /// What the rules have seen since this server leads.
-struct WatchedLog {
+struct DetectionState {
     detector: Detector,
     next: u64,
 }
@@ -116,7 +116,7 @@ impl DetectionJob {
     }
 
     /// Looks at everything that is new.
-    async fn look(&self, watched: &mut Option<WatchedLog>) -> Result<(), DetectionError> {
+    async fn look(&self, watched: &mut Option<DetectionState>) -> Result<(), DetectionError> {
         let recorded = self.consensus.read(State::detection_next_leaf);
         if watched.is_none() {
             *watched = Some(self.catch_up(recorded).await?);
@@ -131,7 +131,7 @@ impl DetectionJob {
                     break;
                 }
             }
-            if !found.is_empty() || log.next.saturating_sub(recorded) >= NOTED_AFTER {
+            if !found.is_empty() || log.next.saturating_sub(recorded) >= PROGRESS_INTERVAL_LEAVES {
                 self.record(log.next, found).await?;
                 recorded = log.next;
             }
@@ -140,9 +140,9 @@ impl DetectionJob {
     }
 
     /// Shows the rules what they may still count, without asking what they find in it: that is recorded already.
-    async fn catch_up(&self, recorded: u64) -> Result<WatchedLog, DetectionError> {
+    async fn catch_up(&self, recorded: u64) -> Result<DetectionState, DetectionError> {
         let mut detector = Detector::new(self.rules.clone());
-        let memory = detector.memory();
+        let memory = detector.longest_lookback();
         let oldest = recorded.saturating_sub(LOOK_BACK_MAX);
         let mut start = recorded;
         // The step doubles, so that little is read twice.
@@ -161,7 +161,7 @@ impl DetectionJob {
                 start = start.saturating_add(1);
             }
         }
-        Ok(WatchedLog {
+        Ok(DetectionState {
             detector,
             next: recorded,
         })
@@ -181,7 +181,7 @@ impl DetectionJob {
 
     /// Acts on findings first: if this server fails in between, the next one does it again.
     async fn record(&self, next_leaf: u64, found: Vec<Finding>) -> Result<(), DetectionError> {
-        for finding in found.iter().filter(|one| one.withholds_access) {
+        for finding in found.iter().filter(|one| one.locks_out_operator) {
             self.withhold(finding).await?;
         }
         let findings = found
@@ -236,7 +236,7 @@ impl DetectionJob {
     }
 }
 
-impl WatchedLog {
+impl DetectionState {
     fn observe(&mut self, leaf: &[u8]) -> Result<Vec<Finding>, DocumentError> {
         let event = as_event(self.next, leaf)?;
         self.next = self.next.saturating_add(1);

@@ -62,7 +62,7 @@ pub struct DetectionRule {
     /// How many leaves it takes; `None`: one.
     pub threshold: Option<Threshold>,
     /// Whether it asks to keep the operator out for an hour.
-    pub withholds_access: bool,
+    pub locks_out_operator: bool,
 }
 
 /// So many leaves about one party within a time.
@@ -284,7 +284,7 @@ impl RuleDocument {
             events,
             party,
             threshold,
-            withholds_access: self.response == Some(Response::WithholdAccess),
+            locks_out_operator: self.response == Some(Response::WithholdAccess),
         })
     }
 }

@@ -63,7 +63,7 @@ fn every_rule_file_of_the_folder_is_built_in() {
     assert_eq!(names, built_in);
     let rules = builtin_rules().unwrap();
     assert!(
-        rules.iter().all(|rule| !rule.withholds_access),
+        rules.iter().all(|rule| !rule.locks_out_operator),
         "only sites ask for that"
     );
 }
@@ -99,7 +99,7 @@ fn events_count_for_each_party_and_only_within_the_time() {
         (only.rule.as_str(), only.party.as_str(), only.leaf),
         ("often", "a", 60)
     );
-    assert!(only.withholds_access);
+    assert!(only.locks_out_operator);
     assert_eq!(found(rules(), &at(&[0, 30, 61])), []);
     let of_two = [
         denied(0, "a"),

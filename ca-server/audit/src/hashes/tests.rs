@@ -53,9 +53,9 @@ async fn proofs_of_recorded_trees_verify() {
 async fn a_start_reads_no_leaf_whose_hash_is_recorded() {
     let (disk, log) = (SimDisk::new(1), FakeLog::new(1_000));
     for more in [1_000, 3] {
-        log.take_read();
+        log.take_read_count();
         keeper(&log, &open(&disk)).catch_up().await.unwrap();
-        assert_eq!(log.take_read(), more);
+        assert_eq!(log.take_read_count(), more);
         log.append(3);
     }
 }

@@ -26,7 +26,7 @@ const POSTINGS: IndexedTable = IndexedTable::new("postings");
 const SUMMARIES: IndexedTable = IndexedTable::new("summaries");
 const META: NamedTable = NamedTable::new("meta");
 /// Segments of how many leaves, and the hash of the last leaf on the shelf.
-const SHAPE: &str = "shape";
+const LAST_INDEXED_LEAF_KEY: &str = "shape";
 
 /// The file is closed after a failed write, and not open again yet.
 const CLOSED: StoreError = StoreError::Closed { file: SEARCH_FILE };
@@ -90,7 +90,7 @@ impl IndexFile {
             summaries.push(summary.ok_or_else(|| damaged(format!("summaries/{number}")))?);
             Ok(true)
         })?;
-        let mark = match reading.get_named(META, SHAPE)? {
+        let mark = match reading.get_named(META, LAST_INDEXED_LEAF_KEY)? {
             Some(bytes) => {
                 Some(LastIndexedLeaf::decode(&bytes).ok_or_else(|| damaged("meta/shape".into()))?)
             }
@@ -171,7 +171,7 @@ impl IndexFile {
                 .map(|(bucket, row)| (key(*bucket, number), row.as_slice()));
             writing.put_all(POSTINGS, rows)?;
             writing.put(SUMMARIES, number, &summary)?;
-            writing.put_named(META, SHAPE, &last_indexed_leaf.encode())
+            writing.put_named(META, LAST_INDEXED_LEAF_KEY, &last_indexed_leaf.encode())
         })
     }
 

@@ -10,11 +10,11 @@ use mintmark_state::DECISION_DENIED;
 use sha2::{Digest as _, Sha256};
 
 /// Buckets of what is said in nearly every leaf: actions, and actors that are not identities.
-const WORD_BUCKETS: u16 = 64;
+const COMMON_TERM_BUCKETS: u16 = 64;
 /// Buckets of what is said in few: identities, entries, serial numbers.
 const NAME_BUCKETS: u16 = 1024;
 /// Number of term buckets.
-pub const TERM_BUCKETS: u16 = WORD_BUCKETS + NAME_BUCKETS;
+pub const TERM_BUCKETS: u16 = COMMON_TERM_BUCKETS + NAME_BUCKETS;
 
 /// A text of a leaf, hashed. Terms of one bucket are stored together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,22 +29,22 @@ impl SearchTerm {
     /// An action, or that something was denied.
     #[must_use]
     pub fn from_action(text: &str) -> Self {
-        Self::hashed(b'w', text.as_bytes(), 0, WORD_BUCKETS)
+        Self::hashed(b'w', text.as_bytes(), 0, COMMON_TERM_BUCKETS)
     }
 
     /// Who or what a leaf is about: a SPIFFE ID, the ID of an entry, an actor.
     #[must_use]
     pub fn from_subject(text: &str) -> Self {
-        if text.len() < SHORTEST_NAME {
+        if text.len() < NAME_LENGTH_MIN {
             return Self::from_action(text);
         }
-        Self::hashed(b'n', text.as_bytes(), WORD_BUCKETS, NAME_BUCKETS)
+        Self::hashed(b'n', text.as_bytes(), COMMON_TERM_BUCKETS, NAME_BUCKETS)
     }
 
     /// A serial number without leading zeros.
     #[must_use]
     pub fn from_serial(bytes: &[u8]) -> Self {
-        Self::hashed(b's', bytes, WORD_BUCKETS, NAME_BUCKETS)
+        Self::hashed(b's', bytes, COMMON_TERM_BUCKETS, NAME_BUCKETS)
     }
 
     fn hashed(kind: u8, text: &[u8], first: u16, buckets: u16) -> Self {
@@ -61,7 +61,7 @@ impl SearchTerm {
 }
 
 /// `local`, `nobody` and `server/3` act all the time. No SPIFFE ID and no entry's ID is shorter.
-const SHORTEST_NAME: usize = 12;
+const NAME_LENGTH_MIN: usize = 12;
 
 /// A serial number as it is compared: without leading zeros.
 #[must_use]

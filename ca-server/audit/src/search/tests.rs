@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use mintmark_consensus::store::erased::{LOST_LEAF_ACTION, lost_leaf};
+use mintmark_consensus::store::erased::{LOST_LEAF_ACTION, lost_leaf_placeholder};
 use mintmark_identity::entropy::{Entropy, SeededEntropy, draw_u64};
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, SearchRequest};
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk};
@@ -141,9 +141,9 @@ async fn the_index_finds_what_a_reader_of_all_leaves_finds() {
 async fn a_start_reads_only_what_is_in_no_full_segment() {
     let (disk, log) = (SimDisk::new(1), FakeLog::new(1_001));
     for (start, leaves) in [("the first", 1_001), ("the next", 2)] {
-        log.take_read();
+        log.take_read_count();
         open(&disk, &log, WIDTH).await.1.catch_up().await.unwrap();
-        assert_eq!(log.take_read(), leaves, "{start}");
+        assert_eq!(log.take_read_count(), leaves, "{start}");
     }
 }
 
@@ -155,7 +155,7 @@ async fn leaves_that_say_something_else_are_found_by_it() {
     // One in a full segment, and two in the one that grows.
     let changed = [3, 17, 18];
     for leaf in changed {
-        let left = Bytes::from(lost_leaf(leaf, 0, [1; 32]));
+        let left = Bytes::from(lost_leaf_placeholder(leaf, 0, [1; 32]));
         log.replace(vec![(leaf, left)]).await.unwrap();
     }
     index.reindex(3..19).await.unwrap();

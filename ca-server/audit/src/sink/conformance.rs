@@ -41,7 +41,7 @@ enum ReceiverFault {
     CutOff,
 }
 
-const TROUBLES: [ReceiverFault; 5] = [
+const RECEIVER_FAULTS: [ReceiverFault; 5] = [
     ReceiverFault::Down,
     ReceiverFault::Slow,
     ReceiverFault::Garbage,
@@ -186,7 +186,7 @@ async fn end(tasks: Tasks) {
 
 #[tokio::test(start_paused = true)]
 async fn an_hour_of_trouble_loses_nothing_and_holds_up_no_other_sink() {
-    for trouble in TROUBLES {
+    for trouble in RECEIVER_FAULTS {
         let site = SinkTestSite::new(1);
         let log = FakeLog::new(LEAVES);
         let running = ReceiverKind::ALL.map(|kind| start(&site, &log, kind));

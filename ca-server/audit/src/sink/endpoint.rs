@@ -33,7 +33,7 @@ const ANSWER_MAX: usize = 64 * 1024;
 /// The longest pause that a receiver is given.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Characters of it that are repeated.
-const SAID_MAX: usize = 200;
+const RESPONSE_EXCERPT_MAX: usize = 200;
 /// Where systemd puts the credentials of services.
 pub const SYSTEMD_CREDENTIALS_DIRECTORY: &str = "/run/credentials";
 
@@ -75,7 +75,7 @@ impl WebEndpoint {
             return Ok(answer);
         }
         let said = String::from_utf8_lossy(answer.body());
-        let said: String = said.chars().take(SAID_MAX).collect();
+        let said: String = said.chars().take(RESPONSE_EXCERPT_MAX).collect();
         let how = if is_page { " with a web page" } else { "" };
         let said = format!("it answers {status}{how}: {said:?}");
         let error = match pause(answer.headers(), host.clock.now()) {
@@ -111,7 +111,7 @@ impl WebEndpoint {
         };
         let client = HttpClient {
             network: Arc::clone(&host.network),
-            target: DialTarget::tcp(self.address.place().clone(), tls),
+            target: DialTarget::tcp(self.address.host_and_port().clone(), tls),
             timeout: TIMEOUT,
             response_bytes_max: ANSWER_MAX,
         };

@@ -140,7 +140,7 @@ impl AuditSink for FileSink {
 
 /// Whether the log called `now` is what the one called `before` became by a restore: it is of a later epoch, or of the same
 /// one with another key, if the cluster was restored twice from the same backup. No restore begins the first epoch.
-pub(super) fn is_continued_as(before: &str, now: &str) -> bool {
+pub(super) fn is_restored_as(before: &str, now: &str) -> bool {
     let parts = |origin: &str| -> Option<(String, u64)> {
         let (log, epoch) = origin.rsplit_once('/')?;
         let epoch = epoch.split('-').next()?.parse().ok()?;
@@ -169,7 +169,7 @@ impl SinkFiles {
     fn resume(&self, origin: &str) -> Result<SinkPosition, SinkError> {
         let mut cursor = self.cursor()?;
         if let Some(other) = cursor.take_if(|cursor| cursor.log != origin) {
-            if !is_continued_as(&other.log, origin) {
+            if !is_restored_as(&other.log, origin) {
                 let (found, origin) = (other.log, origin.to_owned());
                 return Err(SinkError::OtherLog { found, origin });
             }
@@ -198,7 +198,7 @@ impl SinkFiles {
         Ok(SinkPosition {
             next,
             last,
-            is_earlier: false,
+            is_from_earlier_log: false,
         })
     }
 

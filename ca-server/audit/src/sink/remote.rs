@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
-use super::file::is_continued_as;
+use super::file::is_restored_as;
 use super::view::{SinkRecord, SinkView};
 use super::{
     AuditSink, LastLeaf, RETRY_PERIOD, SinkError, SinkLeaf, SinkPosition, failed, present,
@@ -34,15 +34,15 @@ const FOLDER: &str = "audit-sinks";
 const CURSOR_VERSION: u32 = 1;
 /// How often a leaf has to be refused before it is given up: at once, again soon after, and then every
 /// [`RETRY_PERIOD`] for an hour.
-const REFUSALS_MAX: u32 = 32;
+const REJECTIONS_PER_LEAF_MAX: u32 = 32;
 /// Last attempts, in a row, before a leaf is replaced by its placeholder, and then for the placeholder. A balancer may have
 /// led every earlier one to the same bad back-end.
 const LAST_ATTEMPTS: usize = 8;
 /// Most refused leaves that wait. Beyond that, others are sent only in exchange for the oldest.
-const REFUSED_MAX: usize = 256;
+const REJECTED_LEAVES_MAX: usize = 256;
 /// Refusals in a row after which a receiver that takes nothing is left alone for a while. It takes nine to find one leaf
 /// in a batch.
-const FRUITLESS_MAX: usize = 16;
+const CONSECUTIVE_REJECTIONS_MAX: usize = 16;
 
 /// Why a receiver did not take records.
 #[derive(Debug)]
@@ -230,7 +230,7 @@ impl RemoteSink {
             refusals = usize::saturating_add(refusals, 1);
             // A receiver that also refuses what it took before is broken, and the leaves are not to blame.
             takes_others = takes_others || self.takes_sample().await?;
-            if !takes_others && refusals >= FRUITLESS_MAX {
+            if !takes_others && refusals >= CONSECUTIVE_REJECTIONS_MAX {
                 return Err(error);
             }
             if let [record] = part {
@@ -301,7 +301,7 @@ impl RemoteSink {
         self.hand_over(&records).await?;
         for record in &records {
             let refused = self.progress.refused.get(&record.index);
-            if refused.is_some_and(|refused| refused.times >= REFUSALS_MAX) {
+            if refused.is_some_and(|refused| refused.times >= REJECTIONS_PER_LEAF_MAX) {
                 self.give_up(record).await?;
             }
         }
@@ -314,11 +314,13 @@ impl RemoteSink {
         if !self.insist(newest, 2).await? {
             return Err(SinkError::Failed {
                 what: self.name.clone(),
-                source: format!("it refuses {REFUSED_MAX} leaves and has to take some first")
-                    .into(),
+                source: format!(
+                    "it refuses {REJECTED_LEAVES_MAX} leaves and has to take some first"
+                )
+                .into(),
             });
         }
-        while self.progress.refused.len() >= REFUSED_MAX
+        while self.progress.refused.len() >= REJECTED_LEAVES_MAX
             && let Some(oldest) = self.progress.refused.values().next()
         {
             let oldest = oldest.record.clone();
@@ -368,26 +370,26 @@ impl AuditSink for RemoteSink {
             self.origin = origin.to_owned();
             self.progress = DeliveryState::default();
         }
-        let (last, is_earlier) = if let Some(last) = &self.progress.reached {
+        let (last, is_from_earlier_log) = if let Some(last) = &self.progress.reached {
             (last.clone(), false)
         } else {
             let Some(cursor) = self.on_disk(read).await? else {
                 return Ok(SinkPosition::default());
             };
-            let is_earlier = is_continued_as(&cursor.log, origin);
-            if cursor.log != origin && !is_earlier {
+            let is_from_earlier_log = is_restored_as(&cursor.log, origin);
+            if cursor.log != origin && !is_from_earlier_log {
                 return Err(SinkError::OtherLog {
                     found: cursor.log,
                     origin: origin.to_owned(),
                 });
             }
-            self.progress.reached = (!is_earlier).then(|| cursor.last.clone());
-            (cursor.last, is_earlier)
+            self.progress.reached = (!is_from_earlier_log).then(|| cursor.last.clone());
+            (cursor.last, is_from_earlier_log)
         };
         Ok(SinkPosition {
             next: last.index.saturating_add(1),
             last: Some(last),
-            is_earlier,
+            is_from_earlier_log,
         })
     }
 
@@ -407,7 +409,7 @@ impl AuditSink for RemoteSink {
         records.retain(|record| {
             !taken.contains(&record.index) && !refused.contains_key(&record.index)
         });
-        if let Some(newest) = records.pop_if(|_| refused.len() >= REFUSED_MAX) {
+        if let Some(newest) = records.pop_if(|_| refused.len() >= REJECTED_LEAVES_MAX) {
             self.make_room(&newest).await?;
         }
         if !records.is_empty() {

@@ -64,7 +64,7 @@ impl AuditSink for Recorder {
         Ok(SinkPosition {
             next,
             last: self.0.start.last.clone(),
-            is_earlier: self.0.start.is_earlier,
+            is_from_earlier_log: self.0.start.is_from_earlier_log,
         })
     }
 
@@ -200,7 +200,7 @@ async fn operators_hear_of_a_sink_until_it_takes_leaves_again() {
     let task = SinkTask::new(leaves, Box::new(sink.clone()), entropy, &metrics);
     tasks.spawn(
         "sink",
-        task.with_job_failures(&problems)
+        task.with_problem_reporting(&problems)
             .run(tasks.cancellation_token()),
     );
     let mut resumed = sink.0.resumed.subscribe();
@@ -382,7 +382,7 @@ async fn the_leader_delivers_and_the_next_one_goes_on() {
         sink
     });
     assert_eq!(sinks[0].has(5).await, [0, 1, 2, 3, 4]);
-    tokio::time::sleep(NOTE_PERIOD).await;
+    tokio::time::sleep(PROGRESS_SAVE_INTERVAL).await;
     leader.send_replace(2);
     leaves.append(2);
     assert_eq!(sinks[1].has(2).await, [5, 6]);
@@ -404,7 +404,7 @@ async fn after_a_restore_a_sink_goes_on_if_the_log_has_not_parted_before() {
         let sink = Recorder::new(SinkPosition {
             next: 3,
             last: Some(last),
-            is_earlier: true,
+            is_from_earlier_log: true,
         });
         let running = start(&leaves, &sink);
         let got = sink.has(usize::try_from(5 - first).unwrap()).await;

@@ -25,7 +25,7 @@ pub const HIDDEN_ID_PREFIX: &str = "hidden:";
 /// Digits of a commitment: 128 bits.
 const HIDDEN_DIGITS: usize = 32;
 /// What begins a name in a leaf: a SPIFFE ID, or the hash of one that was too long.
-const NAMES: [&str; 2] = ["spiffe://", "sha256:"];
+const ID_PREFIXES: [&str; 2] = ["spiffe://", "sha256:"];
 
 /// Which leaves a sink gets, by their action. `entry.*` stands for all actions that begin with `entry.`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -241,7 +241,7 @@ impl CommitmentMaker {
     fn hide(&self, json: &str) -> String {
         let mut hidden = String::with_capacity(json.len());
         let mut rest = json;
-        while let Some(at) = NAMES.iter().filter_map(|name| rest.find(name)).min() {
+        while let Some(at) = ID_PREFIXES.iter().filter_map(|name| rest.find(name)).min() {
             let (before, name) = rest.split_at(at);
             let end = name.find(['"', '\\', ' ', ',']).unwrap_or(name.len());
             let (name, after) = name.split_at(end);

@@ -76,7 +76,7 @@ impl FakeLog {
     }
 
     /// Leaves that were read since this was asked last.
-    pub(crate) fn take_read(&self) -> u64 {
+    pub(crate) fn take_read_count(&self) -> u64 {
         self.read.swap(0, Ordering::Relaxed)
     }
 

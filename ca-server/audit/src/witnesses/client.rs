@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// another server asked it in between.
 const TRIES: usize = 3;
 /// Characters of an answer that are repeated.
-const SAID_MAX: usize = 100;
+const RESPONSE_EXCERPT_MAX: usize = 100;
 
 /// Why a witness did not cosign.
 #[derive(Debug, Error)]
@@ -49,7 +49,7 @@ pub enum CosignError {
     UnknownLog,
     /// It has the key of an earlier log, or of another.
     #[error("it knows another key of this log")]
-    OtherKey,
+    LogKeyMismatch,
     /// It has seen what is not here.
     #[error(
         "it has cosigned another history of this log, with {0} leaves; find out which servers signed that before anything \
@@ -61,16 +61,16 @@ pub enum CosignError {
     TimedOut,
     /// Other checkpoints reach the witness at the same time, again and again.
     #[error("it got other checkpoints at the same time")]
-    KeepsMoving,
+    ConcurrentUpdates,
     /// Its answer cannot be used.
     #[error("it answers without a right cosignature")]
     Answer(#[source] AnswerError),
     /// It said no in another way.
-    #[error("it answers {status}: {said:?}")]
+    #[error("it answers {status}: {response_excerpt:?}")]
     Refused {
         status: StatusCode,
         /// The first words.
-        said: String,
+        response_excerpt: String,
     },
 }
 
@@ -93,7 +93,8 @@ impl WitnessClient {
         Ok(Self {
             client: HttpClient {
                 network: Arc::clone(&host.network),
-                target: web_target(host, prefix.place(), trust).map_err(CosignError::Tls)?,
+                target: web_target(host, prefix.host_and_port(), trust)
+                    .map_err(CosignError::Tls)?,
                 timeout: TIMEOUT,
                 response_bytes_max: ANSWER_LENGTH_MAX,
             },
@@ -126,7 +127,7 @@ impl WitnessClient {
             let body = String::from_utf8_lossy(answer.body());
             match answer.status() {
                 StatusCode::OK => {
-                    let added = self.key.add_answer(&mut note, &body);
+                    let added = self.key.add_cosignature_from_answer(&mut note, &body);
                     return added.map(|_| note).map_err(CosignError::Answer);
                 }
                 StatusCode::CONFLICT => match known_size(&answer) {
@@ -138,16 +139,19 @@ impl WitnessClient {
                     None => return Err(CosignError::Fork(old)),
                 },
                 StatusCode::NOT_FOUND => return Err(CosignError::UnknownLog),
-                StatusCode::FORBIDDEN => return Err(CosignError::OtherKey),
+                StatusCode::FORBIDDEN => return Err(CosignError::LogKeyMismatch),
                 // The proof does not lead from what it has seen to this checkpoint.
                 StatusCode::UNPROCESSABLE_ENTITY => return Err(CosignError::Fork(old)),
                 status => {
-                    let said = body.chars().take(SAID_MAX).collect();
-                    return Err(CosignError::Refused { status, said });
+                    let response_excerpt = body.chars().take(RESPONSE_EXCERPT_MAX).collect();
+                    return Err(CosignError::Refused {
+                        status,
+                        response_excerpt,
+                    });
                 }
             }
         }
-        Err(CosignError::KeepsMoving)
+        Err(CosignError::ConcurrentUpdates)
     }
 
     async fn send(&self, asked: &AddCheckpoint) -> Result<Response<Bytes>, HttpError> {

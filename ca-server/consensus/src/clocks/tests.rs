@@ -10,7 +10,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn of(own: NodeId, voters: &[NodeId]) -> (MemberClocks, Arc<ManualClock>) {
     let wall = Arc::new(ManualClock::new(Timestamp::from_unix_millis(START)));
     let clocks = MemberClocks::new(own, wall.clone());
-    clocks.record_round();
+    clocks.record_round_finished();
     clocks.set_voters(voters.iter().copied().collect());
     (clocks, wall)
 }
@@ -67,7 +67,7 @@ async fn the_first_answer_condemns_nobody_before_all_were_asked() {
     assert_eq!(clocks.check(), ClockState::Good(ClockOffset(0)));
     hear(&clocks, 3, 3_600_000);
     assert_eq!(clocks.check(), ClockState::Unknown);
-    clocks.record_round();
+    clocks.record_round_finished();
     assert!(clocks.check().skew().is_some());
 }
 

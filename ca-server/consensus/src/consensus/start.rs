@@ -47,7 +47,7 @@ use crate::type_config::{NodeId, Raft};
 use crate::waiters::CommandWaiters;
 
 /// Time for a Hello when this member starts.
-const GREET_TIMEOUT: Duration = Duration::from_secs(2);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<S: ReplicatedState> Consensus<S> {
     /// Opens the stores and takes part. A member that is new stays silent until it
@@ -62,7 +62,7 @@ impl<S: ReplicatedState> Consensus<S> {
         tasks: &Tasks,
     ) -> Result<Self, OpenError> {
         let timing = config
-            .openraft()
+            .to_openraft_config()
             .map_err(|error| OpenError::Timing(error.to_string()))?;
         let stores = open_stores(host, config).await?;
         let (checkpoints, leaves) = (stores.checkpoints, stores.leaves);
@@ -306,7 +306,7 @@ async fn greet_all(peers: PeerClients, status: StatusWatch) {
     for node in now.members.keys().filter(|node| **node != own) {
         if peers.sessions().peer_instance(*node).is_none()
             && let Some(remote) = now.remote(*node)
-            && let Err(error) = peers.say_hello(&remote, GREET_TIMEOUT).await
+            && let Err(error) = peers.say_hello(&remote, HELLO_TIMEOUT).await
         {
             tracing::debug!(%error, "a member was not reached at start");
         }

@@ -29,9 +29,9 @@ use crate::store::database::{ChecksummedDatabase, RecordWriter};
 use crate::type_config::{Entry, LogId, NodeId, TypeConfig, Vote};
 
 /// Jobs of one transaction; bounds how long the first one waits for the last.
-const GROUP_MAX: usize = 256;
+const JOBS_PER_COMMIT_MAX: usize = 256;
 /// Lazy jobs that are kept back before they are written for their own sake.
-const LAZY_MAX: usize = 64;
+const DEFERRED_JOBS_MAX: usize = 64;
 
 /// One change of the file.
 pub enum LogMutation {
@@ -135,7 +135,7 @@ impl LogWriter {
             };
             let mut urgent = job.is_awaited();
             group.push(job);
-            while group.len() < GROUP_MAX
+            while group.len() < JOBS_PER_COMMIT_MAX
                 && let Ok(job) = self.waiting.try_recv()
             {
                 urgent |= job.is_awaited();
@@ -144,7 +144,7 @@ impl LogWriter {
             let close = group
                 .iter()
                 .any(|job| matches!(job.mutation, LogMutation::Close));
-            if urgent || group.len() >= LAZY_MAX {
+            if urgent || group.len() >= DEFERRED_JOBS_MAX {
                 self.commit(std::mem::take(&mut group)).await?;
             }
             if close {

@@ -136,9 +136,9 @@ fn stamp(
 
 /// Waits until a snapshot is installed. The library says nothing of entries that it took the place of.
 fn overtaken(mut progress: watch::Receiver<ApplyProgress>) -> impl Future<Output = ()> {
-    let before = progress.borrow().installs;
+    let before = progress.borrow().snapshots_installed;
     async move {
-        let installed = progress.wait_for(|now| now.installs != before);
+        let installed = progress.wait_for(|now| now.snapshots_installed != before);
         if installed.await.is_err() {
             std::future::pending().await
         }

@@ -44,7 +44,7 @@ async fn equal_states_stop_nobody() {
     }
     pass(&marks, AGREEMENT_TIME * 2).await;
     assert_eq!(fault(&marks), None);
-    assert_eq!(marks.differing_members(), 0);
+    assert_eq!(marks.diverged_member_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -91,7 +91,7 @@ async fn those_that_agree_go_on_without_the_one_that_differs() {
         }
         pass(&marks, AGREEMENT_TIME * 2).await;
         assert_eq!(fault(&marks), None, "{agreed_first}");
-        assert_eq!(marks.differing_members(), 1);
+        assert_eq!(marks.diverged_member_count(), 1);
     }
 }
 
@@ -112,7 +112,7 @@ async fn a_learner_that_differs_stops_alone() {
     voter.record_member_digests(4, &[mark(7, 2)]);
     pass(&voter, AGREEMENT_TIME * 2).await;
     assert_eq!(fault(&voter), None);
-    assert_eq!(voter.differing_members(), 1);
+    assert_eq!(voter.diverged_member_count(), 1);
     let learner = of(4, &[1]);
     learner.record_member_digests(1, &[mark(7, 2)]);
     assert!(fault(&learner).is_some());
@@ -157,10 +157,10 @@ async fn a_digest_outlives_the_marks_around_it() {
     let marks = StateDigests::new(1, 100);
     marks.set_voters([1, 2].into());
     marks.record_applied(whole(1, 1, 1));
-    for index in 2..=RECENT_MAX as u64 + 10 {
+    for index in 2..=RECENT_DIGESTS_MAX as u64 + 10 {
         marks.record_applied(mark(index, 1));
     }
-    assert_eq!(marks.lock().recent.len(), RECENT_MAX);
+    assert_eq!(marks.lock().recent.len(), RECENT_DIGESTS_MAX);
     assert_eq!(marks.own().last(), Some(&whole(1, 1, 1)));
     marks.record_member_digests(2, &[mark(2, 2)]);
     assert_eq!(fault(&marks), None, "too long ago");
@@ -183,9 +183,9 @@ async fn a_member_that_came_back_right_differs_no_longer() {
     marks.record_member_digests(2, &[mark(8, 1)]);
     marks.record_member_digests(3, &[mark(7, 2)]);
     marks.record_member_digests(3, &[mark(6, 1)]);
-    assert_eq!(marks.differing_members(), 1, "that was before");
+    assert_eq!(marks.diverged_member_count(), 1, "that was before");
     marks.record_member_digests(3, &[mark(9, 1)]);
-    assert_eq!(marks.differing_members(), 0);
+    assert_eq!(marks.diverged_member_count(), 0);
 }
 
 #[test]

@@ -50,11 +50,11 @@ pub enum OpenCheck {
 }
 
 /// `redb`'s mark at the start of a file, which it writes when the file is complete.
-const MARK_LEN: u64 = 9;
+const MAGIC_LEN: u64 = 9;
 /// Before, it writes into the first page only.
 const FIRST_PAGE: usize = 4096;
 /// A file without any record is not longer.
-const UNMADE_LEN_MAX: u64 = 16 * 1024 * 1024;
+const EMPTY_FILE_LEN_MAX: u64 = 16 * 1024 * 1024;
 
 /// True if the file is one that `redb` was making when power went. It refuses such a
 /// file, and nothing was ever written to it: there is no mark, and no page but the first.
@@ -68,7 +68,8 @@ pub fn is_half_created(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
         Err(error) => return Err(error),
     };
     let is_blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    if length == 0 || length > UNMADE_LEN_MAX || !is_blank(&disk.read_from(path, 0, MARK_LEN)?) {
+    if length == 0 || length > EMPTY_FILE_LEN_MAX || !is_blank(&disk.read_from(path, 0, MAGIC_LEN)?)
+    {
         return Ok(false);
     }
     Ok(disk.read(path)?.get(FIRST_PAGE..).is_none_or(is_blank))
@@ -318,7 +319,7 @@ impl RecordReader {
         Ok(out)
     }
 
-    /// The records from `start` up to, not including, `end`, until `keep_on` says no.
+    /// The records from `start` up to, not including, `end`, until `visit` says no.
     ///
     /// # Errors
     /// When the disk errs or a record is damaged.
@@ -327,21 +328,21 @@ impl RecordReader {
         table: IndexedTable,
         start: u64,
         end: u64,
-        mut keep_on: impl FnMut(u64, Vec<u8>) -> Result<bool, StoreError>,
+        mut visit: impl FnMut(u64, Vec<u8>) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
-        self.range_as_found(table, start, end, |index, content| keep_on(index, content?))
+        self.range_including_damaged(table, start, end, |index, content| visit(index, content?))
     }
 
     /// As [`Self::range`]; what a damaged record gives is handed over as its error.
     ///
     /// # Errors
-    /// When the disk errs, and those of `keep_on`.
-    pub fn range_as_found(
+    /// When the disk errs, and those of `visit`.
+    pub fn range_including_damaged(
         &self,
         table: IndexedTable,
         start: u64,
         end: u64,
-        mut keep_on: impl FnMut(u64, Result<Vec<u8>, StoreError>) -> Result<bool, StoreError>,
+        mut visit: impl FnMut(u64, Result<Vec<u8>, StoreError>) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
         use redb::TableHandle;
         let Some(open) = present(self.transaction.open_table(table), self.file)? else {
@@ -356,7 +357,7 @@ impl RecordReader {
                 || index.to_string(),
                 found.value(),
             );
-            if !keep_on(index, content)? {
+            if !visit(index, content)? {
                 break;
             }
         }

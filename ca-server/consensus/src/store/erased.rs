@@ -37,7 +37,7 @@ fn read_erased(stored: &[u8]) -> Option<Leaf> {
 
 /// What is left of a leaf. `None` if it is erased already, or is not a leaf.
 #[must_use]
-pub fn erase_text(stored: &[u8]) -> Option<Vec<u8>> {
+pub fn erase_leaf_content(stored: &[u8]) -> Option<Vec<u8>> {
     let leaf = Leaf::decode(stored).ok()?;
     if has_hash(&leaf) {
         return None;
@@ -47,7 +47,7 @@ pub fn erase_text(stored: &[u8]) -> Option<Vec<u8>> {
 
 /// What stands for a leaf that no server has any more, with the time of the one before it.
 #[must_use]
-pub fn lost_leaf(index: u64, time_ms: i64, hash: Hash) -> Vec<u8> {
+pub fn lost_leaf_placeholder(index: u64, time_ms: i64, hash: Hash) -> Vec<u8> {
     let lost = Leaf {
         index,
         time_ms,
@@ -101,13 +101,17 @@ mod tests {
             ..Leaf::default()
         };
         let bytes = leaf.encode_to_vec();
-        let left = erase_text(&bytes).unwrap();
+        let left = erase_leaf_content(&bytes).unwrap();
         assert_eq!(stored_hash(&left), leaf_hash(&bytes));
         assert_eq!(stored_hash(&bytes), leaf_hash(&bytes));
         assert!(!String::from_utf8_lossy(&left).contains("spiffe"));
         let read = Leaf::decode(&*left).unwrap();
         assert_eq!((read.index, read.time_ms), (7, 9_000));
-        assert_eq!(erase_text(&left), None, "there is nothing more to erase");
+        assert_eq!(
+            erase_leaf_content(&left),
+            None,
+            "there is nothing more to erase"
+        );
         // Nobody can put words into the place of a leaf by calling it erased.
         let forged = Leaf {
             subject: "spiffe://example.org/somebody-else".into(),

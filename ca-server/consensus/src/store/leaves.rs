@@ -33,11 +33,11 @@ const META: NamedTable = NamedTable::new("meta");
 const MANIFEST: &str = "manifest";
 
 /// Leaves that may wait in memory: some megabytes.
-const WAITING_MAX: usize = 16 * 1024;
+const BUFFERED_LEAVES_MAX: usize = 16 * 1024;
 /// Leaves that are read at once to be compared with those of a replay.
-const AHEAD_LEAVES: u64 = 1024;
+const READ_AHEAD_LEAVES: u64 = 1024;
 /// Their bytes, about.
-const AHEAD_BYTES: usize = 1024 * 1024;
+const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
 /// Why leaves cannot be read.
 #[derive(Debug, Clone, Error)]
@@ -148,7 +148,7 @@ impl LeafStore {
                 Err(error) => return Err(error),
             }
         }
-        if self.memory().waiting.len() > WAITING_MAX {
+        if self.memory().waiting.len() > BUFFERED_LEAVES_MAX {
             self.flush().await?;
         }
         Ok(())
@@ -162,10 +162,13 @@ impl LeafStore {
             if let Some(known) = memory.ahead.remove(&index) {
                 return Ok(Some(known));
             }
-            let end = memory.manifest.end.min(index.saturating_add(AHEAD_LEAVES));
+            let end = memory
+                .manifest
+                .end
+                .min(index.saturating_add(READ_AHEAD_LEAVES));
             memory.manifest.first_absent(next, end).unwrap_or(end)
         };
-        let read = match self.read_raw(index, end, AHEAD_BYTES).await {
+        let read = match self.read_raw(index, end, READ_AHEAD_BYTES).await {
             Ok(read) => read,
             // One of them is damaged; perhaps not the one that is asked for.
             Err(_) => self.read_raw(index, next, usize::MAX).await?,
@@ -212,7 +215,7 @@ impl LeafStore {
 
     /// The first leaf from `start` on that has to be fetched.
     #[must_use]
-    pub fn missing_from(&self, start: u64) -> Option<u64> {
+    pub fn first_missing_from(&self, start: u64) -> Option<u64> {
         self.memory().manifest.missing.first_within(start, u64::MAX)
     }
 
@@ -546,7 +549,7 @@ impl StoredRange {
         let mut bytes = 0_usize;
         database
             .read()?
-            .range_as_found(LEAVES, start, end, |index, leaf| {
+            .range_including_damaged(LEAVES, start, end, |index, leaf| {
                 match leaf {
                     Ok(leaf) => {
                         bytes = bytes.saturating_add(leaf.len());

@@ -235,7 +235,10 @@ async fn a_learner_gets_snapshot_log_and_leaves_and_votes_after() {
         "all commands count"
     );
     cluster.promote(2).await;
-    status_is(&learner, |now| now.voters.len() == 2 && !now.joint).await;
+    status_is(&learner, |now| {
+        now.voters.len() == 2 && !now.is_joint_consensus
+    })
+    .await;
 
     // And it keeps the leaves and the state over a crash.
     drop(learner);
@@ -266,7 +269,7 @@ async fn a_learner_that_lacks_audit_leaves_is_not_promoted() {
     let cluster = with_learner().await;
     let leader = cluster.nodes[&1].consensus.clone();
     let learner = cluster.nodes[&2].consensus.clone();
-    learner.miss_leaves(3);
+    learner.mark_leaves_missing(3);
     assert_eq!(
         leader.promote_learner(2).await,
         Err(MembershipError::Leaves)
@@ -277,7 +280,7 @@ async fn a_learner_that_lacks_audit_leaves_is_not_promoted() {
         "the leader's answer"
     );
     // What the leader lacks as well may be lost for good: the cluster can grow all the same.
-    leader.miss_leaves(3);
+    leader.mark_leaves_missing(3);
     leader.promote_learner(2).await.unwrap();
     cluster.propose(1, "b").await.unwrap();
 }
@@ -463,13 +466,13 @@ async fn a_leader_whose_proposals_a_snapshot_took_the_place_of_can_lead_again() 
     }
     let end = consensus.log_end();
     let leader = &cluster.nodes[&next].consensus;
-    let (_, log) = leader.parts();
+    let (_, log) = leader.raft_and_log();
     assert!(log.last_purged().map(|id| id.index) > end, "{leader:?}");
     cluster.heal();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     has(&consensus, &names).await;
     while cluster.settled().await != former {
-        consensus.parts().0.trigger().elect().await.unwrap();
+        consensus.raft_and_log().0.trigger().elect().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.propose(former, "leads").await.unwrap();

@@ -393,7 +393,7 @@ async fn start(disk: &SimDisk, seed: u64) -> Result<Member, OpenError> {
     };
     let config = RaftConfig {
         snapshot_every: 4,
-        entries_kept: 2,
+        entries_kept_after_snapshot: 2,
         ..RaftConfig::new(1, CLUSTER, address(1), "/data")
     };
     let tasks = Tasks::new();
@@ -573,14 +573,19 @@ impl Member {
             entries,
             leader_commit: prev,
         };
-        let answered = self.consensus.parts().0.append_entries(request).await;
+        let answered = self
+            .consensus
+            .raft_and_log()
+            .0
+            .append_entries(request)
+            .await;
         answered.is_ok_and(|answer| answer.is_success())
     }
 
     /// Takes the snapshot and the entries behind it of the leader of the term, and meets peers
     /// meanwhile. False when this member has ended.
     async fn is_overtaken(&self, term: u64, snapshot: &Snapshot) -> bool {
-        let (raft, log) = self.consensus.parts();
+        let (raft, log) = self.consensus.raft_and_log();
         let end = snapshot.meta.last_log_id;
         let next = end.map_or(0, |id| id.index) + 1;
         let reached = end.map(|id| id.index);
@@ -632,7 +637,7 @@ fn slow(disk: &SimDisk) {
 async fn member_of_another_history(disk: &SimDisk, names: &[String], given_up: u64) -> Member {
     let member = start(disk, 3).await.unwrap();
     assert_eq!(member.live(disk, names).await, names.len());
-    let end = member.consensus.parts().1.last_log_id();
+    let end = member.consensus.raft_and_log().1.last_log_id();
     let next = end.map_or(0, |id| id.index) + 1;
     let given_up = blanks(OVERTAKEN, next..next + given_up);
     assert!(member.hear(OVERTAKEN, end, given_up).await);
@@ -690,11 +695,17 @@ async fn snapshot_of(names: &[String]) -> Snapshot {
     let disk = SimDisk::new(2);
     let member = start(&disk, 2).await.unwrap();
     assert_eq!(member.live(&disk, names).await, names.len());
-    let end = member.consensus.parts().1.last_log_id();
+    let end = member.consensus.raft_and_log().1.last_log_id();
     member.consensus.create_snapshot().await;
     let reached = end.map(|id| id.index);
     status_is(&member.consensus, |now| now.snapshot_log_index >= reached).await;
-    let snapshot = member.consensus.parts().0.get_snapshot().await.unwrap();
+    let snapshot = member
+        .consensus
+        .raft_and_log()
+        .0
+        .get_snapshot()
+        .await
+        .unwrap();
     member.end().await;
     snapshot.unwrap()
 }

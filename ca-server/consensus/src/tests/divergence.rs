@@ -32,7 +32,7 @@ async fn equal_states_go_on() {
     }
     for node in cluster.nodes.values() {
         goes_on(&node.consensus).await;
-        assert_eq!(node.consensus.differing_members(), 0);
+        assert_eq!(node.consensus.diverged_member_count(), 0);
     }
 }
 
@@ -49,7 +49,7 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
             cluster.follower().await
         };
         let consensus = cluster.nodes[&wrong].consensus.clone();
-        consensus.disturb(Names::corrupt_tree);
+        consensus.corrupt_state(Names::corrupt_tree);
         let via = *cluster.nodes.keys().find(|node| **node != wrong).unwrap();
         cluster.propose(via, "b").await.unwrap();
 
@@ -68,7 +68,7 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
         let others: Vec<NodeId> = (1..=3).filter(|node| *node != wrong).collect();
         for node in &others {
             let other = &cluster.nodes[node].consensus;
-            assert_eq!(other.differing_members(), 1, "the alarm");
+            assert_eq!(other.diverged_member_count(), 1, "the alarm");
             goes_on(other).await;
         }
         cluster.propose(via, "c").await.unwrap();
@@ -85,7 +85,7 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
         let again = cluster.nodes[&wrong].consensus.clone();
         goes_on(&again).await;
         for node in cluster.nodes.values() {
-            assert_eq!(node.consensus.differing_members(), 0);
+            assert_eq!(node.consensus.diverged_member_count(), 0);
         }
     }
 }
@@ -95,7 +95,9 @@ async fn two_that_differ_both_stop_because_nobody_knows_who_is_right() {
     let cluster = Cluster::of(2).await;
     cluster.propose(1, "a").await.unwrap();
     cluster.all_have(&["a"]).await;
-    cluster.nodes[&2].consensus.disturb(Names::corrupt_tree);
+    cluster.nodes[&2]
+        .consensus
+        .corrupt_state(Names::corrupt_tree);
     cluster.propose(1, "b").await.unwrap();
     for (node, other) in [(1, 2), (2, 1)] {
         let divergence = diverged(&cluster.nodes[&node].consensus).await;
@@ -113,7 +115,7 @@ async fn a_difference_that_left_no_leaf_is_found_at_the_next_digest() {
     cluster.all_have(&["a"]).await;
     let wrong = cluster.follower().await;
     let consensus = cluster.nodes[&wrong].consensus.clone();
-    consensus.disturb(Names::corrupt_name);
+    consensus.corrupt_state(Names::corrupt_name);
     goes_on(&consensus).await;
     let via = *cluster.nodes.keys().find(|node| **node != wrong).unwrap();
     for number in 0..20 {
@@ -139,7 +141,7 @@ async fn a_learner_that_differs_stops_alone() {
     cluster.propose(1, "a").await.unwrap();
     let learner = cluster.nodes[&2].consensus.clone();
     has(&learner, &["a"]).await;
-    learner.disturb(Names::corrupt_tree);
+    learner.corrupt_state(Names::corrupt_tree);
     cluster.propose(1, "b").await.unwrap();
     assert_eq!(diverged(&learner).await.node, 1);
     goes_on(&leader).await;

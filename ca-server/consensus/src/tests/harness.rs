@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::state::{Names, add};
 use crate::testing::CrashableDisk as _;
 use crate::{
-    ClusterId, Consensus, NodeId, OpenError, PeerAuth, ProposeError, Proposed, RaftConfig,
+    AppliedProposal, ClusterId, Consensus, NodeId, OpenError, PeerAuth, ProposeError, RaftConfig,
     RaftRole, RaftStatus,
 };
 
@@ -273,7 +273,7 @@ impl Cluster {
         };
         RaftConfig {
             snapshot_every: self.snapshot_every,
-            entries_kept: self.snapshot_every / 10,
+            entries_kept_after_snapshot: self.snapshot_every / 10,
             known_host: (self.moved && node != 1).then(|| "node-11".to_owned()),
             ..RaftConfig::new(node, CLUSTER, self.address(node), folder)
         }
@@ -418,7 +418,7 @@ impl Cluster {
         *self.nodes.keys().find(|node| **node != leader).unwrap()
     }
 
-    pub async fn propose(&self, via: NodeId, name: &str) -> Result<Proposed, ProposeError> {
+    pub async fn propose(&self, via: NodeId, name: &str) -> Result<AppliedProposal, ProposeError> {
         let consensus = &self.nodes[&via].consensus;
         consensus.propose(add(name), admin(), None).await
     }

@@ -61,7 +61,7 @@ async fn a_command_for_another_term_is_void() {
     let mut machine = machine(&SimDisk::new(1), &waiters).await;
     let waiting = waiters.register();
     let void = pb::Command {
-        ticket: waiting.ticket().to_vec(),
+        ticket: waiting.command_id().to_vec(),
         ..command("void", TERM - 1)
     };
     let commands = vec![
@@ -108,7 +108,7 @@ async fn a_ticket_is_answered_once_and_only_by_its_own_run() {
     let mut waiting = waiters.register();
     let mut machine = machine(&SimDisk::new(1), &waiters).await;
     let mine = pb::Command {
-        ticket: waiting.ticket().to_vec(),
+        ticket: waiting.command_id().to_vec(),
         ..command("mine", TERM)
     };
     let of_an_earlier_run = pb::Command {

@@ -11,7 +11,7 @@ use mintmark_tlog::leaf_hash;
 
 use crate::store::StoreError;
 use crate::store::checkpoint::CheckpointStore;
-use crate::store::erased::lost_leaf;
+use crate::store::erased::lost_leaf_placeholder;
 use crate::store::leaves::{LeafStore, ReadLeavesError};
 use crate::store::record::RecordDamage;
 use crate::testing::CrashableDisk as _;
@@ -164,7 +164,7 @@ async fn a_replay_brings_the_text_of_a_lost_leaf_back() {
     let store = leaves(&SimDisk::new(1));
     let text = leaf_range(0, 1);
     store.extend_to(1);
-    let left = lost_leaf(0, 0, leaf_hash(&text[0]));
+    let left = lost_leaf_placeholder(0, 0, leaf_hash(&text[0]));
     store
         .store_fetched(0, vec![left.clone().into()])
         .await

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, Health};
 
 use super::harness::{Cluster, PATIENCE};
-use crate::SeenAgents;
+use crate::AgentSightingSource;
 
 /// Saw every agent that is called like the member.
 #[derive(Debug)]
 struct Witness(String);
 
-impl SeenAgents for Witness {
+impl AgentSightingSource for Witness {
     fn sightings(&self, agents: &[String]) -> Vec<AgentSight> {
         let own = agents.iter().filter(|agent| **agent == self.0);
         let sight = own.map(|agent| AgentSight {
@@ -55,7 +55,7 @@ async fn agents_are_found_wherever_they_are_connected() {
     let cluster = Cluster::of(3).await;
     for (node, member) in &cluster.nodes {
         let witness = Witness(format!("agent-{node}"));
-        member.consensus.share_seen_agents(Arc::new(witness));
+        member.consensus.set_sighting_source(Arc::new(witness));
     }
     let asked: Vec<String> = (0..5).map(|number| format!("agent-{number}")).collect();
     let first = &cluster.nodes[&1].consensus;

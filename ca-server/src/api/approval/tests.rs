@@ -205,12 +205,12 @@ fn needed(status: &Status) -> String {
 }
 
 /// What a repeated call says.
-fn repeated(id: &str) -> CallTerms {
+fn repeated(id: &str) -> ApprovalHeaders {
     let mut key = [0; 16];
     hex::decode_to_slice(id, &mut key).unwrap();
-    CallTerms {
+    ApprovalHeaders {
         key: Some(key),
-        ..CallTerms::default()
+        ..ApprovalHeaders::default()
     }
 }
 
@@ -556,7 +556,7 @@ async fn a_finding_keeps_its_operator_out_and_nobody_else() {
     assert_eq!(request.state(), RequestState::Void);
     let requester = SpiffeId::parse(&request.requester).unwrap();
     let (operator, now) = (requester.operator().unwrap(), context.host.clock.now());
-    let until = |state: &State| state.access_withheld_until(&operator, now);
+    let until = |state: &State| state.operator_locked_out_until(&operator, now);
     assert!(context.consensus.read(until).is_some());
     let refused = place.cluster.create_server_token(token(&grace)).await;
     let refused = refused.unwrap_err();

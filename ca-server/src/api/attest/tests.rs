@@ -370,7 +370,7 @@ async fn a_host_with_a_whole_ipv6_network_has_the_attempts_of_one_address() {
         fixture
             .context
             .guard
-            .count_attempt(&Caller::anonymous(address), None)
+            .rate_limit_anonymous_attempt(&Caller::anonymous(address), None)
     };
     let allowed = (0..1_000).filter(|host| attempt(format!("2001:db8::{host:x}")).is_ok());
     assert_eq!(allowed.count(), 100);

@@ -18,7 +18,8 @@ use mintmark_proto::spire::bundle::batch_delete_federated_bundle_request::Mode;
 use mintmark_proto::spire::types;
 
 use super::super::federated_domains::{
-    check_length, done, failed, missing_bundle, parse_other_domain, put, remove,
+    bundle_not_found_error, check_length, error_status, ok_status, parse_other_domain, remove,
+    save_federation,
 };
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -53,11 +54,11 @@ pub(super) async fn put_bundles(
     for bundle in bundles {
         let outcome = match put_bundle(guard, actor, bundle, change).await {
             Ok(bundle) => BundleOutcome {
-                status: Some(done()),
+                status: Some(ok_status()),
                 bundle: Some(bundle_to_spire(&bundle, change.output_mask.as_ref())),
             },
             Err(error) => BundleOutcome {
-                status: Some(failed(error)?),
+                status: Some(error_status(error)?),
                 bundle: None,
             },
         };
@@ -86,10 +87,10 @@ async fn put_bundle(
         condition: change.condition.into(),
         ..PutFederation::default()
     };
-    put(guard, actor, wanted).await?;
+    save_federation(guard, actor, wanted).await?;
     let stands = guard.consensus.read(present);
     // Only when somebody deleted it in the same moment.
-    stands.ok_or_else(|| missing_bundle(&domain))
+    stands.ok_or_else(|| bundle_not_found_error(&domain))
 }
 
 /// The present bundle with the fields of another one that a mask names.
@@ -123,7 +124,7 @@ pub(super) async fn delete_bundle(
     let domain = parse_other_domain(guard, name)?;
     let has_bundle = |state: &State| state.federated_bundle(&domain).is_some();
     if !guard.consensus.read(has_bundle) {
-        return Err(missing_bundle(&domain));
+        return Err(bundle_not_found_error(&domain));
     }
     let mut attempts = 0;
     loop {

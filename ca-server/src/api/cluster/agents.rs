@@ -70,7 +70,7 @@ pub(super) async fn locate_agents(
 /// What the state has. An agent was seen at the latest when it got its last SVID.
 fn recorded(view: &StateView<'_>, id: &SpiffeId, now: Timestamp) -> Option<wire::AgentSight> {
     let node = view.agent(id)?;
-    let namesakes = view.namesakes(id, now).map(|one| wire::Namesake {
+    let namesakes = view.node_name_conflicts(id, now).map(|one| wire::Namesake {
         name: one.name.to_string(),
         agent_id: one.agent.to_string(),
     });

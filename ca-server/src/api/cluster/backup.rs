@@ -20,7 +20,7 @@ use crate::backup::age::AgeRecipient;
 use crate::backup::create::{BackupSource, CreateBackupError};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::restore::denials::{DenialKind, LostDenial, PendingDenials, RepeatStep};
+use crate::restore::denials::{DenialKind, DenialReplayStep, LostDenial, PendingDenials};
 use crate::state::State;
 
 /// Denials that one request repeats.
@@ -41,7 +41,7 @@ pub async fn create_backup(
     let asked_for = Allowed::Backup(approval::CreateBackup {
         recipients: recipients.iter().map(ToString::to_string).collect(),
     });
-    let actor = guard.allow_once(actor, asked_for).await?;
+    let actor = guard.authorize_once(actor, asked_for).await?;
     let pieces = copies.create(actor, recipients).await?;
     let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
         Ok(piece) => Ok(wire::BackupChunk {
@@ -137,7 +137,7 @@ async fn allow_confirmation(
         denials: u32::try_from(denials.len()).unwrap_or(u32::MAX),
         authorities: authorities.into_iter().collect(),
     });
-    guard.allow_once(actor, asked_for).await
+    guard.authorize_once(actor, asked_for).await
 }
 
 /// Repeats what was denied in the time that is lost. Returns how much of it, and what a person has to repeat.
@@ -155,10 +155,10 @@ async fn repeat(
             .consensus
             .read(|state| denied.repeat(&denial, state, now));
         let outcome = match step {
-            RepeatStep::Command(body) => propose_denial(guard, actor, body).await?,
-            RepeatStep::Later => DenialOutcome::Applied,
-            RepeatStep::Nothing => DenialOutcome::NotNeeded,
-            RepeatStep::ByHand(body) => {
+            DenialReplayStep::Command(body) => propose_denial(guard, actor, body).await?,
+            DenialReplayStep::Later => DenialOutcome::Applied,
+            DenialReplayStep::Nothing => DenialOutcome::NotNeeded,
+            DenialReplayStep::Manual(body) => {
                 if let Some(body) = body {
                     propose_denial(guard, actor, body).await?;
                 }

@@ -21,7 +21,7 @@ use crate::request::error::ApiError;
 use crate::state::{State, join_token_leaf_subject};
 
 /// Entries or agents that are looked at in one step.
-const STEP: usize = 2_000;
+const RECORDS_PER_SCAN_STEP: usize = 2_000;
 /// Bytes of a search text, and words in it.
 const TEXT_MAX: usize = 4_096;
 const WORDS_MAX: usize = 16;
@@ -29,7 +29,7 @@ const WORDS_MAX: usize = 16;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// An agent renews its SVID after 40 to 48 % of its life. One that has not done so after two thirds is switched off, or
 /// cannot.
-const LATE_AFTER: (i64, i64) = (2, 3);
+const RENEWAL_OVERDUE_FRACTION: (i64, i64) = (2, 3);
 /// Items of each kind that end next.
 const EXPIRING_MAX: usize = 1_000;
 
@@ -89,7 +89,8 @@ impl EntrySearch {
         loop {
             let step = |state: &State| {
                 let view = permit.view(state);
-                let (entries, next) = view.next_entries_by_spiffe_id(after.as_ref(), STEP);
+                let (entries, next) =
+                    view.next_entries_by_spiffe_id(after.as_ref(), RECORDS_PER_SCAN_STEP);
                 self.fill(&mut page, &entries);
                 next
             };
@@ -191,7 +192,9 @@ pub(super) async fn list_expiring(
     let mut after = None;
     loop {
         let step = |state: &State| {
-            let (next, last) = permit.view(state).next_agents(after.as_ref(), STEP);
+            let (next, last) = permit
+                .view(state)
+                .next_agents(after.as_ref(), RECORDS_PER_SCAN_STEP);
             agents.extend(
                 next.into_iter()
                     .filter_map(|agent| late_svid_end(agent, since, now)),
@@ -223,7 +226,7 @@ fn late_svid_end(agent: &AttestedNode, since: i64, now: i64) -> Option<(i64, Spi
         return None;
     }
     let begin = agent.last_issued_at_ms.max(agent.attested_at_ms);
-    let (part, whole) = LATE_AFTER;
+    let (part, whole) = RENEWAL_OVERDUE_FRACTION;
     let age = now.saturating_sub(begin).saturating_mul(whole);
     if age < end.saturating_sub(begin).saturating_mul(part) {
         return None;
@@ -326,8 +329,8 @@ mod tests {
             entry("e2", "/shop/api"),
         ];
         // The same identity with other selectors, and more entries than one step looks at.
-        let others =
-            (0..STEP).map(|number| entry(&format!("x{number}"), &format!("/other/{number}")));
+        let others = (0..RECORDS_PER_SCAN_STEP)
+            .map(|number| entry(&format!("x{number}"), &format!("/other/{number}")));
         create(&server, first).await;
         for some in others.collect::<Vec<_>>().chunks(1_000) {
             create(&server, some.to_vec()).await;

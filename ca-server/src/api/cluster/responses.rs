@@ -25,19 +25,19 @@ use crate::state::{
 };
 
 /// Names of parties that an authority waits for.
-const MISSING_MAX: usize = 1_000;
+const AWAITED_NAMES_MAX: usize = 1_000;
 /// Selectors of one question: more than any process has.
 const SELECTORS_MAX: usize = 1_000;
 /// Entries in one answer, the nearest first.
 const MATCHES_MAX: usize = 100;
 /// Selectors that an entry may want beyond those given, and still be near.
-const NEAR_MAX: usize = 4;
+const MISSING_SELECTORS_MAX: usize = 4;
 /// Agents named in one answer. An alias may cover every agent there is.
 const AGENTS_MAX: usize = 10_000;
 /// What a server says whose clock is wrong.
 const SKEWED: &str = "skewed";
 /// Agents that a status names.
-const NAMED_MAX: usize = 100;
+const LISTED_AGENTS_MAX: usize = 100;
 
 /// What a server knows of itself alone.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(super) struct LocalStatus {
     /// What its clock shows.
     pub(super) now: Timestamp,
     /// Members that answer it, itself included.
-    pub(super) answering: BTreeSet<u64>,
+    pub(super) reachable_members: BTreeSet<u64>,
     /// Members whose state differs from its own.
     pub(super) differing_members: usize,
     /// The newest format that every server understands, if all say so.
@@ -87,20 +87,20 @@ impl LocalStatus {
 
     /// Whether most of the voters answer, itself included.
     fn has_quorum(&self, raft: &RaftStatus) -> bool {
-        let there = raft.voters.intersection(&self.answering).count();
+        let there = raft.voters.intersection(&self.reachable_members).count();
         there.saturating_mul(2) > raft.voters.len()
     }
 
     /// Whether a server that is to issue can. One of an older release does not say what is wrong with it.
     fn can_issue(&self, node_id: u64) -> bool {
         let is_well = |health: wire::Health| !health.sealed && health.clock != SKEWED;
-        self.answering.contains(&node_id) && self.health_of(node_id).is_none_or(is_well)
+        self.reachable_members.contains(&node_id) && self.health_of(node_id).is_none_or(is_well)
     }
 
     /// How many agents have a stream to some server that answers.
     fn connected_agents(&self) -> u64 {
         let others = self.others.iter();
-        let there = others.filter(|(node, _)| self.answering.contains(node));
+        let there = others.filter(|(node, _)| self.reachable_members.contains(node));
         let healths = there.map(|(_, health)| health).chain([&self.health]);
         healths.map(|health| u64::from(health.agents)).sum()
     }
@@ -118,7 +118,7 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
         voter: raft.voters.contains(&node_id),
         issuing: server.issuing && can_issue,
         leaving: server.leaving,
-        silent: !local_status.answering.contains(&node_id),
+        silent: !local_status.reachable_members.contains(&node_id),
         matched_index: matched_index(raft, local_status, node_id),
         health: local_status.health_of(node_id),
         understood_format: local_status.formats.get(&node_id).copied().unwrap_or(0),
@@ -191,7 +191,7 @@ pub(super) fn cluster_status(
         outdated_pins: state
             .agents_with_outdated_pin()
             .map(|node| node.agent_id.clone())
-            .take(NAMED_MAX)
+            .take(LISTED_AGENTS_MAX)
             .collect(),
         open_files_max: local_status.open_files_max,
         witnesses: witnesses::witness_status(state, local_status.now),
@@ -270,7 +270,7 @@ pub(super) fn list_authorities(state: &State, now: Timestamp) -> wire::ListAutho
     let missing: BTreeSet<String> = waiting
         .flat_map(|next| missing_acknowledgements(state, &next.id, now))
         .collect();
-    let missing = missing.into_iter().take(MISSING_MAX).collect();
+    let missing = missing.into_iter().take(AWAITED_NAMES_MAX).collect();
     wire::ListAuthoritiesResponse {
         authorities,
         missing,
@@ -330,7 +330,7 @@ pub(super) fn explain_entries(
     } = question;
     let found = match spiffe_id {
         Some(id) => view.explain_spiffe_id(id, selectors, MATCHES_MAX),
-        None => view.explain_selectors(selectors, NEAR_MAX, MATCHES_MAX),
+        None => view.explain_selectors(selectors, MISSING_SELECTORS_MAX, MATCHES_MAX),
     };
     let mut agents_left = AGENTS_MAX;
     let shown = |near: NearMatch<'_>| {

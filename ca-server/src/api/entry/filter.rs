@@ -21,7 +21,7 @@ use crate::policy::StateView;
 use crate::request::error::ApiError;
 
 /// Entries that are looked at in one step.
-const STEP: usize = 1_000;
+const ENTRIES_PER_SCAN_STEP: usize = 1_000;
 
 /// What a list is narrowed to.
 #[derive(Debug, Clone, Default)]
@@ -98,7 +98,7 @@ impl EntryFilter {
     ) -> (Vec<&'a RegistrationEntry>, Option<EntryId>) {
         let (mut found, next) = match self.indexed(view) {
             Some(found) => (found, None),
-            None => view.next_entries(after, STEP),
+            None => view.next_entries(after, ENTRIES_PER_SCAN_STEP),
         };
         found.retain(|entry| after.is_none_or(|after| entry.id > *after) && self.passes(entry));
         (found, next)

@@ -1,6 +1,6 @@
 //! `SyncAuthorizedEntries`: what an agent may serve, without sending it all each time.
 //!
-//! Always: up to [`WHOLE_MAX`] entries come whole, if they fit into a message; of more, their revisions
+//! Always: up to [`FULL_ENTRIES_MAX`] entries come whole, if they fit into a message; of more, their revisions
 //! come in pages, and then the entries whose ids the agent asks for, as they stand when it asks. An id
 //! that is not the agent's to serve is left out, as SPIRE does. The agent is looked at again before every
 //! page. No page is larger than gRPC clients take, and none is made before the one before it was sent.
@@ -31,7 +31,7 @@ use crate::request::stream_caller::StreamCaller;
 use crate::state::State;
 
 /// As many entries come whole, and as many on a page. SPIRE's number.
-const WHOLE_MAX: usize = 500;
+const FULL_ENTRIES_MAX: usize = 500;
 /// Revisions on a page; each has about 60 bytes.
 const REVISIONS_MAX: usize = 5_000;
 /// Bytes of a page, about. gRPC clients take 4 MiB by default.
@@ -41,7 +41,7 @@ const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub(super) type ResponseStream = BoxStream<SyncAuthorizedEntriesResponse>;
 
 /// An answer, page by page.
-type Pages = Box<dyn Iterator<Item = SyncAuthorizedEntriesResponse> + Send>;
+type ResponsePages = Box<dyn Iterator<Item = SyncAuthorizedEntriesResponse> + Send>;
 
 pub(super) fn sync_authorized_entries(
     guard: RequestGuard,
@@ -75,7 +75,7 @@ pub(super) fn sync_authorized_entries(
             let mut turn = guard.wait_for_turn(&caller).await;
             guard.check_fresh()?;
             let mut found = Vec::new();
-            for ids in each_once(request.ids).chunks(WHOLE_MAX) {
+            for ids in each_once(request.ids).chunks(FULL_ENTRIES_MAX) {
                 let look = |state: &State, now| turn.measure(|| wanted(state, &agent, ids, now));
                 found.extend(stream_caller.read(&guard, look).await?);
             }
@@ -122,8 +122,8 @@ fn wanted(
 }
 
 /// All entries, or the revisions of all.
-fn opening(authorized: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> Pages {
-    if authorized.len() <= WHOLE_MAX {
+fn opening(authorized: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> ResponsePages {
+    if authorized.len() <= FULL_ENTRIES_MAX {
         let entries = authorized
             .iter()
             .map(|entry| entry_to_spire(entry, mask.as_ref()));
@@ -151,11 +151,11 @@ fn opening(authorized: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> 
 }
 
 /// The entries that an agent asked for.
-fn entry_pages(found: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> Pages {
+fn entry_pages(found: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> ResponsePages {
     let entries = found
         .into_iter()
         .map(move |entry| entry_to_spire(&entry, mask.as_ref()));
-    Box::new(pages(entries, WHOLE_MAX, |entries, more| {
+    Box::new(pages(entries, FULL_ENTRIES_MAX, |entries, more| {
         SyncAuthorizedEntriesResponse {
             entries,
             more,
@@ -279,19 +279,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn few_entries_come_whole_and_many_as_revisions_first() {
-        let (fixture, agent) = agent_with(WHOLE_MAX, 1).await;
+        let (fixture, agent) = agent_with(FULL_ENTRIES_MAX, 1).await;
         let whole = opened(&fixture, &agent, None);
         assert_eq!(
             (whole.len(), whole[0].entries.len(), whole[0].more),
-            (1, WHOLE_MAX, false)
+            (1, FULL_ENTRIES_MAX, false)
         );
         assert!(whole[0].entry_revisions.is_empty());
 
-        let (fixture, agent) = agent_with(WHOLE_MAX + 1, 1).await;
+        let (fixture, agent) = agent_with(FULL_ENTRIES_MAX + 1, 1).await;
         let revisions = opened(&fixture, &agent, None);
         assert_eq!(revisions.len(), 1);
         assert!(revisions[0].entries.is_empty());
-        assert_eq!(revisions[0].entry_revisions.len(), WHOLE_MAX + 1);
+        assert_eq!(revisions[0].entry_revisions.len(), FULL_ENTRIES_MAX + 1);
         let asked: Vec<String> = ["e00003", "e99999", "none", "e00001", "e00003"]
             .map(str::to_owned)
             .to_vec();
@@ -312,7 +312,7 @@ mod tests {
             .iter()
             .map(|page| (page.entries.len(), page.more))
             .collect();
-        assert_eq!(pages, [(WHOLE_MAX, true), (1, false)]);
+        assert_eq!(pages, [(FULL_ENTRIES_MAX, true), (1, false)]);
 
         let agent_id = agent.to_string();
         fixture
@@ -324,7 +324,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_that_do_not_fit_into_a_message_come_in_pages() {
-        let (fixture, agent) = agent_with(WHOLE_MAX, 4_096).await;
+        let (fixture, agent) = agent_with(FULL_ENTRIES_MAX, 4_096).await;
         let mask = EntryMask {
             selectors: true,
             ..EntryMask::default()
@@ -332,7 +332,7 @@ mod tests {
         let opened = opened(&fixture, &agent, Some(mask));
         assert_eq!(opened.len(), 1);
         assert!(opened[0].entries.is_empty() && opened[0].encoded_len() < PAGE_BYTES_MAX);
-        let asked: Vec<String> = (0..WHOLE_MAX)
+        let asked: Vec<String> = (0..FULL_ENTRIES_MAX)
             .map(|number| format!("e{number:05}"))
             .collect();
         let pages = answered(&fixture, &agent, &asked, Some(mask));

@@ -734,7 +734,12 @@ async fn a_tenant_reaches_nothing_of_others_by_any_method() {
     let mut answered = BTreeSet::new();
     for action in Action::ALL {
         let Some(answer) = Box::pin(ask(&world, ACME, *action)).await else {
-            assert_eq!(action.act(), None, "{} is not asked here", action.name());
+            assert_eq!(
+                action.permission(),
+                None,
+                "{} is not asked here",
+                action.name()
+            );
             continue;
         };
         match answer {

@@ -30,7 +30,7 @@ pub(super) fn has_conflicting_epoch(begin: &wire::agent_message::Begin, state: &
 
 impl MintmarkAgentService {
     /// Begins the next epoch when a statement shows that this one's number was taken.
-    pub(super) async fn begin_next_epoch_if_taken(
+    pub(super) async fn begin_next_epoch_on_conflict(
         &self,
         shown: Option<&wire::GetStatementResponse>,
     ) {

@@ -30,9 +30,9 @@ pub type ServerStream =
     std::pin::Pin<Box<dyn Stream<Item = Result<wire::ServerMessage, Status>> + Send>>;
 
 /// When an agent with too many streams may try again: those that were lost have ended by then.
-const STREAMS_PAUSE: Duration = Duration::from_secs(30);
+const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How often staleness and the agent's standing are looked at when nothing else happens.
-const STALE_PERIOD: Duration = Duration::from_millis(500);
+const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub fn serve_push_stream(
     service: MintmarkAgentService,
@@ -66,7 +66,7 @@ pub fn serve_push_stream(
             yield message(staleness(age, stale));
         }
         yield message(Body::Update(news.into_wire()));
-        let mut schedule = tokio::time::interval(STALE_PERIOD);
+        let mut schedule = tokio::time::interval(STALENESS_CHECK_INTERVAL);
         schedule.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let token = service.tasks.cancellation_token();
         loop {
@@ -135,7 +135,7 @@ fn subscribe(
 ) -> Result<StreamSubscription, ApiError> {
     let subscription = push_streams.subscribe(&agent.id, host_name(begin));
     subscription.ok_or(ApiError::RateLimited {
-        wait: STREAMS_PAUSE,
+        wait: STREAM_LIMIT_RETRY_DELAY,
     })
 }
 
@@ -209,7 +209,7 @@ fn note(
             };
             guard
                 .acknowledgements
-                .record_streamed(&agent.id, served, begin);
+                .record_from_stream(&agent.id, served, begin);
             Ok(())
         }
         _ => Err(ApiError::invalid(

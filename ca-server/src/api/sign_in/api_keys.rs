@@ -31,7 +31,7 @@ fn draw(
     let secret = ApiKeySecret::draw(id, &*guard.host.entropy);
     let now = guard.host.clock.now();
     // The state counts from the time of the command, which may be a moment earlier.
-    let longest = now.saturating_add(SECRET_LIFETIME_MAX.saturating_sub(CLOCKS_MAX));
+    let longest = now.saturating_add(SECRET_LIFETIME_MAX.saturating_sub(CLOCK_SKEW_MAX));
     let kept = HashedSecret {
         sha256: secret.sha256(),
         created_at: now,
@@ -41,7 +41,7 @@ fn draw(
 }
 
 /// More than the clocks of servers differ.
-const CLOCKS_MAX: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 fn answer(secret: &ApiKeySecret, kept: &HashedSecret) -> wire::CreateKeyResponse {
     wire::CreateKeyResponse {
@@ -85,7 +85,9 @@ pub async fn rotate_api_key(
     let id = request.id.parse::<OperatorId>();
     let id = id.map_err(|error| ApiError::invalid("id", error))?;
     let asked_for = Allowed::RotateKey(RotateKey { id: id.to_string() });
-    let actor = guard.allow_once(permit.actor().clone(), asked_for).await?;
+    let actor = guard
+        .authorize_once(permit.actor().clone(), asked_for)
+        .await?;
     let (secret, kept) = draw(guard, id, request.life_seconds)?;
     let overlap = Duration::from_secs(request.overlap_seconds);
     let old_until = guard.host.clock.now().saturating_add(overlap);

@@ -22,7 +22,7 @@ use crate::request::error::ApiError;
 use crate::state::State;
 
 /// Selectors that a refusal repeats, so that an admin can be told.
-const SHOWN_MAX: usize = 12;
+const SELECTORS_IN_ERROR_MAX: usize = 12;
 
 /// Records the sign-in, unless the state refuses it, and issues the SVID.
 ///
@@ -78,7 +78,10 @@ async fn record(
         Some(known) => format!("operator/{}", known.id),
         None => String::new(),
     };
-    guard.propose_for(caller, body, subject).await.map(drop)
+    guard
+        .propose_for_anonymous(caller, body, subject)
+        .await
+        .map(drop)
 }
 
 /// A person who signed in for the first time on another server at the same moment.
@@ -103,7 +106,7 @@ fn with_selectors(error: ApiError, shown: &Selectors) -> ApiError {
         } => {
             let shown: Vec<_> = shown
                 .iter()
-                .take(SHOWN_MAX)
+                .take(SELECTORS_IN_ERROR_MAX)
                 .map(ToString::to_string)
                 .collect();
             ApiError::Refused {

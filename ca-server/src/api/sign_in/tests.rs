@@ -30,7 +30,7 @@ use wire::sign_in_server::SignIn as _;
 use super::*;
 use crate::api::exchange::ExchangeService;
 use crate::api::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
-use crate::issuance::svid_requests::WantedEntry;
+use crate::issuance::svid_requests::RequestedEntry;
 use crate::policy::decide;
 use crate::policy::permit::CallerRights;
 
@@ -290,7 +290,7 @@ async fn a_person_lets_a_program_get_tokens_that_name_both() {
 
     let act = async |on_behalf_of: &str| {
         let permit = agent_permit(&agent, server.context.host.clock.now());
-        let wanted = WantedEntry {
+        let wanted = RequestedEntry {
             entry_id: "assistant",
             revision: None,
             on_behalf_of,

@@ -17,7 +17,9 @@ use mintmark_identity::api_key::ApiKeySecret;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::id_token::{IdToken, nonce_for_key};
 use mintmark_identity::key_manager::spki_sha256;
-use mintmark_identity::operator::{Operator, OperatorId, REMEMBERED_SELECTOR, SESSION_LENGTH_MAX};
+use mintmark_identity::operator::{
+    Operator, OperatorId, SESSION_LENGTH_MAX, SILENT_SIGN_IN_SELECTOR,
+};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{
@@ -34,7 +36,7 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 
 /// How long an API key is good for before it has to be shown again.
-const KEY_SESSION: Duration = Duration::from_secs(3600);
+const API_KEY_SESSION_TTL: Duration = Duration::from_secs(3600);
 
 /// Somebody who has shown who he is.
 #[derive(Debug)]
@@ -77,7 +79,7 @@ impl SignInVerifier {
     /// When the cluster has none, or it cannot be asked.
     pub async fn provider(&self) -> Result<(Provider, Arc<ProviderMetadata>), ApiError> {
         let settings = self.provider_settings()?;
-        let known = self.provider.known(&settings.issuer).await;
+        let known = self.provider.cached_metadata(&settings.issuer).await;
         let known = known.map_err(SignInError::from)?;
         Ok((settings, known))
     }
@@ -115,7 +117,8 @@ impl SignInVerifier {
         let now = self.guard.host.clock.now();
         let known = self.nonces.is_valid(&request.nonce, now);
         let known = known.then(|| hex::encode(&request.nonce));
-        self.guard.count_attempt(caller, known.as_deref())?;
+        self.guard
+            .rate_limit_anonymous_attempt(caller, known.as_deref())?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         if !self.nonces.is_valid(&request.nonce, now) {
             return Err(ApiError::ResumeNonce);
@@ -173,7 +176,8 @@ impl SignInVerifier {
             .ok()
             .filter(|secret| consensus.read(|state| state.api_key(&secret.id).is_some()));
         let known = known.map(|secret| secret.id.to_string());
-        self.guard.count_attempt(caller, known.as_deref())?;
+        self.guard
+            .rate_limit_anonymous_attempt(caller, known.as_deref())?;
         let secret = secret.map_err(|error| ApiError::invalid("key", error))?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         let now = self.guard.host.clock.now();
@@ -189,7 +193,7 @@ impl SignInVerifier {
             selectors,
             suspended: false,
             signed_in_at: now,
-            session_until: until.min(now.saturating_add(KEY_SESSION)),
+            session_until: until.min(now.saturating_add(API_KEY_SESSION_TTL)),
             // Jobs with one key run at the same time.
             key: None,
         };
@@ -211,7 +215,8 @@ impl SignInVerifier {
     ) -> Result<VerifiedSignIn, ApiError> {
         let known = self.claimed(&request.certificate_chain);
         let known = known.map(|id| id.to_string());
-        self.guard.count_attempt(caller, known.as_deref())?;
+        self.guard
+            .rate_limit_anonymous_attempt(caller, known.as_deref())?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         let now = self.guard.host.clock.now();
         let last = self.last_svid(&request.certificate_chain, now);
@@ -243,7 +248,7 @@ impl SignInVerifier {
         // A provider need not repeat how somebody signed in when it is only asked again.
         let known = operator.selectors.iter();
         let is_of_sign_in = |one: &&Selector| {
-            one.kind() == "factor" || (one.kind(), one.value()) == REMEMBERED_SELECTOR
+            one.kind() == "factor" || (one.kind(), one.value()) == SILENT_SIGN_IN_SELECTOR
         };
         selectors.extend(known.filter(is_of_sign_in).cloned());
         let operator = Operator {

@@ -18,7 +18,7 @@ use mintmark_identity::svid::x509::peer_certificate::VerifiedPeer;
 use rustls_pki_types::CertificateDer;
 
 #[derive(Debug)]
-struct KnownChain {
+struct CachedChain {
     chain: Vec<CertificateDer<'static>>,
     trust_domain_keys: Arc<Vec<Vec<u8>>>,
     peer: Arc<VerifiedPeer>,
@@ -26,9 +26,9 @@ struct KnownChain {
 
 /// The last good chain of each member.
 #[derive(Debug, Default)]
-pub(super) struct KnownChains(RwLock<BTreeMap<NodeId, KnownChain>>);
+pub(super) struct VerifiedChainCache(RwLock<BTreeMap<NodeId, CachedChain>>);
 
-impl KnownChains {
+impl VerifiedChainCache {
     /// What verifying this chain at `now` says, if that is known; `None` says nothing against it.
     pub fn find(
         &self,
@@ -53,7 +53,7 @@ impl KnownChains {
         trust_domain_keys: Arc<Vec<Vec<u8>>>,
         peer: VerifiedPeer,
     ) {
-        let known = KnownChain {
+        let known = CachedChain {
             chain: chain.to_vec(),
             trust_domain_keys,
             peer: Arc::new(peer),
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn only_what_verifying_again_would_accept_is_known() {
-        let known = KnownChains::default();
+        let known = VerifiedChainCache::default();
         let keys = Arc::new(vec![vec![1]]);
         let good = chain(&[b"leaf"]);
         assert!(known.find(2, &good, &keys, at(150)).is_none());
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn of_each_member_the_last_good_chain_is_known() {
-        let known = KnownChains::default();
+        let known = VerifiedChainCache::default();
         let keys = Arc::new(vec![vec![1]]);
         let (first, second) = (chain(&[b"first"]), chain(&[b"second"]));
         known.insert(2, &first, Arc::clone(&keys), peer(2));

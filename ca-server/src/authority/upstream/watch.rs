@@ -23,10 +23,10 @@ use crate::server_context::ServerContext;
 use crate::state::{FORMAT_EPOCHS, State};
 
 /// How often it is looked.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// An upstream certificate ends soon when this time is left, or this part of its life if that is less.
-const END_NEAR: Duration = Duration::from_hours(30 * 24);
-const END_NEAR_PART: u32 = 8;
+const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(30 * 24);
+const EXPIRY_WARNING_DIVISOR: u32 = 8;
 
 /// Why there is no new authority.
 struct RenewalObstacle {
@@ -40,8 +40,11 @@ pub async fn watch_upstream(
     rotation: AuthorityRotation,
     upstream: Arc<dyn UpstreamAuthority>,
 ) {
-    let mut schedule =
-        PeriodicSchedule::new(PERIOD, LoopWaker::new(), context.tasks.cancellation_token());
+    let mut schedule = PeriodicSchedule::new(
+        CHECK_INTERVAL,
+        LoopWaker::new(),
+        context.tasks.cancellation_token(),
+    );
     let mut told = String::new();
     while schedule.next().await {
         let obstacle = match look(&context, &rotation, &*upstream).await {
@@ -104,13 +107,13 @@ async fn look(
 
 /// Whether an upstream authority ends so soon that somebody has to see to a new one.
 #[must_use]
-pub fn is_end_near(validity: Validity, now: Timestamp) -> bool {
+pub fn expires_soon(validity: Validity, now: Timestamp) -> bool {
     let life = validity.not_after.since(validity.not_before);
-    validity.not_after.since(now) <= END_NEAR.min(life / END_NEAR_PART)
+    validity.not_after.since(now) <= EXPIRY_WARNING_TIME.min(life / EXPIRY_WARNING_DIVISOR)
 }
 
 fn note_end(job_failures: &JobFailures, name: &str, present: &CaCertificate, now: Timestamp) {
-    if !is_end_near(present.validity(), now) {
+    if !expires_soon(present.validity(), now) {
         return job_failures.clear_failure(ServerJob::UpstreamExpires);
     }
     let end = present.validity().not_after;

@@ -17,7 +17,7 @@ pub(super) const X25519_TYPE: &str = "X25519";
 /// What the part for a passphrase is called.
 pub(super) const SCRYPT_TYPE: &str = "scrypt";
 /// Characters of a line of a body. A shorter one ends the body.
-const LINE: usize = 64;
+const BODY_LINE_LENGTH: usize = 64;
 /// Bytes of a head; ours have some hundred.
 const HEAD_MAX: u64 = 64 * 1024;
 
@@ -57,7 +57,7 @@ impl Stanza {
         out.push('\n');
         let body = BASE64.encode(&self.body);
         let mut rest = body.as_str();
-        while let Some((line, more)) = rest.split_at_checked(LINE) {
+        while let Some((line, more)) = rest.split_at_checked(BODY_LINE_LENGTH) {
             out.push_str(line);
             out.push('\n');
             rest = more;
@@ -224,11 +224,11 @@ impl<R: BufRead> HeaderLines<'_, R> {
         let mut text = String::new();
         loop {
             let line = self.next()?;
-            if line.len() > LINE {
+            if line.len() > BODY_LINE_LENGTH {
                 return Err(AgeError::InvalidHeader("a line is too long"));
             }
             text.push_str(&line);
-            if line.len() < LINE {
+            if line.len() < BODY_LINE_LENGTH {
                 break;
             }
         }

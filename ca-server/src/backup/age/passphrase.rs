@@ -15,7 +15,7 @@ use super::header::{self, SCRYPT_TYPE, Stanza, open_file_key, seal_file_key};
 use super::{AgeError, Decryptor, Encryptor, FILE_KEY_BYTES, KEY_BYTES};
 
 /// Binary logarithm of the work that `age` demands: 256 MiB of memory, and about a second.
-const WORK: u32 = 18;
+const SCRYPT_WORK_FACTOR: u32 = 18;
 /// The most that is done to open a file: 1 GiB.
 pub const SCRYPT_WORK_MAX: u32 = 20;
 const SALT_BYTES: usize = 16;
@@ -44,7 +44,7 @@ pub fn encrypt(
     passphrase: &str,
     entropy: &dyn Entropy,
 ) -> Result<String, AgeError> {
-    encrypt_with(content, passphrase, WORK, entropy)
+    encrypt_with(content, passphrase, SCRYPT_WORK_FACTOR, entropy)
 }
 
 fn encrypt_with(

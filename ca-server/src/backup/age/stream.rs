@@ -10,7 +10,7 @@ use super::header::Stanza;
 use super::{AgeError, AgeIdentity, AgeRecipient, FILE_KEY_BYTES, derive, header};
 
 /// Bytes of a piece of the content.
-const PIECE: usize = 64 * 1024;
+const PIECE_BYTES: usize = 64 * 1024;
 /// Bytes from which the content's key is derived.
 const SALT_BYTES: usize = 16;
 
@@ -80,10 +80,12 @@ impl Encryptor {
     /// When the cryptographic library refuses.
     pub fn push(&mut self, mut content: &[u8]) -> Result<(), AgeError> {
         while !content.is_empty() {
-            if self.waiting.len() == PIECE {
+            if self.waiting.len() == PIECE_BYTES {
                 self.seal(false)?;
             }
-            let room = PIECE.saturating_sub(self.waiting.len()).min(content.len());
+            let room = PIECE_BYTES
+                .saturating_sub(self.waiting.len())
+                .min(content.len());
             let (now, later) = content.split_at(room);
             self.waiting.extend_from_slice(now);
             content = later;
@@ -142,7 +144,7 @@ impl<R: Read> Decryptor<R> {
         input: R,
         open: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
     ) -> Result<Self, AgeError> {
-        let mut input = BufReader::with_capacity(PIECE, input);
+        let mut input = BufReader::with_capacity(PIECE_BYTES, input);
         let file_key = header::read_file_key(&mut input, open)?;
         let mut salt = [0; SALT_BYTES];
         let read = input.read_exact(&mut salt);
@@ -157,8 +159,8 @@ impl<R: Read> Decryptor<R> {
     }
 
     fn next_piece(&mut self) -> Result<(), AgeError> {
-        let mut piece = Vec::with_capacity(PIECE + CHACHA20_POLY1305.tag_len());
-        let length = (PIECE + CHACHA20_POLY1305.tag_len()) as u64;
+        let mut piece = Vec::with_capacity(PIECE_BYTES + CHACHA20_POLY1305.tag_len());
+        let length = (PIECE_BYTES + CHACHA20_POLY1305.tag_len()) as u64;
         (&mut self.input).take(length).read_to_end(&mut piece)?;
         self.is_over = self.input.fill_buf()?.is_empty();
         let is_first = self.pieces.next == 0;

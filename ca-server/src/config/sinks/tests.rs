@@ -44,7 +44,7 @@ fn every_kind_of_sink_has_a_name_without_secrets() {
     ];
     assert_eq!(names, expected);
     assert_eq!(config.sinks[1].actions.only.len(), 2);
-    assert!(config.sinks[3].hides_names);
+    assert!(config.sinks[3].hides_spiffe_ids);
 }
 
 #[test]

@@ -38,7 +38,7 @@ async fn a_file_begins_a_federation_once_and_not_after_an_operator_ended_it() {
         let count = |state: &State| state.federated_domains().len();
         server.context.consensus.read(count)
     };
-    let early = tokio::time::timeout(PERIOD * 5, begin()).await;
+    let early = tokio::time::timeout(RETRY_INTERVAL * 5, begin()).await;
     assert!(early.is_err(), "it waits until the cluster can do it");
     let format = FORMAT_NEWEST;
     let raise = command::Body::RaiseFormat(RaiseFormat { format });

@@ -54,15 +54,16 @@ impl World {
     }
 
     async fn fetch(&self, host: &str, is_spiffe: bool) -> Result<FetchedBundle, FetchError> {
-        let vouching = self.authority.bundle(PARTNER, 1);
-        self.fetch_with(host, is_spiffe, Some(vouching)).await
+        let endpoint_trust_bundle = self.authority.bundle(PARTNER, 1);
+        self.fetch_with(host, is_spiffe, Some(endpoint_trust_bundle))
+            .await
     }
 
     async fn fetch_with(
         &self,
         host: &str,
         is_spiffe: bool,
-        vouching: Option<Bundle>,
+        endpoint_trust_bundle: Option<Bundle>,
     ) -> Result<FetchedBundle, FetchError> {
         let profile = match is_spiffe {
             true => EndpointProfile::parse("https_spiffe", Some(ID)).unwrap(),
@@ -75,8 +76,10 @@ impl World {
         };
         let domain = TrustDomain::parse(PARTNER).unwrap();
         let endpoint = BundleEndpoint { url, profile };
-        let vouching = vouching.map(Arc::new);
-        fetcher.fetch(&domain, &endpoint, vouching).await
+        let endpoint_trust_bundle = endpoint_trust_bundle.map(Arc::new);
+        fetcher
+            .fetch(&domain, &endpoint, endpoint_trust_bundle)
+            .await
     }
 }
 

@@ -6,7 +6,7 @@ use mintmark_runtime::kubernetes::is_object_name;
 use serde::Deserialize;
 
 /// Namespaces whose pods get no entries when nobody says: those that SPIRE's controller manager leaves out.
-const IGNORED: [&str; 3] = ["kube-system", "kube-public", "spire-system"];
+const DEFAULT_IGNORED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "spire-system"];
 
 /// `[kubernetes.entries]`
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -45,7 +45,8 @@ impl RawEntries {
         let ignored = self.ignore_namespaces.clone();
         EntrySettings {
             cluster_domain: domain,
-            ignored_namespaces: ignored.unwrap_or_else(|| IGNORED.map(str::to_owned).into()),
+            ignored_namespaces: ignored
+                .unwrap_or_else(|| DEFAULT_IGNORED_NAMESPACES.map(str::to_owned).into()),
             class_name: self.class_name.clone().unwrap_or_default(),
             watches_classless: self.watch_classless,
             allow_roles: self.allow_roles,

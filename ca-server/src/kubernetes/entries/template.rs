@@ -17,7 +17,7 @@ const LENGTH_MAX: usize = 4 * 1024;
 /// Parentheses and conditions within each other.
 const DEPTH_MAX: usize = 16;
 /// Fields that are maps in Go: their keys are exactly as written, and one that is missing is a mistake.
-const MAPS: [&str; 3] = ["labels", "annotations", "nodeSelector"];
+const GO_MAP_FIELDS: [&str; 3] = ["labels", "annotations", "nodeSelector"];
 
 /// Why a template gives no text.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -179,7 +179,7 @@ fn find(data: &Value, path: &[String], is_root: bool) -> Result<Value, TemplateE
                 false => Err(TemplateError::Missing(format!(".{}", path.join(".")))),
             };
         };
-        is_map = MAPS.contains(&key.as_str());
+        is_map = GO_MAP_FIELDS.contains(&key.as_str());
         found = value;
     }
     Ok(found.clone())

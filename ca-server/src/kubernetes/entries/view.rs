@@ -20,7 +20,7 @@ use crate::kubernetes::settings::ClusterName;
 /// How the ids of these entries begin.
 const ID_PREFIX: &str = "k8s.";
 /// Takes the place of the resource in the id of a static entry.
-const STATIC: &str = "static";
+const STATIC_ENTRY_MARKER: &str = "static";
 
 /// A change of one kind of object.
 #[derive(Debug)]
@@ -160,7 +160,7 @@ impl KubernetesView {
     }
 
     /// Marks everything, and the owners of entries that there are.
-    pub fn mark_all(&mut self, owners: impl IntoIterator<Item = String>) {
+    pub fn mark_all_dirty(&mut self, owners: impl IntoIterator<Item = String>) {
         self.dirty.extend(owners);
         self.dirty.extend(self.pods.keys().cloned());
         self.dirty.extend(self.static_entries.keys().cloned());
@@ -180,7 +180,7 @@ impl KubernetesView {
         let rest = id.as_str().strip_prefix(&Self::id_prefix(owner))?;
         let (resource, _) = rest.split_once('.')?;
         Some(match resource {
-            STATIC => owner.to_owned(),
+            STATIC_ENTRY_MARKER => owner.to_owned(),
             resource => resource.to_owned(),
         })
     }
@@ -205,7 +205,9 @@ impl KubernetesView {
     pub fn plan(&self, owner: &str) -> OwnerPlan {
         let mut plan = OwnerPlan::default();
         if let Some(entry) = self.static_entries.get(owner) {
-            let made = self.entry_id(owner, STATIC).and_then(|id| entry.entry(id));
+            let made = self
+                .entry_id(owner, STATIC_ENTRY_MARKER)
+                .and_then(|id| entry.entry(id));
             plan.add(owner, made.and_then(|entry| self.checked(entry)));
         } else if let Some(pod) = self.pods.get(owner).filter(|pod| !pod.has_ended) {
             self.plan_pod(pod, &mut plan);

@@ -11,18 +11,18 @@ use mintmark_runtime::kubernetes::ObjectChange;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::NoCertificate;
+use super::PodCertificateError;
 use super::request::CertificateRequest;
 use crate::state::PodOnNode;
 
 /// After this time a request is tried again whatever it waits for: its pod may have other labels.
-const TRY_AGAIN: Duration = Duration::from_secs(60);
+const LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The same if it may work a moment later.
-const TRY_SOON: Duration = Duration::from_secs(1);
+const SHORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Failures in a row after which even a problem is told that may pass.
-const TELL_AFTER: u32 = 3;
+const FAILURES_BEFORE_REPORT: u32 = 3;
 /// Pods for which entries are looked for at a time.
-const LOOK_AT: usize = 500;
+const PODS_PER_ENTRY_CHECK: usize = 500;
 
 /// By the requests' UIDs.
 #[derive(Debug, Default)]
@@ -108,12 +108,16 @@ impl OpenRequests {
     }
 
     /// Makes requests due that wait for an entry, if there is one now. Looks at some of them each time.
-    pub fn look_for_entries(&mut self, now: Instant, has_entry: impl Fn(&PodOnNode) -> bool) {
+    pub fn wake_requests_with_entries(
+        &mut self,
+        now: Instant,
+        has_entry: impl Fn(&PodOnNode) -> bool,
+    ) {
         let from = Excluded(std::mem::take(&mut self.looked_at));
         let some = self
             .all
             .range_mut::<String, _>((from, Unbounded))
-            .take(LOOK_AT);
+            .take(PODS_PER_ENTRY_CHECK);
         for (count, (uid, open)) in some.enumerate() {
             if let Some(due) = open.due
                 && open.pod.as_ref().is_some_and(|pod| has_entry(pod))
@@ -122,7 +126,7 @@ impl OpenRequests {
                 self.due.insert((now, uid.clone()));
                 open.due = Some(now);
             }
-            if count + 1 == LOOK_AT {
+            if count + 1 == PODS_PER_ENTRY_CHECK {
                 self.looked_at.clone_from(uid);
             }
         }
@@ -137,7 +141,7 @@ impl OpenRequests {
     pub fn postpone(
         &mut self,
         request: &CertificateRequest,
-        problem: &NoCertificate,
+        problem: &PodCertificateError,
         now: Instant,
     ) -> bool {
         let uid = &request.metadata.uid;
@@ -146,18 +150,20 @@ impl OpenRequests {
         };
         open.failures = open.failures.saturating_add(1);
         open.pod = match problem {
-            NoCertificate::NoEntry { pod, .. } => Some(pod.clone()),
+            PodCertificateError::NoEntry { pod, .. } => Some(pod.clone()),
             _ => None,
         };
         let pause = match problem.may_pass() {
-            true => TRY_SOON.saturating_mul(open.failures).min(TRY_AGAIN),
-            false => TRY_AGAIN,
+            true => SHORT_RETRY_DELAY
+                .saturating_mul(open.failures)
+                .min(LONG_RETRY_DELAY),
+            false => LONG_RETRY_DELAY,
         };
         let due = now + pause;
         open.due = Some(due);
         self.due.insert((due, uid.clone()));
-        let is_soon_over = problem.may_pass() && open.failures < TELL_AFTER;
-        if is_soon_over || matches!(problem, NoCertificate::PodGone) {
+        let is_soon_over = problem.may_pass() && open.failures < FAILURES_BEFORE_REPORT;
+        if is_soon_over || matches!(problem, PodCertificateError::PodGone) {
             return false;
         }
         let text = problem.to_string();

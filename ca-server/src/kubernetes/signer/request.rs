@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::NoCertificate;
+use super::PodCertificateError;
 use crate::issuance::release::SignedX509;
 use crate::kubernetes::objects::ObjectMetadata;
 
@@ -82,9 +82,13 @@ impl CertificateRequest {
     /// The signing request in DER.
     ///
     /// # Errors
-    /// [`NoCertificate::OldKubelet`] when there is none.
-    pub fn csr(&self) -> Result<Vec<u8>, NoCertificate> {
-        let text = self.spec.csr.as_ref().ok_or(NoCertificate::OldKubelet)?;
+    /// [`PodCertificateError::OldKubelet`] when there is none.
+    pub fn csr(&self) -> Result<Vec<u8>, PodCertificateError> {
+        let text = self
+            .spec
+            .csr
+            .as_ref()
+            .ok_or(PodCertificateError::OldKubelet)?;
         // What is no base64 is no signing request either.
         Ok(STANDARD.decode(text).unwrap_or_default())
     }

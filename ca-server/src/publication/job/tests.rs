@@ -88,11 +88,11 @@ async fn the_same_bundle_is_published_now_and_then_and_an_empty_one_never() {
     assert!(!progress.is_due(Some(&empty), now));
     assert!(progress.is_due(Some(&bundle), now));
 
-    progress.failed(&refused("no chalk"), now, &SeededEntropy::new(1));
+    progress.record_failure(&refused("no chalk"), now, &SeededEntropy::new(1));
     assert!(!progress.is_due(Some(&bundle), now));
     assert!(progress.is_due(Some(&bundle), now + PAUSE));
 
     progress.succeeded(Arc::clone(&bundle), now);
-    assert!(!progress.is_due(Some(&bundle), now + AGAIN / 2));
-    assert!(progress.is_due(Some(&bundle), now + AGAIN));
+    assert!(!progress.is_due(Some(&bundle), now + REPUBLISH_INTERVAL / 2));
+    assert!(progress.is_due(Some(&bundle), now + REPUBLISH_INTERVAL));
 }

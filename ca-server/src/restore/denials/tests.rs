@@ -184,11 +184,11 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
         // As `cluster confirm-restore` sends it.
         let denial = LostDenial::from(wire::LostDenial::from(denial));
         match denied.repeat(&denial, &cluster.state, cluster.timestamp()) {
-            RepeatStep::Command(body) => {
+            DenialReplayStep::Command(body) => {
                 cluster.accept(local_actor(), body);
             }
-            RepeatStep::Later | RepeatStep::Nothing => {}
-            RepeatStep::ByHand(body) => {
+            DenialReplayStep::Later | DenialReplayStep::Nothing => {}
+            DenialReplayStep::Manual(body) => {
                 if let Some(body) = body {
                     cluster.accept(local_actor(), body);
                 }
@@ -527,7 +527,7 @@ fn an_entry_that_was_changed_gives_no_more_than_before_and_after() {
         ..LostDenial::default()
     };
     let step = PendingDenials::default().repeat(&denial, &restored.state, restored.timestamp());
-    let RepeatStep::ByHand(Some(Body::UpdateEntries(body))) = step else {
+    let DenialReplayStep::Manual(Some(Body::UpdateEntries(body))) = step else {
         panic!("{step:?}");
     };
     let changed = body.updates.first().and_then(|update| update.entry.clone());
@@ -548,7 +548,7 @@ fn removed_servers_and_stricter_settings_are_left_to_people() {
     let mut denied = PendingDenials::default();
     for id in ["x0", "never heard of"] {
         let step = denied.repeat(&taint(id), &old.state, old.timestamp());
-        assert_eq!(step, RepeatStep::Later);
+        assert_eq!(step, DenialReplayStep::Later);
     }
     assert_eq!(denied.authorities, ["x0", "never heard of"]);
     let mut now = old.clone();

@@ -113,14 +113,14 @@ fn a_copy_of_another_cluster_is_told_from_that_of_the_back_up() {
     let copy = lines.join("\n");
     let compared = |known: KnownLeaf| {
         let last = BTreeMap::from([(1, known)]);
-        read_log_copy(copy.as_bytes(), 2, &last).map(|told| told.is_of_log)
+        read_log_copy(copy.as_bytes(), 2, &last).map(|told| told.overlaps_known_log)
     };
     assert_eq!(compared(known(1, "agent.ban", "b")), Ok(true));
     assert_eq!(compared(known(1, "agent.ban", "hidden:0a")), Ok(true));
     let other = known(1, "agent.ban", "c");
     assert_eq!(compared(other), Err(LogCopyError::OtherLog { leaf: 1 }));
     let told = read_log_copy(copy.as_bytes(), 0, &BTreeMap::new()).unwrap();
-    assert!(!told.is_of_log, "nothing was compared");
+    assert!(!told.overlaps_known_log, "nothing was compared");
 }
 
 #[test]

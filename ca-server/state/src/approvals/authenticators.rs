@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use super::super::State;
 use super::super::apply_context::{ApplyContext, leaf_with_subject};
 use super::super::format::FORMAT_WITHDRAWALS;
-use super::super::refusals::{Decision, Refused};
+use super::super::refusals::{CommandRefusal, Decision};
 use super::is_pending;
 
 /// All authenticators, with those that were withdrawn.
@@ -29,7 +29,7 @@ pub const AUTHENTICATORS_PER_OPERATOR_MAX: usize = 10;
 /// The longest name in bytes.
 const NAME_MAX: usize = 64;
 /// The longest part of what an authenticator answers. The browser's part has the address of the page in it.
-const PART_MAX: usize = 1024;
+const ASSERTION_FIELD_BYTES_MAX: usize = 1024;
 /// Bytes of the hash of a key that name an authenticator.
 const ID_LENGTH: usize = 16;
 
@@ -58,17 +58,17 @@ impl State {
         let person = self.approving_person(context.actor)?;
         // Others have looked at it, or a copied key could add one.
         if context.approval.is_none() && !person.is_sign_in_fresh(context.now) {
-            return Err(Refused::sign_in_too_old());
+            return Err(CommandRefusal::sign_in_too_old());
         }
         let operator = context.actor.spiffe_id.clone();
         let new = body.authenticator.as_ref();
-        let new = new.ok_or_else(|| Refused::invalid("the command has no authenticator"))?;
+        let new = new.ok_or_else(|| CommandRefusal::invalid("the command has no authenticator"))?;
         if new.name.is_empty() || new.name.len() > NAME_MAX || new.name.contains(char::is_control) {
             let detail = format!("name must be text of at most {NAME_MAX} bytes");
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         let assertion = new.assertion.as_ref();
-        let assertion = assertion.ok_or_else(|| Refused::invalid("nothing is signed"))?;
+        let assertion = assertion.ok_or_else(|| CommandRefusal::invalid("nothing is signed"))?;
         self.verify_assertion(
             assertion,
             &new.public_key,
@@ -79,13 +79,13 @@ impl State {
         let is_taken =
             |one: &Authenticator| one.id == id || one.credential_id == assertion.credential_id;
         if all.values().any(is_taken) {
-            return Err(Refused::authenticator_known(id));
+            return Err(CommandRefusal::authenticator_known(id));
         }
         let own = all
             .values()
             .filter(|one| one.operator == operator && one.withdrawn_at_ms == 0);
         if all.len() >= AUTHENTICATORS_MAX || own.count() >= AUTHENTICATORS_PER_OPERATOR_MAX {
-            return Err(Refused::authenticators_full(
+            return Err(CommandRefusal::authenticators_full(
                 AUTHENTICATORS_PER_OPERATOR_MAX,
             ));
         }
@@ -120,10 +120,10 @@ impl State {
         let known = self.approvals.authenticators.get_mut(&body.id);
         let known = known.filter(|one| withdraws || one.operator == context.actor.spiffe_id);
         let Some(known) = known else {
-            return Err(Refused::no_authenticator(&body.id));
+            return Err(CommandRefusal::no_authenticator(&body.id));
         };
         if known.withdrawn_at_ms != 0 {
-            return Err(Refused::authenticator_withdrawn(&body.id));
+            return Err(CommandRefusal::authenticator_withdrawn(&body.id));
         }
         known.withdrawn_at_ms = context.now.unix_millis();
         let public_key = known.public_key.clone();
@@ -148,11 +148,11 @@ impl State {
         let mut all = self.approvals.authenticators.values();
         let found = all.find(|one| one.credential_id == assertion.credential_id);
         let found = found.filter(|one| one.withdrawn_at_ms == 0);
-        let found = found.ok_or_else(Refused::authenticator_unknown)?;
+        let found = found.ok_or_else(CommandRefusal::authenticator_unknown)?;
         // Who has left the company has no session any more, but may still have the authenticator.
         match self.owner(found).is_some_and(|owner| owner.is_active(now)) {
             true => Ok(found),
-            false => Err(Refused::signed_out()),
+            false => Err(CommandRefusal::signed_out()),
         }
     }
 
@@ -174,8 +174,10 @@ impl State {
             &assertion.client_data,
             &assertion.signature,
         ];
-        let is_short =
-            public_key.len() <= PART_MAX && parts.iter().all(|one| one.len() <= PART_MAX);
+        let is_short = public_key.len() <= ASSERTION_FIELD_BYTES_MAX
+            && parts
+                .iter()
+                .all(|one| one.len() <= ASSERTION_FIELD_BYTES_MAX);
         let signed = webauthn::Assertion {
             authenticator_data: &assertion.authenticator_data,
             client_data: &assertion.client_data,
@@ -187,7 +189,7 @@ impl State {
         };
         match page.is_some_and(|page| Some(page) == self.approval_page()) {
             true => Ok(()),
-            false => Err(Refused::wrong_assertion()),
+            false => Err(CommandRefusal::wrong_assertion()),
         }
     }
 

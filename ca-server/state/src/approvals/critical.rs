@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::super::State;
 use super::super::api_keys::api_key_selector;
-use super::super::refusals::{Decision, Refused};
+use super::super::refusals::{CommandRefusal, Decision};
 
 /// What approvals have to do with a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub enum CommandClass {
     /// Others have to approve it.
     Critical,
     /// They have to if it gives power: to a marked entry, by a role, or as a token that leads to either.
-    CriticalIfItGivesPower,
+    CriticalIfPrivileged,
     /// It takes from one party, or is nothing that others care about.
-    Free,
+    NoApprovalNeeded,
     /// Servers, agents and strangers send it, or people about themselves.
     Internal,
 }
@@ -65,7 +65,7 @@ pub fn command_class(body: &Body) -> CommandClass {
         | Body::ConfirmGrant(_)
         | Body::RotateApiKey(_)
         | Body::AllowOnce(_)
-        | Body::SetOperatorState(_) => CommandClass::CriticalIfItGivesPower,
+        | Body::SetOperatorState(_) => CommandClass::CriticalIfPrivileged,
         Body::DeleteEntries(_)
         | Body::BanAgent(_)
         | Body::EvictAgent(_)
@@ -83,7 +83,7 @@ pub fn command_class(body: &Body) -> CommandClass {
         | Body::UpdateSecret(_)
         | Body::DeleteSecret(_)
         | Body::ChangeSecretAccess(_)
-        | Body::EraseOperatorName(_) => CommandClass::Free,
+        | Body::EraseOperatorName(_) => CommandClass::NoApprovalNeeded,
         Body::InitializeCluster(_)
         | Body::AttestNode(_)
         | Body::RecordResume(_)
@@ -130,14 +130,14 @@ impl State {
     #[must_use]
     pub fn needs_approval(&self, actor: &Actor, body: &Body) -> bool {
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
-        is_remote && self.approval_rule().is_some() && self.is_for_approval(actor, body)
+        is_remote && self.approval_rule().is_some() && self.is_subject_to_approval(actor, body)
     }
 
     /// Whether a command is critical, or the site's policy has it approved.
-    pub(super) fn is_for_approval(&self, actor: &Actor, body: &Body) -> bool {
+    pub(super) fn is_subject_to_approval(&self, actor: &Actor, body: &Body) -> bool {
         let is_demanded = || {
             let is_request = matches!(body, Body::OpenRequest(_));
-            actor.policy_approvals > 0 && !is_request && self.gives_something(body)
+            actor.policy_approvals > 0 && !is_request && self.grants_anything(body)
         };
         self.is_critical(body) || is_demanded()
     }
@@ -146,8 +146,8 @@ impl State {
     pub(super) fn is_critical(&self, body: &Body) -> bool {
         match command_class(body) {
             CommandClass::Critical => true,
-            CommandClass::CriticalIfItGivesPower => self.gives_power(body),
-            CommandClass::Free | CommandClass::Internal => false,
+            CommandClass::CriticalIfPrivileged => self.gives_power(body),
+            CommandClass::NoApprovalNeeded | CommandClass::Internal => false,
         }
     }
 
@@ -185,7 +185,7 @@ impl State {
         let ways = std::cell::OnceCell::new();
         entries.any(|entry| {
             let leads_to_power = || {
-                let ways = ways.get_or_init(|| self.ways_to_power());
+                let ways = ways.get_or_init(|| self.privileged_ids_and_ancestors());
                 SpiffeId::parse(&entry.spiffe_id).is_ok_and(|id| ways.contains(&id))
             };
             entry.admin || entry.downstream || leads_to_power()
@@ -198,7 +198,7 @@ impl State {
         if alias.as_ref().is_some_and(SpiffeId::is_server) {
             return true;
         }
-        let ways = self.ways_to_power();
+        let ways = self.privileged_ids_and_ancestors();
         let hash = <[u8; 32]>::try_from(token_sha256).ok();
         let served = hash.map(|hash| self.entries_of_agent_with_token(&hash));
         let mut served = served.into_iter().flatten();
@@ -232,7 +232,7 @@ impl State {
     }
 
     /// SHA-256 of what a command is about, as far as somebody else could change it while the request waits.
-    pub(super) fn objects_sha256(&self, body: &Body) -> Decision<Vec<u8>> {
+    pub(super) fn affected_objects_sha256(&self, body: &Body) -> Decision<Vec<u8>> {
         let mut hasher = Sha256::new();
         match body {
             Body::TaintAuthority(body) => hasher.update(self.authority_digest(&body.authority_id)?),
@@ -241,12 +241,12 @@ impl State {
             }
             Body::RemoveServer(body) => {
                 let server = self.server(body.node_id);
-                let server = server.ok_or_else(|| Refused::no_server(body.node_id))?;
+                let server = server.ok_or_else(|| CommandRefusal::no_server(body.node_id))?;
                 hasher.update(&server.incarnation);
             }
             Body::SetOperatorState(body) => {
                 let operator = body.id.parse().ok().and_then(|id| self.operator(&id));
-                let operator = operator.ok_or_else(|| Refused::no_operator(&body.id))?;
+                let operator = operator.ok_or_else(|| CommandRefusal::no_operator(&body.id))?;
                 hasher.update([u8::from(operator.suspended)]);
             }
             Body::PutGrant(body) => {
@@ -305,7 +305,9 @@ impl State {
     }
 
     fn authority_digest(&self, id: &str) -> Decision<[u8; 2]> {
-        let authority = self.authority(id).ok_or_else(Refused::no_authority)?;
+        let authority = self
+            .authority(id)
+            .ok_or_else(CommandRefusal::no_authority)?;
         Ok([
             u8::try_from(authority.state).unwrap_or_default(),
             authority.tainted.into(),
@@ -315,7 +317,7 @@ impl State {
 
 /// What can be done at once in an emergency: it stops harm, or keeps the service running. Nothing in it hands out the
 /// cluster's keys, or changes who decides from the next day on.
-pub(super) fn is_for_emergencies(body: &Body, ends_soon: impl Fn(&PutGrant) -> bool) -> bool {
+pub(super) fn is_allowed_in_emergency(body: &Body, ends_soon: impl Fn(&PutGrant) -> bool) -> bool {
     match body {
         Body::TaintAuthority(_)
         | Body::RevokeAuthority(_)

@@ -24,7 +24,7 @@ use prost::Message as _;
 use super::super::State;
 use super::super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, UsedApproval};
 use super::super::command::refused_command_leaf;
-use super::super::refusals::{Decision, Refused, as_stored};
+use super::super::refusals::{CommandRefusal, Decision, to_stored_result};
 use super::{decode_action, end};
 
 /// Certificates begin earlier than they are issued, by this at the most.
@@ -32,7 +32,7 @@ const BACKDATE_MAX_MS: i64 = 60_000;
 
 impl State {
     /// Does what a request asks for, in the name of who asked. The request remembers what came of it.
-    pub(super) fn carry_out(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
+    pub(super) fn execute_request(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
         let Some(request) = self.approvals.requests.get(id).cloned() else {
             return;
         };
@@ -59,7 +59,7 @@ impl State {
         let mut result = self.perform(context, id, &actor, &action);
         result.first_leaf_index = first_leaf_index;
         result.epoch = self.epoch();
-        let stored = as_stored(&result, self.format_version()).encode_to_vec();
+        let stored = to_stored_result(&result, self.format_version()).encode_to_vec();
         if let Some(request) = self.approvals.requests.get_mut(id) {
             let state = match has_done_something(&result) {
                 true => RequestState::Done,
@@ -81,7 +81,7 @@ impl State {
         now: Timestamp,
     ) -> Option<Body> {
         let action = decode_action(&request.action)?;
-        let objects = self.objects_sha256(&action).ok()?;
+        let objects = self.affected_objects_sha256(&action).ok()?;
         let by_admins_only = self.check_requester(actor, &action, now).ok()?;
         let is_same = objects == request.objects_sha256 && request.epoch == self.epoch();
         // Somebody who lost a role since needs other approvals.
@@ -96,7 +96,7 @@ impl State {
         actor: &Actor,
         action: &Body,
     ) -> CommandResult {
-        self.in_name_of(context, actor, |state, context| {
+        self.on_behalf_of(context, actor, |state, context| {
             context.request_sha256 = super::super::body_sha256(action);
             context.approval = Some(UsedApproval {
                 request: *id,
@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Does a part of a command that somebody else answers for.
-    pub(super) fn in_name_of<T>(
+    pub(super) fn on_behalf_of<T>(
         &mut self,
         context: &mut ApplyContext<'_>,
         actor: &Actor,
@@ -144,7 +144,7 @@ impl State {
         let id = SpiffeId::parse(&actor.spiffe_id);
         id.map_or_else(
             |_| ScopedRoles::default(),
-            |id| self.standing_powers(&id, now),
+            |id| self.roles_ignoring_session(&id, now),
         )
     }
 
@@ -155,14 +155,14 @@ impl State {
         body: &Body,
     ) -> Decision<Option<UsedApproval>> {
         let name = &context.actor.approved_request;
-        if name.is_empty() || !self.is_for_approval(context.actor, body) {
+        if name.is_empty() || !self.is_subject_to_approval(context.actor, body) {
             return Ok(None);
         }
         let id = name.parse::<RequestId>();
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let request = self.approvals.requests.get(&id);
         let request = request.filter(|one| one.requester == context.actor.spiffe_id);
-        let request = request.ok_or_else(|| Refused::no_request(id))?;
+        let request = request.ok_or_else(|| CommandRefusal::no_request(id))?;
         let is_allowed = request.state() == RequestState::Approved
             && request.expires_at_ms > context.now.unix_millis();
         let actor = Actor {
@@ -171,10 +171,10 @@ impl State {
         };
         let action = self.current_action(request, &actor, context.now);
         let Some(Body::AllowOnce(allowed)) = action.filter(|_| is_allowed) else {
-            return Err(Refused::request_ended(id));
+            return Err(CommandRefusal::request_ended(id));
         };
         let is_used_up = uses_up(&allowed, body, context.now);
-        let is_used_up = is_used_up.ok_or_else(|| Refused::other_action(id))?;
+        let is_used_up = is_used_up.ok_or_else(|| CommandRefusal::other_action(id))?;
         Ok(Some(UsedApproval {
             request: id,
             is_used_up,
@@ -182,7 +182,7 @@ impl State {
     }
 
     /// Notes that a command has done what was allowed once.
-    pub(in super::super) fn note_approval_used(
+    pub(in super::super) fn record_approval_used(
         &mut self,
         approval: UsedApproval,
         result: &CommandResult,

@@ -24,7 +24,7 @@ use super::super::audit::{DECISION_ACCEPTED, actor_text};
 use super::super::command::refused_command_leaf;
 use super::super::format::FORMAT_WITHDRAWALS;
 use super::super::grants::grant_leaf;
-use super::super::refusals::{Decision, Refused};
+use super::super::refusals::{CommandRefusal, Decision};
 use super::{CommandClass, command_class, decode_action};
 
 /// The longest policy in bytes. It has to fit into a request.
@@ -39,7 +39,7 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         self.check_governance_enabled()?;
         if body.text.len() > POLICY_BYTES_MAX {
-            return Err(Refused::policy_too_long(POLICY_BYTES_MAX));
+            return Err(CommandRefusal::policy_too_long(POLICY_BYTES_MAX));
         }
         // They were judged by another policy.
         self.approvals.void_all(context.now);
@@ -61,7 +61,7 @@ impl State {
     }
 
     /// Refuses what the present policy was not asked about.
-    pub(in super::super) fn check_policy_was_asked(
+    pub(in super::super) fn check_policy_was_evaluated(
         &self,
         context: &ApplyContext<'_>,
         body: &Body,
@@ -71,7 +71,7 @@ impl State {
             || context.actor.policy_revision == self.approvals.policy.revision;
         match is_current || !self.is_subject_to_policy(context.actor, body) {
             true => Ok(()),
-            false => Err(Refused::policy_changed()),
+            false => Err(CommandRefusal::policy_changed()),
         }
     }
 
@@ -79,16 +79,16 @@ impl State {
     #[must_use]
     pub fn is_subject_to_policy(&self, actor: &Actor, body: &Body) -> bool {
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
-        is_remote && !self.approvals.policy.text.is_empty() && self.gives_something(body)
+        is_remote && !self.approvals.policy.text.is_empty() && self.grants_anything(body)
     }
 
     /// Whether a command gives anything to anybody.
-    pub(super) fn gives_something(&self, body: &Body) -> bool {
+    pub(super) fn grants_anything(&self, body: &Body) -> bool {
         match body {
             Body::OpenRequest(request) => {
                 let is_known = |id: RequestId| self.approvals.requests.contains_key(&id);
                 !request.id.parse().is_ok_and(is_known)
-                    && decode_action(&request.action).is_some_and(|one| self.gives_something(&one))
+                    && decode_action(&request.action).is_some_and(|one| self.grants_anything(&one))
             }
             Body::TaintAuthority(_)
             | Body::RevokeAuthority(_)
@@ -101,7 +101,7 @@ impl State {
             }
             body => matches!(
                 command_class(body),
-                CommandClass::Critical | CommandClass::CriticalIfItGivesPower
+                CommandClass::Critical | CommandClass::CriticalIfPrivileged
             ),
         }
     }

@@ -23,9 +23,9 @@ use mintmark_proto::mintmark::raft::v1::{
 use super::super::State;
 use super::super::apply_context::ApplyContext;
 use super::super::format::FORMAT_WITHDRAWALS;
-use super::super::refusals::{Decision, Refused};
-use super::critical::is_for_emergencies;
-use super::{CONFIRMATION_LIMIT, REQUEST_LIFE, decode_action, end, is_person};
+use super::super::refusals::{CommandRefusal, Decision};
+use super::critical::is_allowed_in_emergency;
+use super::{EMERGENCY_CONFIRMATION_TIMEOUT, REQUEST_TTL, decode_action, end, is_person};
 
 /// The longest action that can wait, in bytes.
 pub const ACTION_BYTES_MAX: usize = 32 * 1024;
@@ -46,10 +46,10 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         self.check_governance_enabled()?;
-        let id = parse_id(&body.id)?;
+        let id = parse_request_id(&body.id)?;
         if let Some(known) = self.approvals.requests.get(&id) {
             if known.requester != context.actor.spiffe_id || known.action != body.action {
-                return Err(Refused::request_id_taken(id));
+                return Err(CommandRefusal::request_id_taken(id));
             }
             self.end_in_time(context, &id);
             return Ok(CommandResult::default());
@@ -66,7 +66,7 @@ impl State {
         };
         self.append_request_leaf(context, action, &id, |_| {});
         if body.emergency {
-            self.carry_out(context, &id);
+            self.execute_request(context, &id);
         }
         Ok(CommandResult::default())
     }
@@ -76,18 +76,21 @@ impl State {
         context: &ApplyContext<'_>,
         body: &OpenRequest,
     ) -> Decision<ActionRequest> {
-        let rule = self.approval_rule().ok_or_else(Refused::approvals_off)?;
+        let rule = self
+            .approval_rule()
+            .ok_or_else(CommandRefusal::approvals_off)?;
         if body.reason.len() > REASON_MAX || body.reason.contains(char::is_control) {
             let detail = format!("reason must be text of at most {REASON_MAX} bytes");
-            return Err(Refused::invalid(detail));
+            return Err(CommandRefusal::invalid(detail));
         }
         if body.action.len() > ACTION_BYTES_MAX {
-            return Err(Refused::action_too_large(ACTION_BYTES_MAX));
+            return Err(CommandRefusal::action_too_large(ACTION_BYTES_MAX));
         }
         let action = decode_action(&body.action);
-        let action = action.ok_or_else(|| Refused::invalid("the request has no known action"))?;
+        let action =
+            action.ok_or_else(|| CommandRefusal::invalid("the request has no known action"))?;
         if !self.needs_approval(context.actor, &action) {
-            return Err(Refused::invalid("this needs no approval"));
+            return Err(CommandRefusal::invalid("this needs no approval"));
         }
         let by_admins_only = self.check_requester(context.actor, &action, context.now)?;
         self.check_room(&context.actor.spiffe_id)?;
@@ -99,7 +102,7 @@ impl State {
         let due_at = context.now.saturating_add(delay);
         let needed_by_policy = context.actor.policy_approvals;
         let is_delayed = !delay.is_zero() && !by_admins_only && needed_by_policy == 0;
-        let objects_sha256 = self.objects_sha256(&action)?;
+        let objects_sha256 = self.affected_objects_sha256(&action)?;
         Ok(ActionRequest {
             id: body.id.clone(),
             action: body.action.clone(),
@@ -107,7 +110,7 @@ impl State {
             requester_kind: context.actor.kind,
             reason: body.reason.clone(),
             opened_at_ms: context.now.unix_millis(),
-            expires_at_ms: due_at.saturating_add(REQUEST_LIFE).unix_millis(),
+            expires_at_ms: due_at.saturating_add(REQUEST_TTL).unix_millis(),
             state: RequestState::Open.into(),
             approvals_needed: rule
                 .approvals
@@ -118,7 +121,10 @@ impl State {
             objects_sha256,
             emergency: body.emergency,
             confirm_by_ms: match body.emergency {
-                true => context.now.saturating_add(CONFIRMATION_LIMIT).unix_millis(),
+                true => context
+                    .now
+                    .saturating_add(EMERGENCY_CONFIRMATION_TIMEOUT)
+                    .unix_millis(),
                 false => 0,
             },
             by_admins_only,
@@ -133,10 +139,12 @@ impl State {
             requests.filter(|one| super::is_unsettled(one))
         };
         if open().count() >= OPEN_REQUESTS_MAX {
-            return Err(Refused::requests_full(OPEN_REQUESTS_MAX));
+            return Err(CommandRefusal::requests_full(OPEN_REQUESTS_MAX));
         }
         if open().filter(|one| one.requester == party).count() >= OPEN_REQUESTS_PER_PARTY_MAX {
-            return Err(Refused::own_requests_full(OPEN_REQUESTS_PER_PARTY_MAX));
+            return Err(CommandRefusal::own_requests_full(
+                OPEN_REQUESTS_PER_PARTY_MAX,
+            ));
         }
         Ok(())
     }
@@ -149,21 +157,21 @@ impl State {
         now: Timestamp,
     ) -> Decision<bool> {
         let id = SpiffeId::parse(&actor.spiffe_id);
-        let id = id.map_err(|error| Refused::invalid(error.to_string()))?;
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         if actor.kind() == Kind::Admin {
             let is_offered = match action {
                 Body::AllowOnce(one) => matches!(
                     one.action,
                     Some(Allowed::Mint(_) | Allowed::JoinNode(_) | Allowed::RotateKey(_))
                 ),
-                action => super::super::command::is_for_admins(action),
+                action => super::super::command::is_admin_command(action),
             };
             return match is_offered && self.is_admin(now, &actor.spiffe_id) {
                 true => Ok(false),
-                false => Err(Refused::not_for_requester()),
+                false => Err(CommandRefusal::not_for_requester()),
             };
         }
-        let roles = self.standing_powers(&id, now);
+        let roles = self.roles_ignoring_session(&id, now);
         if roles.scopes_for(Permission::GrantPower).is_everywhere() {
             return Ok(false);
         }
@@ -182,7 +190,7 @@ impl State {
                 };
                 Self::check_roles(&roles, action).map(|()| false)
             }
-            _ => Err(Refused::not_for_requester()),
+            _ => Err(CommandRefusal::not_for_requester()),
         }
     }
 
@@ -201,10 +209,10 @@ impl State {
             .approval_rule()
             .is_none_or(|rule| rule.forbids_emergencies);
         if is_forbidden || request.by_admins_only {
-            return Err(Refused::emergencies_forbidden());
+            return Err(CommandRefusal::emergencies_forbidden());
         }
-        if !action.is_some_and(|action| is_for_emergencies(&action, ends_soon)) {
-            return Err(Refused::not_for_emergencies());
+        if !action.is_some_and(|action| is_allowed_in_emergency(&action, ends_soon)) {
+            return Err(CommandRefusal::not_for_emergencies());
         }
         let operator = self.approving_person(context.actor)?;
         self.check_recent_sign_in(operator, context.now, request)
@@ -216,16 +224,16 @@ impl State {
         body: &DenyAction,
     ) -> Decision<CommandResult> {
         self.check_governance_enabled()?;
-        let id = parse_id(&body.id)?;
+        let id = parse_request_id(&body.id)?;
         let request = self.approvals.requests.get(&id);
-        let request = request.ok_or_else(|| Refused::no_request(id))?;
+        let request = request.ok_or_else(|| CommandRefusal::no_request(id))?;
         let is_own = request.requester == context.actor.spiffe_id;
         let approves = context.roles.scopes_for(Permission::Approve);
         if !is_own && approves.is_nowhere() {
-            return Err(Refused::no_request(id));
+            return Err(CommandRefusal::no_request(id));
         }
         if !super::is_pending(request) {
-            return Err(Refused::request_ended(id));
+            return Err(CommandRefusal::request_ended(id));
         }
         if let Some(request) = self.approvals.requests.get_mut(&id) {
             end(request, RequestState::Denied, context.now);
@@ -236,9 +244,9 @@ impl State {
     }
 }
 
-pub(super) fn parse_id(text: &str) -> Decision<RequestId> {
+pub(super) fn parse_request_id(text: &str) -> Decision<RequestId> {
     text.parse::<RequestId>()
-        .map_err(|error| Refused::invalid(error.to_string()))
+        .map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 /// Whether this gives the requester alone a role that soon ends.

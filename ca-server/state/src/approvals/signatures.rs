@@ -23,8 +23,8 @@ use mintmark_proto::mintmark::raft::v1::{Actor, ApproveAction, CommandResult};
 use super::super::State;
 use super::super::apply_context::ApplyContext;
 use super::super::operators::operator_selectors;
-use super::super::refusals::{Decision, Refused};
-use super::requests::parse_id;
+use super::super::refusals::{CommandRefusal, Decision};
+use super::requests::parse_request_id;
 use super::{decode_action, is_person};
 
 /// The longest public key and signature that are looked at.
@@ -43,7 +43,7 @@ impl State {
             spiffe_id: approval.operator.clone(),
             ..Actor::default()
         };
-        self.in_name_of(context, &approver, |state, context| {
+        self.on_behalf_of(context, &approver, |state, context| {
             state.add_approval(context, &id, approval);
         });
         Ok(CommandResult::default())
@@ -57,12 +57,12 @@ impl State {
         now: Timestamp,
     ) -> Decision<(RequestId, Approval)> {
         self.check_governance_enabled()?;
-        let id = parse_id(&body.id)?;
+        let id = parse_request_id(&body.id)?;
         let request = self.approvals.requests.get(&id);
-        let request = request.ok_or_else(|| Refused::no_request(id))?;
+        let request = request.ok_or_else(|| CommandRefusal::no_request(id))?;
         let has_expired = request.expires_at_ms <= now.unix_millis();
         if request.confirm_by_ms == 0 && (request.state() != RequestState::Open || has_expired) {
-            return Err(Refused::request_ended(id));
+            return Err(CommandRefusal::request_ended(id));
         }
         let approval = match &body.assertion {
             Some(assertion) => self.authenticator_approval(assertion, request, now)?,
@@ -82,7 +82,7 @@ impl State {
         let operator = self.approving_person(actor)?;
         self.check_approver(&actor.spiffe_id, request, now)?;
         if self.demands_authenticators() {
-            return Err(Refused::authenticator_needed());
+            return Err(CommandRefusal::authenticator_needed());
         }
         self.check_recent_sign_in(operator, now, request)?;
         check_first_approval(request, &actor.spiffe_id)?;
@@ -90,7 +90,7 @@ impl State {
         let is_of_session = is_short && operator.key == Some(spki_sha256(&body.public_key));
         let action = self.action_sha256(request);
         if !is_of_session || verify_approval(&body.public_key, &action, &body.signature).is_err() {
-            return Err(Refused::wrong_signature());
+            return Err(CommandRefusal::wrong_signature());
         }
         Ok(Approval {
             operator: actor.spiffe_id.clone(),
@@ -147,7 +147,7 @@ impl State {
             request.confirm_by_ms = 0;
             request.overdue = false;
         } else if self.is_approved(id, context.now) {
-            self.carry_out(context, id);
+            self.execute_request(context, id);
         }
     }
 
@@ -169,7 +169,7 @@ impl State {
         let operator = id.and_then(|id| self.operator(&id.operator()?));
         operator
             .filter(|operator| is_person(operator))
-            .ok_or_else(Refused::only_people_approve)
+            .ok_or_else(CommandRefusal::only_people_approve)
     }
 
     /// Whether this operator may approve the request: somebody else, by a role that was there before it.
@@ -180,7 +180,7 @@ impl State {
         now: Timestamp,
     ) -> Decision<()> {
         if request.requester == approver {
-            return Err(Refused::own_request());
+            return Err(CommandRefusal::own_request());
         }
         let opened_at = Timestamp::from_unix_millis(request.opened_at_ms);
         let permission = match request.by_admins_only {
@@ -202,8 +202,8 @@ impl State {
         };
         match grants.any(counts) {
             true => Ok(()),
-            false if request.by_admins_only => Err(Refused::only_admins_approve()),
-            false => Err(Refused::no_role_to_approve()),
+            false if request.by_admins_only => Err(CommandRefusal::only_admins_approve()),
+            false => Err(CommandRefusal::no_role_to_approve()),
         }
     }
 
@@ -221,7 +221,7 @@ impl State {
         };
         match operator.is_sign_in_fresh(now) || self.issuance_hold().is_some() && ends_hold() {
             true => Ok(()),
-            false => Err(Refused::sign_in_too_old()),
+            false => Err(CommandRefusal::sign_in_too_old()),
         }
     }
 }
@@ -230,7 +230,7 @@ impl State {
 fn check_first_approval(request: &ActionRequest, approver: &str) -> Decision<()> {
     let mut approvals = request.approvals.iter();
     match approvals.any(|one| one.operator == approver) {
-        true => Err(Refused::approved_already()),
+        true => Err(CommandRefusal::approved_already()),
         false => Ok(()),
     }
 }

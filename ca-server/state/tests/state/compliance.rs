@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty, Role};
 use mintmark_state::testing::*;
 use mintmark_state::{
-    FORMAT_GRANTS, INCIDENT_NOTES_MAX, INCIDENTS_MAX, State, WITHHELD_MAX, report_leaf_subject,
+    FORMAT_GRANTS, INCIDENT_NOTES_MAX, INCIDENTS_MAX, LOCKOUTS_MAX, State, report_leaf_subject,
 };
 
 const DAY: i64 = 24 * HOUR;
@@ -150,14 +150,14 @@ fn an_incident_keeps_its_deadlines_and_ends_once() {
     let made = incident(&cluster);
     cluster.accept(local_actor(), open(made.clone()));
     assert_eq!(last_leaf(&cluster).1, "incident/1");
-    let duties: Vec<_> = cluster.state.open_duties().collect();
+    let duties: Vec<_> = cluster.state.pending_notification_duties().collect();
     assert_eq!(duties.len(), 1);
     cluster.accept(local_actor(), change(1, "told them", "gdpr", false));
     assert_eq!(
         last_leaf(&cluster),
         ("incident.notify".into(), "incident/1".into(), "gdpr".into())
     );
-    assert_eq!(cluster.state.open_duties().count(), 0);
+    assert_eq!(cluster.state.pending_notification_duties().count(), 0);
     cluster.refuse(
         local_actor(),
         change(1, "", "gdpr", false),
@@ -241,7 +241,7 @@ fn a_rule_keeps_an_operator_out_for_an_hour_and_at_most_three() {
     assert!(restored == cluster.state);
 
     // A false alarm must not become the outage.
-    for operator in 2..=WITHHELD_MAX as u8 {
+    for operator in 2..=LOCKOUTS_MAX as u8 {
         cluster.accept(server_actor(1), withhold(operator));
     }
     cluster.refuse(server_actor(1), withhold(4), Refusal::Limit);

@@ -41,7 +41,7 @@ fn workloads_accept_them_and_the_cluster_does_not_until_they_are_revoked_for_goo
             .state
             .cluster_trust()
             .unwrap()
-            .has_authorities_of(&trust)
+            .has_same_authorities(&trust)
     );
     let sequence = cluster.state.bundle_sequence();
     let applied = cluster.accept(local_actor(), append(&theirs));

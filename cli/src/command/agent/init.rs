@@ -99,7 +99,7 @@ struct AgentDocument {
 
 /// Runs `mintmark agent init`; the result is the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
-    args.setup.check_rights()?;
+    args.setup.check_root_privileges()?;
     let manner = args.setup.run_mode();
     let installation = Installation::new(args.setup.dir.as_deref());
     let places = installation.agent();
@@ -169,7 +169,7 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
     let socket = context.host.network.connect_unix(&places.admin_socket);
     if socket.await.is_ok() {
         let what = "the agent runs, and its configuration pins another trust-domain key";
-        let stop = DaemonRole::Agent.stop_line(file);
+        let stop = DaemonRole::Agent.stop_command(file);
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .why("nothing was changed")
             .next(format!(

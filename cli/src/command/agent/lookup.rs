@@ -7,16 +7,16 @@ use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 
 use super::{AgentDocument, list, with_sights};
-use crate::agent_sightings::short_name;
+use crate::agent_sightings::strip_trust_domain;
 use crate::command::entry::document::spiffe_id_to_wire;
 use crate::connect::ANSWER_BYTES_MAX;
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::short_ids::{has_part, is_part, only};
+use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 
 /// Paths of agents begin so.
-const OF_AGENTS: &str = "/spire/agent/";
+const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 
 /// The SPIFFE ID of the agent that somebody names.
 pub async fn find_agent(
@@ -25,23 +25,23 @@ pub async fn find_agent(
     context: &Context,
 ) -> Result<types::Spiffeid, Failure> {
     let what = "the agent";
-    if given.contains(OF_AGENTS) && !given.contains('…') {
+    if given.contains(AGENT_PATH_PREFIX) && !given.contains('…') {
         return spiffe_id_to_wire(what, given);
     }
     let mut client = AgentClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
     let agents = list(&mut client, Consistency::Linearizable, None, context).await?;
     let mut found: Vec<&str> = Vec::new();
-    if is_part(given) {
+    if is_partial_id(given) {
         let ids = agents.iter().map(|agent| &*agent.id);
-        found.extend(ids.filter(|id| has_part(id, given)));
+        found.extend(ids.filter(|id| matches_partial_id(id, given)));
     }
     if !found.is_empty() {
-        return spiffe_id_to_wire(what, &only(given, &found)?);
+        return spiffe_id_to_wire(what, &resolve_unique_id(given, &found)?);
     }
     let agents = with_sights(agents, channel).await;
     match &*with_name(&agents, given) {
         [] => Err(unknown(given)),
-        named => spiffe_id_to_wire(what, &only(given, named)?),
+        named => spiffe_id_to_wire(what, &resolve_unique_id(given, named)?),
     }
 }
 
@@ -49,7 +49,7 @@ pub async fn find_agent(
 fn with_name<'a>(agents: &'a [AgentDocument], given: &str) -> Vec<&'a str> {
     let wanted = given.trim_start_matches('/');
     let is_wanted = |name: &String| {
-        let short = short_name(name);
+        let short = strip_trust_domain(name);
         name == given || short == wanted || short.rsplit('/').next() == Some(wanted)
     };
     let named = agents.iter().filter(|one| one.names.iter().any(is_wanted));

@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
 /// What a server calls its clock when it agrees with those of the others.
-const GOOD: &str = "good";
+const CLOCK_STATE_GOOD: &str = "good";
 
 /// Which agents are gone.
 #[derive(Debug, Args)]
@@ -73,7 +73,7 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
 
 fn show(agents: &[AgentDocument], what: &str, context: &Context) -> Result<(), Failure> {
     context.output.list(agents, "agents to remove")?;
-    if !agents.is_empty() && !context.output.is_for_programs() {
+    if !agents.is_empty() && !context.output.is_machine_readable() {
         print_note(&format!("{what}: {}", agents.len()));
     }
     Ok(())
@@ -84,7 +84,7 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
     let mut cluster = ClusterClient::new(context.args.connect_server(&context.host).await?);
     let asked = cluster.get_status(GetStatusRequest {});
     let status = send_request("compare the clocks", asked).await?;
-    if status.clock == GOOD {
+    if status.clock == CLOCK_STATE_GOOD {
         return Ok(context.now());
     }
     let what = "cannot tell which agents are gone";

@@ -11,7 +11,7 @@ pub type FilesByName = BTreeMap<String, Vec<u8>>;
 
 const BLOCK: usize = 512;
 /// Where a header has the length of its file.
-const SIZE: std::ops::Range<usize> = 124..136;
+const HEADER_SIZE_FIELD: std::ops::Range<usize> = 124..136;
 const NAME_MAX: usize = 100;
 
 /// Bytes that are not an archive of this kind.
@@ -81,7 +81,7 @@ pub fn read_archive(bytes: &[u8]) -> Result<FilesByName, ArchiveError> {
             std::str::from_utf8(field.get(..end.unwrap_or(field.len()))?).ok()
         };
         let name = text(0..NAME_MAX).ok_or(ArchiveError::Damaged)?;
-        let size = text(SIZE).and_then(|digits| usize::from_str_radix(digits, 8).ok());
+        let size = text(HEADER_SIZE_FIELD).and_then(|digits| usize::from_str_radix(digits, 8).ok());
         let size = size.ok_or(ArchiveError::Damaged)?;
         let (content, _) = after.split_at_checked(size).ok_or(ArchiveError::Damaged)?;
         files.insert(name.to_owned(), content.to_vec());

@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::log_args::LogArgs;
 use super::log_source::{CHECKPOINT_PATH, ERASED_SUFFIX, LogFolder};
 use super::signed_log::{
-    LeafContents, MAX_CONCURRENT_FETCHES, SignedLog, tampered_log, verify_checkpoint,
+    LeafContents, MAX_CONCURRENT_FETCHES, SignedLog, tampered_log_error, verify_checkpoint,
 };
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -38,7 +38,7 @@ pub struct CopyArgs {
 }
 
 #[derive(Serialize)]
-struct Copied {
+struct CopySummary {
     origin: String,
     leaves: u64,
     new_leaves: u64,
@@ -55,18 +55,18 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
     let (source, verifier) = args.log_args.open_log(context).await?;
     let mut log = SignedLog::open(&source, &verifier).await?;
     let before = check_older(&folder, &log, &verifier).await?;
-    let copy = Copy {
+    let copy = LogCopier {
         with_leaves: args.leaves
             || folder
                 .disk
-                .exists(&folder.path.join(LEAVES))
+                .exists(&folder.path.join(LEAF_BUNDLES_DIR))
                 .unwrap_or(false),
         folder,
         context,
     };
     copy.write_tiles(&mut log).await?;
     copy.write(CHECKPOINT_PATH, log.note.as_bytes())?;
-    let document = Copied {
+    let document = CopySummary {
         origin: log.checkpoint.origin.clone(),
         leaves: log.size(),
         new_leaves: log.size().saturating_sub(before),
@@ -93,7 +93,7 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
 }
 
 /// Where bundles of leaves are.
-const LEAVES: &str = "tile/entries";
+const LEAF_BUNDLES_DIR: &str = "tile/entries";
 
 /// The size of the log that the folder has already. The new copy has to continue it.
 async fn check_older(
@@ -123,13 +123,13 @@ async fn check_older(
     Ok(older.size)
 }
 
-struct Copy<'a> {
+struct LogCopier<'a> {
     folder: LogFolder,
     context: &'a Context,
     with_leaves: bool,
 }
 
-impl Copy<'_> {
+impl LogCopier<'_> {
     /// Writes what is not there yet.
     async fn write_tiles(&self, log: &mut SignedLog<'_>) -> Result<(), Failure> {
         let size = log.size();
@@ -168,7 +168,8 @@ impl Copy<'_> {
             match &stretch.leaves {
                 // Other programs hash each leaf, so a bundle with an erased one is of no use to them.
                 Some(leaves) if !leaves.iter().any(|leaf| is_erased(leaf)) => {
-                    let bundle = encode_bundle(leaves).map_err(|e| tampered_log(e.to_string()))?;
+                    let bundle =
+                        encode_bundle(leaves).map_err(|e| tampered_log_error(e.to_string()))?;
                     self.write(&name, &bundle)?;
                 }
                 Some(_) => self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?,
@@ -186,7 +187,7 @@ impl Copy<'_> {
         }
         let log = &*log;
         let asked = stream::iter(not_shown).map(|number| async move {
-            let is_erased = log.says_erased(number).await;
+            let is_erased = log.is_marked_erased(number).await;
             is_erased.map(|is_erased| (log.entry_tile_id(number).to_string(), is_erased))
         });
         let mut asked = asked.buffered(MAX_CONCURRENT_FETCHES);
@@ -220,6 +221,7 @@ impl Copy<'_> {
         if let Some(parent) = path.parent() {
             self.context.make_directory(parent, MODE_PARENT_DIRECTORY)?;
         }
-        self.context.write_for(None, &path, content, MODE_PUBLIC)
+        self.context
+            .write_with_owner(None, &path, content, MODE_PUBLIC)
     }
 }

@@ -19,15 +19,15 @@ use crate::failure::{Exit, Failure};
 /// The file that says what the others are.
 const MANIFEST: &str = "manifest.json";
 /// The sums of all others, as `sha256sum` writes them.
-const SUMS: &str = "SHA256SUMS";
+const CHECKSUMS_FILE: &str = "SHA256SUMS";
 /// The incident that it is about. The log has its hash.
-pub const INCIDENT: &str = "incident.json";
+pub const INCIDENT_FILE: &str = "incident.json";
 /// The format that this build writes and reads.
 const FORMAT: &str = "mintmark-evidence/1";
 /// Where the leaves are: bundles as in the log, in which those that were not asked for are empty.
-const LEAVES: &str = "leaves/";
+const ARCHIVE_LEAVES_DIR: &str = "leaves/";
 /// The same in the layout of a log.
-const BUNDLES: &str = "tile/entries/";
+const LOG_LEAVES_DIR: &str = "tile/entries/";
 
 /// What the evidence is about.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub fn sha256(bytes: &[u8]) -> String {
 
 fn sums(files: &FilesByName) -> Vec<u8> {
     let mut text = String::new();
-    for (name, content) in files.iter().filter(|(name, _)| *name != SUMS) {
+    for (name, content) in files.iter().filter(|(name, _)| *name != CHECKSUMS_FILE) {
         // Writing to a string does not fail.
         let _ = writeln!(text, "{}  {name}", sha256(content));
     }
@@ -89,13 +89,13 @@ fn sums(files: &FilesByName) -> Vec<u8> {
 
 /// The file with a manifest and these files, which are in the layout of a log.
 pub fn write_evidence(manifest: &EvidenceManifest, files: FilesByName) -> Result<Vec<u8>, Failure> {
-    let mut files = moved(files, BUNDLES, LEAVES);
+    let mut files = moved(files, LOG_LEAVES_DIR, ARCHIVE_LEAVES_DIR);
     let mut text = serde_json::to_vec_pretty(manifest).map_err(|e| {
         Failure::new("MM-3002", Exit::Failure, "cannot write the manifest").with_cause(&e)
     })?;
     text.push(b'\n');
     files.insert(MANIFEST.to_owned(), text);
-    files.insert(SUMS.to_owned(), sums(&files));
+    files.insert(CHECKSUMS_FILE.to_owned(), sums(&files));
     Ok(archive::write_archive(&files))
 }
 
@@ -110,7 +110,7 @@ impl Evidence {
             Failure::new("MM-3531", Exit::Unhealthy, what).why(why)
         };
         let files = archive::read_archive(content).map_err(|e| wrong(e.to_string()))?;
-        if files.get(SUMS) != Some(&sums(&files)) {
+        if files.get(CHECKSUMS_FILE) != Some(&sums(&files)) {
             return Err(wrong(
                 "a file in it is not the one in SHA256SUMS".to_owned(),
             ));
@@ -137,12 +137,12 @@ impl Evidence {
 
     /// The document about the incident, if there is one.
     pub fn incident(&self) -> Option<&str> {
-        std::str::from_utf8(self.files.get(INCIDENT)?).ok()
+        std::str::from_utf8(self.files.get(INCIDENT_FILE)?).ok()
     }
 
     /// The files in the layout of a log.
     pub fn into_files(self) -> FilesByName {
-        moved(self.files, LEAVES, BUNDLES)
+        moved(self.files, ARCHIVE_LEAVES_DIR, LOG_LEAVES_DIR)
     }
 }
 

@@ -25,7 +25,7 @@ use super::log_args::LogArgs;
 use super::log_source::CHECKPOINT_PATH;
 use super::redacted_config::redact_config;
 use super::search::SearchStart;
-use super::signed_log::{LeafContents, SignedLog, tampered_log};
+use super::signed_log::{LeafContents, SignedLog, tampered_log_error};
 use crate::command::bundle;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -82,7 +82,7 @@ pub async fn export_incident(evidence: IncidentEvidence, context: &Context) -> R
 }
 
 #[derive(Serialize)]
-struct Exported {
+struct ExportSummary {
     file: String,
     sha256: String,
     #[serde(flatten)]
@@ -107,14 +107,14 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     add_surroundings(&args, &mut files, context).await?;
     let incident = args
         .incident
-        .map(|text| (evidence::INCIDENT.to_owned(), text));
+        .map(|text| (evidence::INCIDENT_FILE.to_owned(), text));
     files.extend(incident);
     let log = (verifier.name().to_owned(), verifier.to_string());
     let times = [since, until, now].map(|time| time.to_string());
     let about = EvidenceManifest::new(log, &range, times);
     let content = evidence::write_evidence(&about, files)?;
-    context.write_for(None, &args.file, &content, MODE_SECRET)?;
-    let document = Exported {
+    context.write_with_owner(None, &args.file, &content, MODE_SECRET)?;
+    let document = ExportSummary {
         file: args.file.display().to_string(),
         sha256: evidence::sha256(&content),
         about,
@@ -131,7 +131,7 @@ fn check_count(count: u64) -> Result<(), Failure> {
     Err(Failure::new("MM-3532", Exit::Usage, what))
 }
 
-impl Exported {
+impl ExportSummary {
     fn report(&self, verifier: &NoteVerifier, context: &Context) -> Result<(), Failure> {
         let fields = [
             ("file", self.file.clone()),
@@ -143,7 +143,7 @@ impl Exported {
             ("key", verifier.to_string()),
         ];
         context.output.item(self, &fields)?;
-        if !context.output.is_for_programs() {
+        if !context.output.is_machine_readable() {
             print_note("Send the checksum and the key through a different channel than the file.");
         }
         Ok(())
@@ -164,7 +164,7 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
             .leaves()
             .map(|(index, leaf)| if range.contains(&index) { leaf } else { &[] })
             .collect();
-        let bundle = encode_bundle(&leaves).map_err(|e| tampered_log(e.to_string()))?;
+        let bundle = encode_bundle(&leaves).map_err(|e| tampered_log_error(e.to_string()))?;
         let id = TileId {
             level: TileLevel::Entries,
             index: stretch.number,
@@ -211,7 +211,7 @@ async fn add_surroundings(
     if let Some(config) = args.config.clone().or_else(usual) {
         let shown = read_config(&config, context)?;
         files.insert("server.toml".to_owned(), shown.into_bytes());
-    } else if !context.output.is_for_programs() {
+    } else if !context.output.is_machine_readable() {
         print_note(
             "No configuration was found here, so the file has none. Add it with --config FILE.",
         );

@@ -11,7 +11,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
 /// Characters of a serial or hash in a line.
-const SHORT: usize = 16;
+const SHORT_HEX_CHARS: usize = 16;
 
 /// Decodes the leaf that stands at `index`; a leaf that names another place is refused.
 pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
@@ -22,7 +22,7 @@ pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
 }
 
 /// Decodes a leaf that a search found, wherever it stands.
-pub fn read_found_leaf(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
+pub fn decode_search_result(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     let claimed = wire::Leaf::decode(bytes).unwrap_or_default();
     read_leaf_at(claimed.index, bytes)
 }
@@ -53,7 +53,7 @@ fn line(leaf: &wire::Leaf) -> String {
             &issuance.serial
         };
         let what = hex::encode(what);
-        let what = what.get(..SHORT).unwrap_or(&what);
+        let what = what.get(..SHORT_HEX_CHARS).unwrap_or(&what);
         line.push_str(&format!("  {what} until {}", time(issuance.not_after_ms)));
         let is_told = issuance.agent == leaf.subject || leaf.actor.ends_with(&issuance.agent);
         if !issuance.agent.is_empty() && !is_told {

@@ -64,7 +64,7 @@ pub fn parse_key(vkey: &str) -> Result<NoteVerifier, Failure> {
 
 impl LogArgs {
     /// The log of the cluster, as its server shows it.
-    pub fn of_server() -> Self {
+    pub fn for_server_log() -> Self {
         Self {
             source: None,
             key: LogKeyArgs {

@@ -66,7 +66,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
 }
 
 /// The log has no such part there.
-pub fn missing_part(place: &str, name: &str) -> Failure {
+pub fn missing_file_error(place: &str, name: &str) -> Failure {
     let what = format!("{place} has no {name}");
     Failure::new("MM-3504", Exit::NotFound, what)
 }
@@ -121,14 +121,14 @@ impl LogSource {
     /// The last checkpoint, a signed note.
     pub async fn checkpoint(&self) -> Result<String, Failure> {
         let note = self.get(CHECKPOINT_PATH).await?;
-        let note = note.ok_or_else(|| missing_part(&self.name(), CHECKPOINT_PATH))?;
+        let note = note.ok_or_else(|| missing_file_error(&self.name(), CHECKPOINT_PATH))?;
         Ok(String::from_utf8_lossy(&note).into_owned())
     }
 
     /// The hashes of a tile. Where a partial one is gone, the full one has them.
     pub async fn hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
         let tile = self.either(id).await?;
-        let tile = tile.ok_or_else(|| missing_part(&self.name(), &id.to_string()))?;
+        let tile = tile.ok_or_else(|| missing_file_error(&self.name(), &id.to_string()))?;
         let hashes = decode_hashes(&tile).unwrap_or_default();
         Ok(hashes.iter().take(id.width.into()).copied().collect())
     }
@@ -151,7 +151,7 @@ impl LogSource {
     }
 
     /// Whether the place says that leaves of this bundle are erased. What is only not there may come back.
-    pub async fn says_erased(&self, bundle: TileId) -> Result<bool, Failure> {
+    pub async fn is_marked_erased(&self, bundle: TileId) -> Result<bool, Failure> {
         let marker = format!("{bundle}{ERASED_SUFFIX}");
         match self {
             Self::Server(..) => Ok(false),

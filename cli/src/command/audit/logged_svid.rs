@@ -14,10 +14,10 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
 /// What a token begins with: `{"` in base64.
-const TOKEN: &[u8] = b"eyJ";
+const JWT_PREFIX: &[u8] = b"eyJ";
 
 /// A leaf is not further from the beginning of its SVID.
-const THEN: Duration = Duration::from_secs(5 * 60);
+const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
 /// What finds an SVID's leaf.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl LoggedSvid {
             Failure::new("MM-3508", Exit::Usage, what).with_cause(error)
         };
         let text = context.read(file)?;
-        if text.starts_with(TOKEN) {
+        if text.starts_with(JWT_PREFIX) {
             let token = String::from_utf8_lossy(&text);
             let token = token.trim();
             let svid = UnverifiedJwtSvid::parse(token).map_err(|e| wrong(&e))?;
@@ -55,18 +55,18 @@ impl LoggedSvid {
     }
 
     /// Whether a leaf is of an SVID that was issued at that time, whoever it is for.
-    pub fn may_be_issued_in(&self, leaf: &Leaf) -> bool {
+    pub fn matches_issuance_time(&self, leaf: &Leaf) -> bool {
         leaf.action.ends_with(".issue") && !self.is_long_before(leaf) && !self.is_long_after(leaf)
     }
 
     /// Whether it was issued long before a leaf.
     pub fn is_long_before(&self, leaf: &Leaf) -> bool {
-        Timestamp::from_unix_millis(leaf.time_ms).since(self.since) > THEN
+        Timestamp::from_unix_millis(leaf.time_ms).since(self.since) > ISSUANCE_TIME_TOLERANCE
     }
 
     /// Whether it was issued long after a leaf.
     pub fn is_long_after(&self, leaf: &Leaf) -> bool {
-        self.since.since(Timestamp::from_unix_millis(leaf.time_ms)) > THEN
+        self.since.since(Timestamp::from_unix_millis(leaf.time_ms)) > ISSUANCE_TIME_TOLERANCE
     }
 
     /// Whether a leaf says that this SVID was issued.

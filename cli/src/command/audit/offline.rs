@@ -22,7 +22,7 @@ use super::leaf;
 use super::log_args::LogKeyArgs;
 use super::log_source::LogSource;
 use super::logged_svid::LoggedSvid;
-use super::signed_log::{LeafContents, SignedLog, tampered_log, verify_checkpoint};
+use super::signed_log::{LeafContents, SignedLog, tampered_log_error, verify_checkpoint};
 use super::witness_quorum::{Cosigner, WitnessQuorum, cosigner_field};
 use crate::answer_time::time;
 use crate::command::report;
@@ -33,7 +33,7 @@ use crate::output::print_note;
 /// How leaves name the text of an incident, where they name the kind of a report.
 pub const INCIDENT_KIND: &str = "incident";
 /// What a proof begins with.
-const PROOF: &[u8] = b"c2sp.org/tlog-proof";
+const PROOF_PREFIX: &[u8] = b"c2sp.org/tlog-proof";
 
 /// Flags for what is checked away from the cluster.
 #[derive(Debug, Args)]
@@ -74,7 +74,7 @@ pub async fn run(
     let path = Path::new(place);
     if !place.starts_with("http") && context.host.disk.is_file(path) {
         let content = context.read(path)?;
-        if content.starts_with(PROOF) {
+        if content.starts_with(PROOF_PREFIX) {
             return verify_proof(path, &content, args, &verifier, quorum, context);
         }
         if report::is_report(&content) {
@@ -82,7 +82,9 @@ pub async fn run(
         }
         let evidence = Evidence::open(path, &content)?;
         if !evidence.is_of_log(&verifier) {
-            return Err(tampered_log(format!("{place} names another log or key")));
+            return Err(tampered_log_error(format!(
+                "{place} names another log or key"
+            )));
         }
         let expected = ExpectedLeaves {
             range: evidence.range(),
@@ -146,18 +148,20 @@ fn verify_proof(
         .replace("\r\n", "\n")
         .parse()
         .map_err(|e| {
-            tampered_log(format!("{name} is not a proof that can be read")).with_cause(&e)
+            tampered_log_error(format!("{name} is not a proof that can be read")).with_cause(&e)
         })?;
     let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
-    let checkpoint =
-        verified.map_err(|e| tampered_log(format!("{name} proves nothing")).with_cause(&e))?;
+    let checkpoint = verified
+        .map_err(|e| tampered_log_error(format!("{name} proves nothing")).with_cause(&e))?;
     let witnesses = quorum.check(&proof.checkpoint, verifier)?;
     let leaf = leaf::read_leaf_at(proof.index, &proof.extra)?;
     if let Some(file) = &args.svid {
         let svid = LoggedSvid::from_file(file, context)?;
         if !svid.is_issued_by(&leaf) {
             let what = format!("{name} is not about the SVID in {}", file.display());
-            return Err(tampered_log(what).why(format!("leaf {} is about another one", leaf.index)));
+            return Err(
+                tampered_log_error(what).why(format!("leaf {} is about another one", leaf.index))
+            );
         }
     }
     if args.print {
@@ -199,7 +203,7 @@ impl ProvedSvid {
         ];
         fields.extend(cosigner_field(self.witnesses.as_deref()));
         context.output.item(self, &fields)?;
-        if !self.svid_given && !context.output.is_for_programs() {
+        if !self.svid_given && !context.output.is_machine_readable() {
             print_note(
                 "The proof is right. To check that it is about the SVID you have: --svid FILE.",
             );
@@ -289,8 +293,10 @@ async fn verify_log(
     .await?;
     let is_all = (from, end) == (held.start, size);
     if expected.incident.is_some() && is_all && !has_incident {
-        return Err(tampered_log(format!("{} was changed", evidence::INCIDENT))
-            .why("the log has another text of this incident"));
+        return Err(
+            tampered_log_error(format!("{} was changed", evidence::INCIDENT_FILE))
+                .why("the log has another text of this incident"),
+        );
     }
     if let Some(file) = &args.seen {
         context.write(file, &log.note, MODE_PUBLIC)?;

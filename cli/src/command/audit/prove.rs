@@ -20,7 +20,7 @@ use super::leaf;
 use super::leaf_time::first_leaf_since;
 use super::log_args::LogArgs;
 use super::logged_svid::LoggedSvid;
-use super::signed_log::{LeafContents, SignedLog, tampered_log};
+use super::signed_log::{LeafContents, SignedLog, tampered_log_error};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
@@ -30,9 +30,9 @@ const SKEW_MAX: Duration = Duration::from_secs(60);
 /// The next checkpoint includes an SVID that was issued just now: how often to ask for it, and the pause in
 /// between.
 const TRIES: u32 = 40;
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long an SVID counts as new.
-const NEW: Duration = Duration::from_secs(60);
+const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct ProveArgs {
@@ -47,7 +47,7 @@ pub struct ProveArgs {
 pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
     let svid = LoggedSvid::from_file(&args.svid, context)?;
     let (source, verifier) = args.log_args.open_log(context).await?;
-    let is_new = context.now().since(svid.since) < NEW;
+    let is_new = context.now().since(svid.since) < RECENT_SVID_AGE;
     let (mut searched, mut textless) = (0, ErasedLeaves::default());
     for _ in 0..if is_new { TRIES } else { 1 } {
         let mut log = SignedLog::open(&source, &verifier).await?;
@@ -62,7 +62,7 @@ pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
         }
         searched = log.size();
         if is_new {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
     if textless.count > 0 {
@@ -91,7 +91,7 @@ pub async fn prove_leaf(
     index: u64,
     context: &Context,
 ) -> Result<(OfflineProof, NoteVerifier), Failure> {
-    let (source, verifier) = LogArgs::of_server().open_log(context).await?;
+    let (source, verifier) = LogArgs::for_server_log().open_log(context).await?;
     for _ in 0..TRIES {
         let mut log = SignedLog::open(&source, &verifier).await?;
         let mut found = None;
@@ -114,7 +114,7 @@ pub async fn prove_leaf(
             };
             return Ok((proof, verifier));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     let what = format!("no checkpoint of the log has leaf {index} yet");
     Err(Failure::new("MM-3509", Exit::NotFound, what).next("try again in a minute"))
@@ -122,7 +122,7 @@ pub async fn prove_leaf(
 
 fn show(proof: &OfflineProof, verifier: &NoteVerifier, context: &Context) -> Result<(), Failure> {
     let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
-    verified.map_err(|e| tampered_log("the proof does not verify").with_cause(&e))?;
+    verified.map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
     context.output.raw(&proof.to_string())?;
     print_note(&format!(
         "Whoever has this proof can check it with the public key of the log: mintmark audit verify FILE --vkey '{verifier}'"
@@ -150,7 +150,7 @@ impl ErasedLeaves {
             self.lost = 0;
         }
         self.end_run();
-        if is_erased(bytes) && svid.may_be_issued_in(leaf) {
+        if is_erased(bytes) && svid.matches_issuance_time(leaf) {
             self.count = self.count.saturating_add(1);
         }
     }
@@ -197,7 +197,7 @@ async fn find(
 
 #[cfg(test)]
 mod tests {
-    use mintmark_consensus::store::erased::{erase_text, lost_leaf};
+    use mintmark_consensus::store::erased::{erase_leaf_content, lost_leaf_placeholder};
     use mintmark_identity::clock::Timestamp;
     use prost::Message as _;
 
@@ -212,7 +212,7 @@ mod tests {
             ..Leaf::default()
         };
         let whole = leaf.encode_to_vec();
-        [erase_text(&whole).unwrap(), whole]
+        [erase_leaf_content(&whole).unwrap(), whole]
     }
 
     #[test]
@@ -222,7 +222,7 @@ mod tests {
             since: Timestamp::from_unix_secs(10_000),
         };
         let [long_ago, early, then, late] = [1_000, 5_000, 10_010, 20_000].map(issued);
-        let lost_at = |second: i64| lost_leaf(0, second * 1000, [2; 32]);
+        let lost_at = |second: i64| lost_leaf_placeholder(0, second * 1000, [2; 32]);
         for (case, leaves, expected) in [
             ("with text", vec![&then[1], &late[1]], 0),
             ("erased", vec![&early[0], &then[0], &late[0]], 1),

@@ -5,7 +5,7 @@
 use toml::Value;
 
 /// Keys whose whole value may be seen, with all that is below them.
-const SHOWN: [&str; 21] = [
+const UNREDACTED_KEYS: [&str; 21] = [
     "audit.file",
     "backup.dir",
     "backup.every",
@@ -28,7 +28,7 @@ const SHOWN: [&str; 21] = [
     "upstream.disk",
     "upstream.none",
 ];
-const HIDDEN: &str = "[hidden]";
+const REDACTED_PLACEHOLDER: &str = "[hidden]";
 
 /// What a configuration file says, as TOML.
 pub fn redact_config(mut content: Value) -> Result<String, toml::ser::Error> {
@@ -37,7 +37,7 @@ pub fn redact_config(mut content: Value) -> Result<String, toml::ser::Error> {
 }
 
 fn hide(value: &mut Value, key: &str) {
-    if SHOWN.contains(&key) {
+    if UNREDACTED_KEYS.contains(&key) {
         return;
     }
     match value {
@@ -50,7 +50,7 @@ fn hide(value: &mut Value, key: &str) {
                 hide(value, &key);
             }
         }
-        value => *value = Value::String(HIDDEN.to_owned()),
+        value => *value = Value::String(REDACTED_PLACEHOLDER.to_owned()),
     }
 }
 

@@ -239,7 +239,7 @@ pub async fn search_leaves(
     mut take: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let failed = |status: tonic::Status| {
-        consistency.with_advice(Failure::from_status("search the log", &status))
+        consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
     };
     let begun = async {
         let mut stream = client
@@ -258,7 +258,7 @@ pub async fn search_leaves(
     };
     while let Some(message) = next {
         for bytes in &message.leaves {
-            take(leaf::read_found_leaf(bytes)?)?;
+            take(leaf::decode_search_result(bytes)?)?;
         }
         next = stream.message().await.map_err(failed)?;
     }

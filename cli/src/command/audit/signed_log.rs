@@ -11,7 +11,7 @@ use std::ops::Range;
 use futures_util::{StreamExt as _, stream};
 use mintmark_consensus::store::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
-    CheckedTiles, TileFailure, TileNodes, TileReader, edge_tiles, tile_with_node,
+    CheckedTiles, TileNodes, TileReadError, TileReader, edge_tiles, tile_with_node,
 };
 use mintmark_tlog::checkpoint::OpenCheckpointError;
 use mintmark_tlog::note::NoteVerifier;
@@ -19,7 +19,7 @@ use mintmark_tlog::proof::{ProofError, ReadError};
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel};
 use mintmark_tlog::{Checkpoint, Hash, consistency_proof, inclusion_proof, verify_consistency};
 
-use super::log_source::{LogSource, missing_part};
+use super::log_source::{LogSource, missing_file_error};
 use crate::failure::{Exit, Failure};
 
 /// Tiles that are fetched at one time.
@@ -67,7 +67,7 @@ impl TileLeaves<'_> {
 }
 
 /// Something that was altered, or belongs to another log.
-pub fn tampered_log(what: impl Into<String>) -> Failure {
+pub fn tampered_log_error(what: impl Into<String>) -> Failure {
     Failure::new("MM-3501", Exit::Unhealthy, what).next(
         "do not rely on it; keep what you got, and ask for the log at another server or copy of it",
     )
@@ -80,7 +80,7 @@ pub fn verify_checkpoint(
     place: &str,
 ) -> Result<Checkpoint, Failure> {
     Checkpoint::open(note, verifier).map_err(|error| {
-        let refused = tampered_log(format!("the checkpoint of {place} does not verify")).with_cause(&error);
+        let refused = tampered_log_error(format!("the checkpoint of {place} does not verify")).with_cause(&error);
         match error {
             OpenCheckpointError::Signature(_) | OpenCheckpointError::Origin => refused.next(format!(
                 "compare its first line with the name in your key, {}: after a restore a log has a new name and a new key",
@@ -101,7 +101,7 @@ impl<'a> SignedLog<'a> {
             edge.push(source.hashes(id).await?);
         }
         let tiles =
-            CheckedTiles::open(&checkpoint, edge).map_err(|e| tampered_log(e.to_string()))?;
+            CheckedTiles::open(&checkpoint, edge).map_err(|e| tampered_log_error(e.to_string()))?;
         Ok(Self {
             source,
             checkpoint,
@@ -137,8 +137,10 @@ impl<'a> SignedLog<'a> {
     }
 
     /// Whether the place says that it has erased some of those.
-    pub async fn says_erased(&self, number: u64) -> Result<bool, Failure> {
-        self.source.says_erased(self.entry_tile_id(number)).await
+    pub async fn is_marked_erased(&self, number: u64) -> Result<bool, Failure> {
+        self.source
+            .is_marked_erased(self.entry_tile_id(number))
+            .await
     }
 
     fn width(&self, number: u64) -> u16 {
@@ -156,13 +158,13 @@ impl<'a> SignedLog<'a> {
         }
         let tile = self.tiles.get(level, number);
         tile.ok_or_else(|| {
-            tampered_log(format!("tile {number} of level {level} is beyond the log"))
+            tampered_log_error(format!("tile {number} of level {level} is beyond the log"))
         })
     }
 
     fn add(&mut self, id: TileId, hashes: Vec<Hash>) -> Result<(), Failure> {
         let added = self.tiles.add(id, hashes);
-        added.map_err(|error| tampered_log(error.to_string()))
+        added.map_err(|error| tampered_log_error(error.to_string()))
     }
 
     /// Reads these tiles of leaf hashes, and the leaves if they are wanted, and shows each to `each`.
@@ -191,7 +193,7 @@ impl<'a> SignedLog<'a> {
                     if found.is_none() && leaves == LeafContents::Required {
                         let level = TileLevel::Entries;
                         let name = TileId { level, ..id }.to_string();
-                        return Err(missing_part(&source.name(), &name));
+                        return Err(missing_file_error(&source.name(), &name));
                     }
                     found
                 }
@@ -213,7 +215,8 @@ impl<'a> SignedLog<'a> {
                 self.add(wanted, tile)?;
             }
             let hashes = self.tiles.get(0, id.index);
-            let hashes = hashes.ok_or_else(|| tampered_log(format!("{id} is beyond the log")))?;
+            let hashes =
+                hashes.ok_or_else(|| tampered_log_error(format!("{id} is beyond the log")))?;
             let stretch = TileLeaves {
                 number: id.index,
                 hashes,
@@ -255,14 +258,14 @@ impl<'a> SignedLog<'a> {
     /// Makes a proof, and fetches the tiles that this takes. They are not checked: the proof is, by whoever uses it.
     async fn prove(
         &self,
-        make: impl Fn(&TileNodes<&Fetched>) -> Result<Vec<Hash>, ProofError>,
+        make: impl Fn(&TileNodes<&FetchedTiles>) -> Result<Vec<Hash>, ProofError>,
     ) -> Result<Vec<Hash>, Failure> {
-        let mut fetched = Fetched::default();
+        let mut fetched = FetchedTiles::default();
         loop {
             let (level, index) = match make(&TileNodes(&fetched)) {
                 Ok(proof) => return Ok(proof),
                 Err(ProofError::Read(ReadError::Missing { level, index })) => (level, index),
-                Err(error) => return Err(tampered_log(error.to_string())),
+                Err(error) => return Err(tampered_log_error(error.to_string())),
             };
             let id = tile_with_node(level, index, self.size());
             let place = id.and_then(|id| match id.level {
@@ -273,7 +276,11 @@ impl<'a> SignedLog<'a> {
                 Some((id, place)) if !fetched.0.contains_key(&place) => {
                     fetched.0.insert(place, self.source.hashes(id).await?);
                 }
-                _ => return Err(tampered_log("the tiles are not wide enough for their log")),
+                _ => {
+                    return Err(tampered_log_error(
+                        "the tiles are not wide enough for their log",
+                    ));
+                }
             }
         }
     }
@@ -287,14 +294,14 @@ impl TileLeaves<'_> {
         let first = self.number.saturating_mul(TILE_WIDTH);
         for (index, (leaf, hash)) in (first..).zip(leaves.iter().zip(self.hashes)) {
             if held.contains(&index) && stored_hash(leaf) != *hash {
-                return Err(tampered_log(format!(
+                return Err(tampered_log_error(format!(
                     "leaf {index} is not the one in the log"
                 )));
             }
         }
         if leaves.len() != self.hashes.len() {
             let end = first.saturating_add(leaves.len() as u64);
-            return Err(tampered_log(format!("leaf {end} is missing")));
+            return Err(tampered_log_error(format!("leaf {end} is missing")));
         }
         Ok(())
     }
@@ -305,10 +312,10 @@ fn forked(what: String) -> Failure {
 }
 
 #[derive(Default)]
-struct Fetched(BTreeMap<(u8, u64), Vec<Hash>>);
+struct FetchedTiles(BTreeMap<(u8, u64), Vec<Hash>>);
 
-impl TileReader for &Fetched {
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileFailure> {
+impl TileReader for &FetchedTiles {
+    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
         Ok(self.0.get(&(level, number)).cloned())
     }
 }

@@ -23,12 +23,12 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
 /// For one file, from connecting to the last byte.
-const LIMIT: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// 256 leaves of 64 KiB, which no leaf of ours is near to, with their lengths.
 const ANSWER_MAX: usize = 17 * 1024 * 1024;
 /// How often a file is asked for, and the pause in between.
 const TRIES: u32 = 4;
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Characters of a refusal that are shown.
 const SHOWN_MAX: usize = 300;
 
@@ -60,7 +60,7 @@ impl WebLog {
             }),
             None => Some(system_web_trust(&context.host)),
         };
-        let target = web_target(&context.host, place.place(), trust).map_err(|error| {
+        let target = web_target(&context.host, place.host_and_port(), trust).map_err(|error| {
             let what = "no certificate can vouch for the web server";
             Failure::new("MM-3505", Exit::Usage, what)
                 .with_cause(&error)
@@ -70,7 +70,7 @@ impl WebLog {
             client: HttpClient {
                 network: Arc::clone(&context.host.network),
                 target,
-                timeout: LIMIT,
+                timeout: FETCH_TIMEOUT,
                 response_bytes_max: ANSWER_MAX,
             },
             url: url.trim_end_matches('/').to_owned(),
@@ -112,7 +112,7 @@ impl WebLog {
                 return outcome.map_err(|error| self.failed(name).with_cause(&error));
             }
             tries += 1;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 

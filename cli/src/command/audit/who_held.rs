@@ -19,13 +19,13 @@ use crate::failure::Failure;
 use crate::output::{TableRow, print_note};
 
 /// What the log calls it when an SVID is issued.
-const ISSUANCES: [&str; 2] = ["x509.issue", "jwt.issue"];
+const ISSUANCE_ACTIONS: [&str; 2] = ["x509.issue", "jwt.issue"];
 /// What the log calls somebody without an identity.
-const NOBODY: &str = "nobody";
+const ANONYMOUS_ACTOR: &str = "nobody";
 /// Leaves among which the first SVID is looked for.
 const REFUSALS_MAX: u64 = 1000;
 /// Hardly any SVID lives longer.
-const LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, Args)]
 pub struct WhoHeldArgs {
@@ -118,7 +118,7 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
     let consistency = args.consistency.consistency;
     search_leaves(client.clone(), query, consistency, keep).await?;
     context.output.list(&held, "SVIDs")?;
-    if held.iter().any(|one| one.holder == NOBODY) {
+    if held.iter().any(|one| one.holder == ANONYMOUS_ACTOR) {
         print_note(
             "Nobody with an SVID of their own held it: it was issued for a token, such as that of a CI job. `mintmark audit list \
              --action token.exchange` shows whose.",
@@ -166,10 +166,10 @@ async fn lacks_text(
     let mut lacks = false;
     // What is erased goes in the order of time, so the first SVID shows it; refusals have a time of their own. Any leaf may
     // be lost.
-    for actions in [&ISSUANCES[..], &[LOST_LEAF_ACTION]] {
+    for actions in [&ISSUANCE_ACTIONS[..], &[LOST_LEAF_ACTION]] {
         let query = wire::SearchRequest {
             actions: actions.iter().copied().map(str::to_owned).collect(),
-            since_ms: at.saturating_sub(LIFETIME).unix_millis(),
+            since_ms: at.saturating_sub(LONGEST_EXPECTED_TTL).unix_millis(),
             until_ms: at.unix_millis(),
             limit: REFUSALS_MAX,
             ..wire::SearchRequest::default()

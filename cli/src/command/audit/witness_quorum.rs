@@ -12,7 +12,7 @@ use mintmark_tlog::note::{NoteVerifier, SignedNote};
 use mintmark_tlog::witness_policy::WitnessPolicy;
 use serde::Serialize;
 
-use super::signed_log::tampered_log;
+use super::signed_log::tampered_log_error;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
@@ -70,7 +70,7 @@ impl WitnessQuorum {
             return Err(Failure::new("MM-3567", Exit::Unhealthy, what));
         }
         let wrong = |error: &dyn std::error::Error| {
-            tampered_log("the cosignatures of the checkpoint do not verify").with_cause(error)
+            tampered_log_error("the cosignatures of the checkpoint do not verify").with_cause(error)
         };
         let note = SignedNote::parse(note).map_err(|error| wrong(&error))?;
         let judgement = policy.evaluate(&note).map_err(|error| wrong(&error))?;

@@ -15,19 +15,19 @@ use tonic::transport::Channel;
 
 use super::kind_name;
 use crate::answer_time::{optional_time, time};
-use crate::approvals::{send_approved, send_critical};
+use crate::approvals::{send_and_report_approval, send_with_approval};
 use crate::connect::send_request;
 use crate::context::Context;
-use crate::failure::{Exit, Failure, unreadable_answer};
+use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::print_note;
 
 /// No server answers, although the replacement continues.
-const OUT_OF_SIGHT: &str = "MM-3540";
+const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";
 /// Somebody aborted the replacement that was waited for.
-const ABORTED: &str = "MM-3541";
+const ABORTED_CODE: &str = "MM-3541";
 
 /// Between two looks at the progress.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many status requests may fail in a row: a cluster that has lost its leader recovers sooner.
 const FAILURES_MAX: u32 = 60;
 /// Parties that a line names.
@@ -108,7 +108,7 @@ pub async fn run(
             order: order.into(),
         };
         let call = async |asked| client.control_replacement(asked).await;
-        let answer = send_critical(context, "change the rotation", asked, call).await?;
+        let answer = send_with_approval(context, "change the rotation", asked, call).await?;
         answer.replacement.ok_or_else(malformed)?
     } else {
         start(client, &args, context).await?
@@ -136,7 +136,7 @@ async fn start(
         keep_old: args.keep_old,
     };
     let call = async |asked| client.replace_authorities(asked).await;
-    let sent = send_approved(context, "rotate the authorities", asked, call).await;
+    let sent = send_and_report_approval(context, "rotate the authorities", asked, call).await;
     let (answer, was_approved) = sent?;
     if !answer.started && !was_approved {
         print_note("this rotation was started before; here is how far it has got");
@@ -164,7 +164,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
             print_note(line);
         }
         told = lines;
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match look(context).await {
             Ok(Some(next)) if next.started_at_ms == started => (now, failures) = (next, 0),
             Ok(Some(next)) if next.started_at_ms > started => {
@@ -179,9 +179,11 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
                 let what = "no server says how far the rotation has got";
                 let next = "the cluster continues it when most of its servers run: see `mintmark cluster status`, \
                             then `mintmark authority rotate --status`";
-                return Err(Failure::new(OUT_OF_SIGHT, Exit::Unavailable, what)
-                    .why(failure.reason())
-                    .next(next));
+                return Err(
+                    Failure::new(SERVERS_UNREACHABLE_CODE, Exit::Unavailable, what)
+                        .why(failure.reason())
+                        .next(next),
+                );
             }
         }
     }
@@ -197,7 +199,7 @@ async fn look(context: &Context) -> Result<Option<wire::Replacement>, Failure> {
 }
 
 fn ended_otherwise(how: &str) -> Failure {
-    Failure::new(ABORTED, Exit::Conflict, how)
+    Failure::new(ABORTED_CODE, Exit::Conflict, how)
 }
 
 fn nothing_yet() -> Failure {
@@ -206,7 +208,7 @@ fn nothing_yet() -> Failure {
 }
 
 fn malformed() -> Failure {
-    unreadable_answer("the server's answer has no rotation")
+    invalid_response_error("the server's answer has no rotation")
 }
 
 fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failure> {

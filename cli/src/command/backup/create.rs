@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use serde::Serialize;
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -57,7 +57,7 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
         recipients: recipients.to_vec(),
     };
     let call = async |asked| client.create_backup(asked).await;
-    let mut pieces = send_critical(context, "make a backup", asked, call).await?;
+    let mut pieces = send_with_approval(context, "make a backup", asked, call).await?;
     let (bar, mut bytes) = (progress(), 0_u64);
     loop {
         let piece = pieces.message().await;

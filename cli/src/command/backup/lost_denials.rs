@@ -52,7 +52,7 @@ fn kinds() -> impl clap::builder::TypedValueParser<Value = DenialKind> {
 
 /// Denials of one kind that are treated alike.
 #[derive(Serialize)]
-struct Group {
+struct DenialGroup {
     kind: &'static str,
     count: usize,
     /// `None` without a copy of the audit log, like `last`.
@@ -62,7 +62,7 @@ struct Group {
     applied: &'static str,
 }
 
-impl TableRow for Group {
+impl TableRow for DenialGroup {
     fn titles(_wide: bool) -> Vec<&'static str> {
         vec!["KIND", "COUNT", "FIRST", "LAST", "APPLIED AGAIN"]
     }
@@ -78,11 +78,11 @@ impl TableRow for Group {
     }
 }
 
-fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<Group> {
+fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<DenialGroup> {
     let of = |kind: DenialKind| {
         let times = denials.iter().filter(|one| one.kind() == Some(kind));
         let times: Vec<Timestamp> = times.map(|one| one.at).collect();
-        Some(Group {
+        Some(DenialGroup {
             kind: kind.name(),
             count: times.len(),
             first: Some(times.iter().min()?.to_string()),
@@ -134,7 +134,7 @@ impl LostDenialsArgs {
     }
 
     /// The same beside a server that runs, whose log has `size` leaves.
-    pub async fn read_log_copy_beside(
+    pub async fn read_log_copy_with_server(
         &self,
         server: Channel,
         size: u64,
@@ -188,7 +188,7 @@ impl LostDenialsArgs {
                     "all API keys ({key_count}) would be revoked, because nobody can tell which ones were. To keep them, add `--skip keys`"
                 ));
             }
-            rows.push(Group {
+            rows.push(DenialGroup {
                 kind: DenialKind::Keys.name(),
                 count: key_count,
                 first: None,

@@ -83,7 +83,7 @@ impl EncryptedBackup<'_> {
     }
 
     /// Refuses a pipe, which can be read only once.
-    pub fn check_repeatable(&self) -> Result<(), Failure> {
+    pub fn check_rereadable(&self) -> Result<(), Failure> {
         let disk = &self.context.host.disk;
         if disk.is_file(&self.file) || !disk.exists(&self.file).unwrap_or(false) {
             return Ok(());

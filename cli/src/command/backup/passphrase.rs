@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::hidden_input::ask_hidden;
+use crate::hidden_input::prompt_hidden;
 
 /// Longest passphrase in bytes.
 const LENGTH_MAX: usize = 1024;
@@ -97,7 +97,7 @@ fn ask(what: &str) -> Result<Zeroizing<String>, Failure> {
             "the key needs one, and standard input is no terminal",
         ));
     }
-    let line = ask_hidden(what, LENGTH_MAX).map_err(|error| unusable(&error.to_string()))?;
+    let line = prompt_hidden(what, LENGTH_MAX).map_err(|error| unusable(&error.to_string()))?;
     match line.is_empty() {
         true => Err(unusable("nothing was typed")),
         false => Ok(line),

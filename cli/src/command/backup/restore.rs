@@ -41,7 +41,7 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     let (path, lost) = (args.config, args.lost);
     let config = load_stopped_server_config(&path, context)?;
     let backup = args.opening.unlock(context)?;
-    backup.check_repeatable()?;
+    backup.check_rereadable()?;
     let ExaminedBackup {
         verified,
         last_leaves,
@@ -100,7 +100,7 @@ fn check_origin(
                  the right one, add --pin {pin}"
             )));
     }
-    if config.join.is_some() || lost_period.is_some_and(|told| told.is_of_log) {
+    if config.join.is_some() || lost_period.is_some_and(|told| told.overlaps_known_log) {
         return Ok(());
     }
     let what = "nothing here shows that this backup is of your cluster";

@@ -12,7 +12,7 @@ use crate::connect::{ANSWER_BYTES_MAX, send_request};
 use crate::failure::Failure;
 
 /// Leaves of one question.
-const AHEAD: u64 = 1_000;
+const READ_AHEAD_LEAVES: u64 = 1_000;
 
 /// Leaves of a server, read ahead.
 pub struct ServerLeaves {
@@ -51,7 +51,7 @@ impl ServerLeaves {
         let asked = self.client.tail(TailRequest {
             start,
             follow: false,
-            limit: AHEAD,
+            limit: READ_AHEAD_LEAVES,
             from_end: false,
         });
         let mut answer = send_request("read the audit log", asked).await?;

@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::command::backup::{
     LostDenialsArgs, api_key_ids, check_no_server_runs, load_stopped_server_config, manual_steps,
     restore_failure,
@@ -87,18 +87,18 @@ struct ConfirmedDocument {
     epoch: u64,
     applied_denials: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    by_hand: Vec<ByHand>,
+    by_hand: Vec<ManualDenial>,
 }
 
 /// A denial that a person has to repeat.
 #[derive(Serialize)]
-struct ByHand {
+struct ManualDenial {
     action: String,
     subject: String,
 }
 
-fn by_hand(denials: &[LostDenial]) -> Vec<ByHand> {
-    let left = denials.iter().map(|denial| ByHand {
+fn by_hand(denials: &[LostDenial]) -> Vec<ManualDenial> {
+    let left = denials.iter().map(|denial| ManualDenial {
         action: denial.action.clone(),
         subject: denial.subject.clone(),
     });
@@ -126,7 +126,7 @@ pub async fn confirm_restore(
     let channel = context.args.connect_server(&context.host).await?;
     let size = status.audit_size;
     let told = lost
-        .read_log_copy_beside(channel.clone(), size, context)
+        .read_log_copy_with_server(channel.clone(), size, context)
         .await?;
     let keys = match told {
         Some(_) => Vec::new(),
@@ -142,7 +142,7 @@ pub async fn confirm_restore(
         denials: denials.collect(),
     };
     let call = async |asked| client.confirm_restore(asked).await;
-    let confirmed = send_critical(context, "confirm the restore", asked, call).await?;
+    let confirmed = send_with_approval(context, "confirm the restore", asked, call).await?;
     let left = confirmed.by_hand.into_iter().map(LostDenial::from);
     let left: Vec<_> = left.collect();
     let document = ConfirmedDocument {
@@ -180,7 +180,7 @@ struct ReportDocument {
     repeated_denials: usize,
     trust_domain_key_pin: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    by_hand: Vec<ByHand>,
+    by_hand: Vec<ManualDenial>,
 }
 
 /// What came of a restore, and what is left to do.
@@ -201,7 +201,7 @@ pub fn print_restore_report(
     };
     let next = format!(
         "start the server with `{}`, then let others join with `mintmark token server`. Agents return by themselves",
-        DaemonRole::Server.start_line(config)
+        DaemonRole::Server.start_command(config)
     );
     let mut fields = vec![
         ("epoch", document.epoch.to_string()),

@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::cluster::v1::{RemoveServerRequest, RemoveServerRes
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -53,7 +53,7 @@ pub async fn run(
         force,
     };
     let call = async |asked| client.remove_server(asked).await;
-    let removed = send_critical(context, "remove the server", asked, call).await?;
+    let removed = send_with_approval(context, "remove the server", asked, call).await?;
     let mut fields = vec![("removed", format!("node {node_id}"))];
     let left = what_is_left(removed.staying_voters);
     fields.extend(left.map(|left| ("left", left.to_owned())));

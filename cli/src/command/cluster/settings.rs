@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_approved;
+use crate::approvals::send_and_report_approval;
 use crate::command::dev::cluster_options::PostQuantumMode;
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -52,13 +52,13 @@ pub struct SettingsArgs {
     /// How long the audit log says who got which SVID: a duration such as 400d, or forever. The hashes that prove the log
     /// stay.
     #[arg(long, value_name = "DURATION|forever")]
-    audit_keep_issuances: Option<KeptFor>,
+    audit_keep_issuances: Option<RetentionArg>,
     /// The same for what was refused.
     #[arg(long, value_name = "DURATION|forever")]
-    audit_keep_denials: Option<KeptFor>,
+    audit_keep_denials: Option<RetentionArg>,
     /// The same for what operators and servers changed, and for agents that attested.
     #[arg(long, value_name = "DURATION|forever")]
-    audit_keep_changes: Option<KeptFor>,
+    audit_keep_changes: Option<RetentionArg>,
     #[command(flatten)]
     provider: ProviderArgs,
 }
@@ -82,9 +82,9 @@ impl std::str::FromStr for JwtKeyArg {
 
 /// How long something is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct KeptFor(u64);
+struct RetentionArg(u64);
 
-impl std::str::FromStr for KeptFor {
+impl std::str::FromStr for RetentionArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -253,13 +253,13 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let asked = args.asked();
     let only_shows = asked == wire::ChangeSettingsRequest::default();
-    let doing = if only_shows {
+    let operation = if only_shows {
         "read the settings"
     } else {
         "change the settings"
     };
     let call = async |asked| client.change_settings(asked).await;
-    let answer = send_approved(context, doing, asked, call).await;
+    let answer = send_and_report_approval(context, operation, asked, call).await;
     let (answer, was_approved) = answer.map_err(|failure| match failure.exit() {
         Exit::Usage => failure.next(
             "repeat the command with values that fit; it can change several settings at once",

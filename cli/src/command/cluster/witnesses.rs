@@ -14,7 +14,7 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use crate::answer_time::optional_time;
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
@@ -166,7 +166,7 @@ impl WitnessesDocument {
         }
         fields.push(("key of the log", self.log_vkey.clone()));
         context.output.item(self, &fields)?;
-        if self.mode == "off" && !context.output.is_for_programs() {
+        if self.mode == "off" && !context.output.is_machine_readable() {
             print_note("Witnesses need the key of the log. To have them asked: --policy FILE");
         }
         Ok(())
@@ -186,12 +186,12 @@ pub async fn run(
         limit_seconds: args.limit.map(|limit| limit.0.into()),
         grace_seconds: args.grace.map(|grace| grace.0.into()),
     };
-    let doing = match asked == wire::ChangeWitnessesRequest::default() {
+    let operation = match asked == wire::ChangeWitnessesRequest::default() {
         true => "read the state of the witnesses",
         false => "change the witnesses",
     };
     let call = async |asked| client.change_witnesses(asked).await;
-    let answer = send_critical(context, doing, asked, call).await;
+    let answer = send_with_approval(context, operation, asked, call).await;
     let answer = answer.map_err(|failure| match failure.exit() {
         Exit::Usage => failure.next(
             "docs/guides/audit.md shows a policy; `mintmark witness run` prints the line of a witness",

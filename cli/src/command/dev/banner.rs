@@ -13,7 +13,7 @@ pub struct Banner<'a> {
     /// Directory of the cluster.
     pub directory: &'a str,
     /// Directory to put on the search path, if `mintmark` does not mean this binary yet.
-    pub missing_on_path: Option<String>,
+    pub dir_missing_from_path: Option<String>,
     /// Whether the directory goes away with the cluster.
     pub temporary: bool,
     /// Milliseconds from the start of the command to the first SVID.
@@ -64,7 +64,7 @@ impl Banner<'_> {
             quote(self.directory),
             quote(&e.workload_socket)
         ));
-        if let Some(directory) = &self.missing_on_path {
+        if let Some(directory) = &self.dir_missing_from_path {
             lines.push(format!("  export PATH={}:$PATH", quote(directory)));
         }
         lines.push(String::new());
@@ -156,7 +156,7 @@ mod tests {
             version: "0.1.0",
             endpoints: &endpoints,
             directory: "/run/user/1000/mintmark",
-            missing_on_path: None,
+            dir_missing_from_path: None,
             temporary: true,
             ready_after_ms: 812,
         }
@@ -177,7 +177,7 @@ mod tests {
             version: "0.1.0",
             endpoints: &endpoints,
             directory: "/d",
-            missing_on_path: None,
+            dir_missing_from_path: None,
             temporary: false,
             ready_after_ms: 1,
         };

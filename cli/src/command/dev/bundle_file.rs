@@ -24,9 +24,9 @@ use crate::failure::Failure;
 use crate::output::print_note;
 
 /// How often servers are asked, whether there is news or not.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long one may take to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct BundleFile {
@@ -60,7 +60,7 @@ impl BundleFile {
         loop {
             // What the agent says is only a reason to look.
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 Some(_) = news.next() => {}
             }
             if let Err(failure) = self.refresh().await {
@@ -101,7 +101,7 @@ impl BundleFile {
                 create_channel(self.host.network.clone(), target, ChannelOptions::default());
             let mut client = BundleClient::new(channel);
             let asked = client.get_bundle(GetBundleRequest::default());
-            let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_LIMIT, asked).await else {
+            let Ok(Ok(answer)) = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await else {
                 continue;
             };
             let Ok(bundle) = bundle::from_wire(answer.get_ref()) else {

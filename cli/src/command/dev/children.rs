@@ -13,7 +13,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use crate::failure::{Exit, Failure};
 
 /// How long a daemon may take to drain before it is killed.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a daemon is started.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl DaemonProcess {
             return;
         }
         drop(self.lifeline.take());
-        if tokio::time::timeout(DRAIN_LIMIT, self.child.wait())
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.child.wait())
             .await
             .is_err()
         {

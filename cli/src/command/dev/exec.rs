@@ -46,10 +46,10 @@ pub async fn run_command(
         .env_remove("MINTMARK_AGENT_SOCKET")
         .env("PATH", path_with_this_binary())
         .kill_on_drop(true);
-    let mut child = child.spawn().map_err(|e| cannot_run(program, &e, disk))?;
+    let mut child = child.spawn().map_err(|e| spawn_error(program, &e, disk))?;
     let status = loop {
         tokio::select! {
-            status = child.wait() => break status.map_err(|e| cannot_run(program, &e, disk))?,
+            status = child.wait() => break status.map_err(|e| spawn_error(program, &e, disk))?,
             signal = interrupts.wait_for_signal() => {
                 if signal != Signal::SIGINT || !is_in_terminal_foreground(disk) {
                     return Ok(end(&mut child, signal).await);
@@ -69,7 +69,7 @@ pub fn exit_code(status: ExitStatus) -> u8 {
 }
 
 /// A program that could not be started, with what lets it run.
-pub fn cannot_run(program: &str, error: &std::io::Error, disk: &dyn Disk) -> Failure {
+pub fn spawn_error(program: &str, error: &std::io::Error, disk: &dyn Disk) -> Failure {
     Failure::new("MM-3131", Exit::Usage, format!("cannot run `{program}`"))
         .with_cause(error)
         .next(advice(program, error.kind(), disk))
@@ -139,7 +139,7 @@ async fn end(child: &mut Child, signal: Signal) -> u8 {
 }
 
 /// The directory of this binary, if a shell that is told `mintmark` does not find this one.
-pub fn directory_missing_on_path() -> Option<String> {
+pub fn binary_dir_missing_from_path() -> Option<String> {
     let own = std::env::current_exe().ok()?;
     #[expect(
         clippy::disallowed_methods,

@@ -13,8 +13,8 @@ use crate::output::print_note;
 
 /// Systems take the ports of outgoing connections from above these. So no connection takes a port between our look and
 /// the start of the server that is to have it, or while the cluster is down.
-const FIRST: u16 = 10_000;
-const COUNT: u16 = 22_768;
+const FIRST_PORT: u16 = 10_000;
+const PORT_RANGE_LEN: u16 = 22_768;
 /// Ports to try before any will do.
 const TRIES: usize = 100;
 
@@ -73,8 +73,8 @@ async fn is_free(address: &str, host: &Host) -> bool {
 async fn listen(host: &Host) -> std::io::Result<Box<dyn Listener>> {
     let at = |port| Address::new("127.0.0.1", port).map_err(std::io::Error::other);
     for _ in 0..TRIES {
-        let drawn = draw_u64(&*host.entropy) % u64::from(COUNT);
-        let port = FIRST.saturating_add(u16::try_from(drawn).unwrap_or(0));
+        let drawn = draw_u64(&*host.entropy) % u64::from(PORT_RANGE_LEN);
+        let port = FIRST_PORT.saturating_add(u16::try_from(drawn).unwrap_or(0));
         if let Ok(listener) = host.network.listen(&at(port)?).await {
             return Ok(listener);
         }
@@ -98,7 +98,7 @@ mod tests {
         assert!(
             ports
                 .iter()
-                .all(|port| (FIRST..FIRST + COUNT).contains(port))
+                .all(|port| (FIRST_PORT..FIRST_PORT + PORT_RANGE_LEN).contains(port))
         );
     }
 }

@@ -15,21 +15,21 @@ use crate::output::print_note;
 use crate::shell::quote_path;
 
 /// How often daemons are looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Daemons of a `mintmark dev` that was killed end within this time.
-const END_LIMIT: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// After this, a start says what it waits for.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A directory that `mintmark dev --dir DIR` made.
 #[derive(Debug)]
-pub struct DevSite {
+pub struct ExistingDevCluster {
     /// Where its files are.
     pub layout: DevDirectory,
     spec: DevClusterSpec,
 }
 
-impl DevSite {
+impl ExistingDevCluster {
     /// The cluster of this directory, if it has one.
     pub fn find(directory: &Path, host: &Host) -> Option<Self> {
         let root = std::path::absolute(directory).ok()?;
@@ -39,12 +39,12 @@ impl DevSite {
     }
 
     /// The command that starts the whole cluster.
-    pub fn start_line(&self) -> String {
+    pub fn start_command(&self) -> String {
         format!("mintmark dev --dir {}", quote_path(self.layout.root()))
     }
 
     /// The command that gives the node a new agent. While `mintmark dev` runs, that is all it takes.
-    pub fn new_token_line(&self) -> String {
+    pub fn new_token_command(&self) -> String {
         format!(
             "mintmark token generate --spiffe-id spiffe://{}/node/dev --write {}",
             self.spec.trust_domain,
@@ -53,7 +53,7 @@ impl DevSite {
     }
 
     /// Whether `mintmark dev` runs, which alone restarts daemons.
-    pub fn is_attended(&self, host: &Host) -> bool {
+    pub fn is_supervisor_running(&self, host: &Host) -> bool {
         host.disk.exists(&self.layout.endpoints()).unwrap_or(false)
     }
 
@@ -89,7 +89,7 @@ pub async fn wait_for_earlier_daemons(
     let (began, mut is_told) = (Instant::now(), false);
     while let Some(name) = find_running(layout, spec, host).await {
         let waited = began.elapsed();
-        if waited > END_LIMIT {
+        if waited > SHUTDOWN_TIMEOUT {
             let what = format!("cannot use {}", layout.root().display());
             let command = match name {
                 AGENT_NAME => "`mintmark agent run`",
@@ -105,7 +105,7 @@ pub async fn wait_for_earlier_daemons(
                 "waiting until {name} ends, which runs here already"
             ));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ mod tests {
             shape: None,
         };
         layout.write_spec(&*host.disk, &spec).unwrap();
-        let site = DevSite::find(folder.path(), &host).unwrap();
+        let site = ExistingDevCluster::find(folder.path(), &host).unwrap();
         assert!(site.is_stopped(&host).await);
 
         let socket = layout.admin_socket("server-1");
@@ -151,6 +151,6 @@ mod tests {
         wait_for_earlier_daemons(&layout, &spec, &host)
             .await
             .unwrap();
-        assert!(DevSite::find(admin, &host).is_none());
+        assert!(ExistingDevCluster::find(admin, &host).is_none());
     }
 }

@@ -24,7 +24,7 @@ use crate::output::print_note;
 /// Name of the agent; everything else is a server.
 pub const AGENT_NAME: &str = "agent";
 /// How often a daemon is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What an agent exits with that was banned or evicted (`docs/errors.md`).
 const EXIT_DENIED: i32 = 77;
 /// What a server exits with that was removed from the cluster, among others.
@@ -32,11 +32,11 @@ const EXIT_REMOVED: i32 = 78;
 /// What a daemon exits with whose directories another one uses.
 const EXIT_IN_USE: i32 = 75;
 /// How long that is believed to be the one of a start before this, which still ends.
-const STILL_ENDING: Duration = Duration::from_secs(15);
+const PREVIOUS_RUN_GRACE: Duration = Duration::from_secs(15);
 /// How its last words begin.
-const REMOVED: &str = "error[MM-1014]";
+const REMOVED_ERROR_PREFIX: &str = "error[MM-1014]";
 /// How those of a server begin that finds its port or socket in use.
-const CANNOT_LISTEN: &str = "error[MM-1005]";
+const BIND_ERROR_PREFIX: &str = "error[MM-1005]";
 
 /// The daemons that run, agent last.
 #[derive(Debug, Default)]
@@ -91,11 +91,16 @@ impl RunningDaemons {
 
     /// Fails when one of them ended already. One whose directories are still in use, because `mintmark dev` was
     /// killed a moment ago, is started again.
-    pub fn check_all_run(&mut self, layout: &DevDirectory, disk: &dyn Disk) -> Result<(), Failure> {
+    pub fn check_all_running(
+        &mut self,
+        layout: &DevDirectory,
+        disk: &dyn Disk,
+    ) -> Result<(), Failure> {
         for daemon in &mut self.daemons {
             if let Some(status) = daemon.exit_status() {
                 if status.code() == Some(EXIT_IN_USE)
-                    && self.waits_since.get_or_insert_with(Instant::now).elapsed() < STILL_ENDING
+                    && self.waits_since.get_or_insert_with(Instant::now).elapsed()
+                        < PREVIOUS_RUN_GRACE
                 {
                     *daemon = daemon.restart()?;
                     continue;
@@ -117,10 +122,11 @@ impl RunningDaemons {
     }
 
     /// Whether a daemon ended because it could not listen.
-    pub fn could_not_listen(&mut self, layout: &DevDirectory, disk: &dyn Disk) -> bool {
+    pub fn failed_to_bind(&mut self, layout: &DevDirectory, disk: &dyn Disk) -> bool {
         self.daemons.iter_mut().any(|daemon| {
             daemon.exit_status().is_some_and(|status| !status.success())
-                && read_exit_message(&layout.log(daemon.name()), disk).starts_with(CANNOT_LISTEN)
+                && read_exit_message(&layout.log(daemon.name()), disk)
+                    .starts_with(BIND_ERROR_PREFIX)
         })
     }
 
@@ -143,7 +149,7 @@ impl RunningDaemons {
         // What a denied agent had joined with.
         let mut spent_token = None;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let mut servers = 0_usize;
             for daemon in &mut self.daemons {
                 let name = daemon.name().to_owned();
@@ -205,7 +211,8 @@ impl RunningDaemons {
 
 /// Whether a server ended because an operator removed it.
 fn was_removed(status: ExitStatus, log: &Path, disk: &dyn Disk) -> bool {
-    status.code() == Some(EXIT_REMOVED) && read_exit_message(log, disk).starts_with(REMOVED)
+    status.code() == Some(EXIT_REMOVED)
+        && read_exit_message(log, disk).starts_with(REMOVED_ERROR_PREFIX)
 }
 
 /// What is said when an operator removed a server; its place is made free for another.

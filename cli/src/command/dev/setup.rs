@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ca_server::cluster::reconcile::VOTERS_MAX;
 use ca_server::state::AGENT_ID_SELECTOR;
-use mintmark_identity::entry::DEVELOPMENT_USER;
+use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agentadmin::v1 as agent_admin;
@@ -40,9 +40,9 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
 /// How often a condition is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A cluster whose servers all run has a leader by then.
-const ELECTION_LIMIT: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Life of the tokens that are made and used at once.
 const TOKEN_TTL_SECONDS: u32 = 600;
 
@@ -184,7 +184,7 @@ impl StartedCluster<'_> {
     ) -> Result<LeadingServer<'_>, Failure> {
         let began = Instant::now();
         loop {
-            running.check_all_run(self.layout, &*self.context.host.disk)?;
+            running.check_all_running(self.layout, &*self.context.host.disk)?;
             for server in &self.plan.servers {
                 let socket = self.layout.admin_socket(&server.name);
                 if self
@@ -206,13 +206,15 @@ impl StartedCluster<'_> {
                         return Ok(LeadingServer { status, by: server });
                     }
                     let others = self.foreign_servers(&status);
-                    if status.leader == 0 && !others.is_empty() && began.elapsed() > ELECTION_LIMIT
+                    if status.leader == 0
+                        && !others.is_empty()
+                        && began.elapsed() > ELECTION_TIMEOUT
                     {
                         running.wait_for_servers(&others);
                     }
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -249,7 +251,7 @@ impl StartedCluster<'_> {
             node_alias: format!("spiffe://{trust_domain}/node/dev"),
         };
         let entry = EntryDocument {
-            id: DEVELOPMENT_USER.to_owned(),
+            id: DEVELOPMENT_USER_ENTRY_ID.to_owned(),
             spiffe_id: ready.workload_spiffe_id.clone(),
             parent_id: ready.node_alias.clone(),
             selectors: vec![SelectorDocument::Text(format!("unix:uid:{uid}"))],
@@ -306,7 +308,7 @@ impl StartedCluster<'_> {
     async fn write_bundle(&self) -> Result<(), Failure> {
         let mut file = BundleFile::new(self.layout, self.plan, &self.context.host);
         while !file.refresh().await? {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -330,7 +332,7 @@ impl StartedCluster<'_> {
                 self.agent_token(leading_server, workload).await?;
                 self.start_daemon(AGENT_NAME, "agent", running)?;
             }
-            running.check_all_run(self.layout, &*self.context.host.disk)?;
+            running.check_all_running(self.layout, &*self.context.host.disk)?;
             if let Ok(mut client) = Client::connect(&endpoint).await {
                 match client.fetch_x509().await {
                     Ok(_) => return Ok(()),
@@ -340,7 +342,7 @@ impl StartedCluster<'_> {
                     Err(_) => {}
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -379,7 +381,7 @@ impl StartedCluster<'_> {
     /// Makes an entry that may be there already.
     async fn create(
         &self,
-        doing: &str,
+        operation: &str,
         entry: &EntryDocument,
         found: &LeadingServer<'_>,
     ) -> Result<(), Failure> {
@@ -388,7 +390,7 @@ impl StartedCluster<'_> {
             output_mask: None,
         };
         let made = self
-            .retried(doing, || {
+            .retried(operation, || {
                 let mut client = EntryClient::new(self.channel_to(&found.by.name));
                 let asked = asked.clone();
                 async move { client.batch_create_entry(asked).await }
@@ -399,14 +401,18 @@ impl StartedCluster<'_> {
         match tonic::Code::from(status.code) {
             tonic::Code::Ok | tonic::Code::AlreadyExists => Ok(()),
             code => Err(Failure::from_status(
-                doing,
+                operation,
                 &tonic::Status::new(code, status.message),
             )),
         }
     }
 
     /// Repeats a call that changes nothing when repeated, while the cluster finds itself.
-    async fn retried<T, F>(&self, doing: &str, mut call: impl FnMut() -> F) -> Result<T, Failure>
+    async fn retried<T, F>(
+        &self,
+        operation: &str,
+        mut call: impl FnMut() -> F,
+    ) -> Result<T, Failure>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -414,9 +420,9 @@ impl StartedCluster<'_> {
             match call().await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) if status.code() == tonic::Code::Unavailable => {
-                    tokio::time::sleep(LOOK_EVERY).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                Err(status) => return Err(Failure::from_status(doing, &status)),
+                Err(status) => return Err(Failure::from_status(operation, &status)),
             }
         }
     }

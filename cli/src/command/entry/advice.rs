@@ -62,7 +62,7 @@ pub fn print_advice(entries: &[EntryDocument]) {
 }
 
 /// Whether a table without parents has two rows that say the same.
-pub fn look_alike(entries: &[EntryDocument]) -> bool {
+pub fn has_indistinguishable_rows(entries: &[EntryDocument]) -> bool {
     let mut seen = BTreeSet::new();
     entries.iter().any(|entry| {
         let selectors = entry.selectors.iter().map(ToString::to_string);
@@ -168,8 +168,14 @@ mod tests {
             parent_id: parent_id.to_owned(),
             ..EntryDocument::default()
         };
-        assert!(look_alike(&[entry("web", "a"), entry("web", "b")]));
-        assert!(!look_alike(&[entry("web", "a"), entry("orders", "a")]));
+        assert!(has_indistinguishable_rows(&[
+            entry("web", "a"),
+            entry("web", "b")
+        ]));
+        assert!(!has_indistinguishable_rows(&[
+            entry("web", "a"),
+            entry("orders", "a")
+        ]));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use mintmark_proto::spire::entry::entry_client::EntryClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::changes::{self, DescribedEntry, EntryChanges, EntryUpdate};
+use super::changes::{self, DesiredEntry, EntryChanges, EntryUpdate};
 use super::document::{self, EntryDocument};
 use super::requests;
 use super::{advice, lifetimes, local_selectors, parents, safeguards};
@@ -68,7 +68,7 @@ pub struct ApplyArgs {
 
 /// What was changed, or would be.
 #[derive(Debug, Default, Serialize)]
-struct Applied {
+struct ApplySummary {
     dry_run: bool,
     created: Vec<EntryDocument>,
     updated: Vec<EntryDocument>,
@@ -78,14 +78,14 @@ struct Applied {
     unchanged: usize,
     /// What is different in those that were updated, by their identifiers.
     #[serde(skip)]
-    differences: BTreeMap<String, Fields>,
+    differences: BTreeMap<String, FieldChanges>,
     /// Whether a change was refused, so that there was something to change.
     #[serde(skip)]
     has_failed: bool,
 }
 
 /// Name, old value and new value.
-type Fields = Vec<(&'static str, String, String)>;
+type FieldChanges = Vec<(&'static str, String, String)>;
 
 /// Runs `entry apply`.
 pub async fn run(
@@ -97,7 +97,7 @@ pub async fn run(
     let refused = safeguards::find_unsafe_change(&changes, args.prune_max);
     if args.dry_run {
         let trust_domain = changes.trust_domain.clone();
-        let applied = Applied {
+        let applied = ApplySummary {
             dry_run: true,
             differences: differences(&changes.update),
             unchanged: changes.unchanged,
@@ -122,11 +122,11 @@ pub async fn run(
     advice::print_advice(&changed);
     lifetimes::warn_about_shortened_ttls(&changed, context).await;
     parents::warn_about_unknown_parents(&applied.created, context).await;
-    local_selectors::warn_about_absent_processes(&changed, context).await;
+    local_selectors::warn_about_unmatched_selectors(&changed, context).await;
     failure.map_or(Ok(()), Err)
 }
 
-fn differences(updates: &[EntryUpdate]) -> BTreeMap<String, Fields> {
+fn differences(updates: &[EntryUpdate]) -> BTreeMap<String, FieldChanges> {
     let each = updates.iter();
     each.map(|one| (one.entry.id.clone(), one.fields.clone()))
         .collect()
@@ -194,7 +194,7 @@ pub async fn diff(
 }
 
 /// What is different in an entry, below the line that names it.
-fn field_lines(fields: &Fields) -> String {
+fn field_lines(fields: &FieldChanges) -> String {
     let line = |(field, old, new): &_| format!("          {field}: {old} → {new}\n");
     fields.iter().map(line).collect()
 }
@@ -247,7 +247,7 @@ impl EntryFilesArgs {
     }
 
     /// All entries of all files, in the form in which servers give them.
-    fn read(&self, context: &Context) -> Result<Vec<DescribedEntry>, Failure> {
+    fn read(&self, context: &Context) -> Result<Vec<DesiredEntry>, Failure> {
         let mut wanted = Vec::new();
         for given in self.files.iter().chain(&self.unflagged_files) {
             let origin = EntryOrigin::from_path(&std::path::absolute(given).unwrap_or_default());
@@ -255,7 +255,7 @@ impl EntryFilesArgs {
                 let place = path.display().to_string();
                 for entry in document::parse_entries(&place, &context.read_text(&path)?)? {
                     let wire = entry.to_wire().map_err(|wrong| wrong.in_file(&place))?;
-                    wanted.push(DescribedEntry {
+                    wanted.push(DesiredEntry {
                         place: place.clone(),
                         origin,
                         revision: entry.revision,
@@ -300,13 +300,13 @@ async fn make(
     client: &mut EntryClient<Channel>,
     changes: EntryChanges,
     context: &Context,
-) -> Result<(Applied, Option<Failure>), Failure> {
+) -> Result<(ApplySummary, Option<Failure>), Failure> {
     let mut failure = None;
-    let mut applied = Applied {
+    let mut applied = ApplySummary {
         unchanged: changes.unchanged,
         kept: changes.kept,
         differences: differences(&changes.update),
-        ..Applied::default()
+        ..ApplySummary::default()
     };
     // Together as they were given: each file or directory has its own kind of ids.
     for created in changes
@@ -343,12 +343,12 @@ async fn make(
     Ok((applied, failure))
 }
 
-impl Applied {
+impl ApplySummary {
     fn print(&self, context: &Context) -> Result<(), Failure> {
         if let Some(warning) = describe_kept(&self.kept) {
             print_note(&warning);
         }
-        if context.output.is_for_programs() {
+        if context.output.is_machine_readable() {
             return context.output.structured(self);
         }
         let (create, update, delete) = if self.dry_run {
@@ -406,7 +406,7 @@ fn describe_kept(kept: &[EntryDocument]) -> Option<String> {
     let named = kept.iter().take(NAMED_MAX);
     let lines = named
         .clone()
-        .map(|entry| format!("\n  {}", entry.recipients_line()));
+        .map(|entry| format!("\n  {}", entry.parent_and_selectors_line()));
     let ids: Vec<&str> = named.map(|entry| &*entry.id).collect();
     Some(format!(
         "warning: {stay} to other processes:{}\n\
@@ -422,7 +422,7 @@ mod tests {
 
     #[test]
     fn a_refused_change_is_not_called_nothing_to_change() {
-        let mut applied = Applied::default();
+        let mut applied = ApplySummary::default();
         let nothing = applied.summary().unwrap();
         assert!(nothing.starts_with("nothing to change"), "{nothing}");
         applied.has_failed = true;

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ca_server::api::entry::origin::EntryOrigin;
 use ca_server::state::{AGENT_ID_SELECTOR, pending_agent_id};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::DEVELOPMENT_USER;
+use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure};
 
 /// An entry that files describe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedEntry {
+pub struct DesiredEntry {
     /// File and line that describe the entry.
     pub place: String,
     /// The file or directory that was given.
@@ -63,7 +63,7 @@ impl EntryUpdate {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct EntryChanges {
     /// Entries that are not there.
-    pub create: Vec<DescribedEntry>,
+    pub create: Vec<DesiredEntry>,
     /// Entries that differ.
     pub update: Vec<EntryUpdate>,
     /// Entries that no file describes.
@@ -114,9 +114,9 @@ fn settled(text: &str) -> String {
 }
 
 /// Refuses files that describe one entry twice.
-pub fn check_no_duplicates(wanted: &[DescribedEntry]) -> Result<(), Failure> {
-    let mut seen: BTreeMap<EntryIdentity, &DescribedEntry> = BTreeMap::new();
-    let mut ids: BTreeMap<&str, &DescribedEntry> = BTreeMap::new();
+pub fn check_no_duplicates(wanted: &[DesiredEntry]) -> Result<(), Failure> {
+    let mut seen: BTreeMap<EntryIdentity, &DesiredEntry> = BTreeMap::new();
+    let mut ids: BTreeMap<&str, &DesiredEntry> = BTreeMap::new();
     for one in wanted {
         let same_id = (!one.entry.id.is_empty()).then(|| ids.insert(&one.entry.id, one));
         let same_key = seen.insert(key(&one.entry), one);
@@ -143,7 +143,7 @@ fn place(entry: &EntryDocument) -> IdentityLocation {
 impl EntryChanges {
     /// Compares files with a cluster. What only the cluster has in the scope `pruned` is to go.
     pub fn between(
-        wanted: Vec<DescribedEntry>,
+        wanted: Vec<DesiredEntry>,
         existing: Vec<EntryDocument>,
         pruned: Option<&Scope>,
         now: Timestamp,
@@ -160,7 +160,7 @@ impl EntryChanges {
         let is_prunable = |entry: &EntryDocument| {
             let id = SpiffeId::parse(&entry.spiffe_id);
             let holds = |scope: &Scope| id.is_ok_and(|id| scope.contains_id(&id));
-            let is_own = is_join_token_alias(&entry.id) || entry.id == DEVELOPMENT_USER;
+            let is_own = is_join_token_alias(&entry.id) || entry.id == DEVELOPMENT_USER_ENTRY_ID;
             !is_own && pruned.is_some_and(holds)
         };
         let mut ids = existing.iter().map(|entry| &entry.spiffe_id);
@@ -198,9 +198,9 @@ impl EntryChanges {
     /// Takes the entries out of the cluster's that the files describe, and returns what is in the files only.
     fn find_described(
         &mut self,
-        wanted: Vec<DescribedEntry>,
+        wanted: Vec<DesiredEntry>,
         by_id: &mut BTreeMap<String, EntryDocument>,
-    ) -> Vec<DescribedEntry> {
+    ) -> Vec<DesiredEntry> {
         let mut without_id = Vec::new();
         // Those with an identifier first, so that none of the others takes their place.
         for one in wanted {
@@ -228,7 +228,7 @@ impl EntryChanges {
     /// same SPIFFE ID and parent, it does not matter which of them becomes which.
     fn find_replaced(
         &mut self,
-        new: Vec<DescribedEntry>,
+        new: Vec<DesiredEntry>,
         is_own: impl Fn(&EntryDocument) -> bool,
         by_id: &mut BTreeMap<String, EntryDocument>,
         now: Timestamp,
@@ -272,7 +272,7 @@ impl EntryChanges {
     }
 
     /// Notes whether an entry has to change: from the revision that the file names, else from this one.
-    fn compare(&mut self, old: &EntryDocument, wanted: DescribedEntry, from_revision: i64) {
+    fn compare(&mut self, old: &EntryDocument, wanted: DesiredEntry, from_revision: i64) {
         let fields = differences(old, &wanted.entry);
         if fields.is_empty() {
             self.unchanged = self.unchanged.saturating_add(1);

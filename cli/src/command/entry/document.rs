@@ -187,7 +187,7 @@ impl EntryDocument {
     }
 
     /// Its identifier and who gets the identity, in one line: in this, entries for one SPIFFE ID differ.
-    pub fn recipients_line(&self) -> String {
+    pub fn parent_and_selectors_line(&self) -> String {
         let selectors = self.selectors_text(", ");
         format!("{}  {selectors}  below {}", self.id, self.parent_id)
     }

@@ -13,11 +13,11 @@ use crate::output::{Output, OutputFormat};
 
 #[derive(Serialize)]
 struct File {
-    entries: Vec<Exported>,
+    entries: Vec<ExportedEntry>,
 }
 
 #[derive(Serialize)]
-struct Exported {
+struct ExportedEntry {
     id: String,
     spiffe_id: String,
     parent_id: String,
@@ -50,7 +50,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-impl From<EntryDocument> for Exported {
+impl From<EntryDocument> for ExportedEntry {
     fn from(entry: EntryDocument) -> Self {
         let ExpiryTime(expires_at) = entry.expires_at;
         Self {
@@ -83,7 +83,7 @@ pub fn print_entries(mut entries: Vec<EntryDocument>, output: Output) -> Result<
             &other.id,
         ))
     });
-    let entries = entries.into_iter().map(Exported::from).collect();
+    let entries = entries.into_iter().map(ExportedEntry::from).collect();
     let format = match output.format() {
         OutputFormat::Json => OutputFormat::Json,
         _ => OutputFormat::Yaml,

@@ -47,20 +47,20 @@ pub fn ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> 
             }
             let duration = DurationText::parse(&text).map_err(D::Error::custom)?.0;
             if duration.subsec_nanos() > 0 {
-                return Err(D::Error::custom(FRACTION));
+                return Err(D::Error::custom(FRACTIONAL_TTL_ERROR));
             }
             u32::try_from(duration.as_secs()).map_err(D::Error::custom)
         }
     }
 }
 
-const FRACTION: &str = "a lifetime must be in whole seconds";
+const FRACTIONAL_TTL_ERROR: &str = "a lifetime must be in whole seconds";
 
 /// The seconds of a number such as `600.0`.
 fn whole_seconds(seconds: f64) -> Result<u32, String> {
     let duration = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
     if duration.subsec_nanos() > 0 {
-        return Err(FRACTION.to_owned());
+        return Err(FRACTIONAL_TTL_ERROR.to_owned());
     }
     u32::try_from(duration.as_secs()).map_err(|error| error.to_string())
 }

@@ -26,11 +26,11 @@ const PROGRAM_MAGIC: &[u8] = b"\x7fELF";
 const SCRIPT_LINE_MAX: u64 = 256;
 
 /// Warns of entries for this machine that no process here can match.
-pub async fn warn_about_absent_processes(entries: &[EntryDocument], context: &Context) {
+pub async fn warn_about_unmatched_selectors(entries: &[EntryDocument], context: &Context) {
     let disk = &*context.host.disk;
     let doubtful = entries.iter().filter_map(|entry| {
         let selectors = entry.selectors.iter().map(ToString::to_string);
-        let doubts = selectors.filter_map(|selector| doubt(&selector, disk));
+        let doubts = selectors.filter_map(|selector| no_local_match_reason(&selector, disk));
         Some((entry, join_reasons(doubts)?))
     });
     let doubtful: Vec<_> = doubtful.take(ENTRIES_MAX).collect();
@@ -82,7 +82,7 @@ pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
 }
 
 /// Why no process of this machine has the selector, as far as that can be seen.
-pub fn doubt(selector: &str, disk: &dyn Disk) -> Option<String> {
+pub fn no_local_match_reason(selector: &str, disk: &dyn Disk) -> Option<String> {
     let (name, value) = selector.strip_prefix("unix:")?.split_once(':')?;
     match name {
         "path" => doubt_about_path(value, disk),
@@ -163,7 +163,9 @@ mod tests {
     #[test]
     fn all_reasons_are_told() {
         let joined = |selectors: &[&str]| {
-            let doubts = selectors.iter().filter_map(|one| doubt(one, &OsDisk));
+            let doubts = selectors
+                .iter()
+                .filter_map(|one| no_local_match_reason(one, &OsDisk));
             join_reasons(doubts)
         };
         assert_eq!(joined(&["unix:user:root"]), None);
@@ -228,13 +230,13 @@ mod tests {
                 "did you mean unix:gid:0?".to_owned(),
             ),
         ] {
-            let told = doubt(&selector, &OsDisk);
+            let told = no_local_match_reason(&selector, &OsDisk);
             let told = told.unwrap_or_else(|| panic!("{selector} passes"));
             assert!(told.contains(&says), "{told}");
         }
         let good = format!("unix:path:{}", path("shop"));
         for good in [&good, "unix:user:root", "unix:uid:4242", "k8s:ns:web"] {
-            assert_eq!(doubt(good, &OsDisk), None, "{good}");
+            assert_eq!(no_local_match_reason(good, &OsDisk), None, "{good}");
         }
     }
 }

@@ -14,7 +14,7 @@ use mintmark_runtime::config::closest_word;
 use tonic::transport::Channel;
 
 use super::document::{EntryDocument, spiffe_id_from_wire};
-use crate::agent_sightings::{fetch_sightings, short_name};
+use crate::agent_sightings::{fetch_sightings, strip_trust_domain};
 use crate::connect::ANSWER_BYTES_MAX;
 use crate::context::Context;
 use crate::output::print_note;
@@ -22,11 +22,11 @@ use crate::output::print_note;
 /// Parents that are looked at, and foreign IDs that are named; a file of thousands of entries has a few.
 const PARENTS_MAX: usize = 20;
 /// Below the servers stand aliases of nodes, which no agent serves.
-const OF_SERVERS: &str = "/spire/server";
+const SERVER_PATH: &str = "/spire/server";
 /// Below issuers stand programs that show a token and need no agent.
-const OF_ISSUERS: &str = "/spire/issuer/";
+const ISSUER_PATH_PREFIX: &str = "/spire/issuer/";
 /// Agents themselves. One that joins with a token has another name afterwards.
-const OF_AGENTS: &str = "/spire/agent/";
+const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 /// Agents whose names are looked at for one that was probably meant.
 const AGENTS_MAX: i32 = 500;
 
@@ -72,7 +72,7 @@ pub async fn warn_about_parents_of_planned(planned: &[EntryDocument], context: &
     let mut parents = by_parent(planned);
     // The same files may name the node.
     let new: BTreeSet<&str> = planned.iter().map(|entry| &*entry.spiffe_id).collect();
-    parents.retain(|parent, _| !parent.contains(OF_AGENTS) && !new.contains(parent));
+    parents.retain(|parent, _| !parent.contains(AGENT_PATH_PREFIX) && !new.contains(parent));
     if parents.is_empty() {
         return;
     }
@@ -144,7 +144,7 @@ async fn trust_domain_of_nodes(context: &Context) -> Option<TrustDomain> {
 /// One entry for each parent that needs an agent.
 fn by_parent(entries: &[EntryDocument]) -> BTreeMap<&str, &EntryDocument> {
     let served = entries.iter().filter(|entry| {
-        !entry.parent_id.ends_with(OF_SERVERS) && !entry.parent_id.contains(OF_ISSUERS)
+        !entry.parent_id.ends_with(SERVER_PATH) && !entry.parent_id.contains(ISSUER_PATH_PREFIX)
     });
     served.map(|entry| (&*entry.parent_id, entry)).collect()
 }
@@ -186,8 +186,8 @@ fn meant<'a>(parent: &str, names: &'a [String]) -> Option<&'a str> {
 
 /// The SPIFFE ID whose path is nearly that of this one.
 pub fn closest_id<'a>(id: &str, ids: &'a [String]) -> Option<&'a str> {
-    let paths: Vec<&str> = ids.iter().map(|id| short_name(id)).collect();
-    let near = closest_word(short_name(id), &paths)?;
+    let paths: Vec<&str> = ids.iter().map(|id| strip_trust_domain(id)).collect();
+    let near = closest_word(strip_trust_domain(id), &paths)?;
     let position = paths.iter().position(|path| *path == near)?;
     ids.get(position).map(String::as_str)
 }

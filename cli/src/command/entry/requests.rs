@@ -11,7 +11,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::document::EntryDocument;
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::consistency::Consistency;
 use crate::context::Context;
@@ -19,7 +19,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
 /// Entries asked for in one request.
-const PAGE: i32 = 500;
+const PAGE_SIZE: i32 = 500;
 /// Bytes of entries in one request: half of what a server takes.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// Pages followed before giving up: more entries than a cluster can hold.
@@ -87,7 +87,7 @@ pub async fn create(
             }
             client.batch_create_entry(asked).await
         };
-        let response = send_critical(context, "create entries", asked, call).await?;
+        let response = send_with_approval(context, "create entries", asked, call).await?;
         let results = response.results.into_iter();
         Ok(results.map(|one| (one.status, one.entry)).collect())
     })
@@ -108,7 +108,7 @@ pub async fn update(
             output_mask: None,
         };
         let call = async |asked| client.batch_update_entry(asked).await;
-        let response = send_critical(context, "update entries", asked, call).await?;
+        let response = send_with_approval(context, "update entries", asked, call).await?;
         let results = response.results.into_iter();
         Ok(results.map(|one| (one.status, one.entry)).collect())
     })
@@ -135,8 +135,8 @@ pub async fn delete(
             match result.status {
                 Some(status) if status.code != 0 => {
                     let status = tonic::Status::new(tonic::Code::from(status.code), status.message);
-                    let doing = format!("delete entry {}", result.id);
-                    record_failure(&mut failure, Failure::from_status(&doing, &status));
+                    let operation = format!("delete entry {}", result.id);
+                    record_failure(&mut failure, Failure::from_status(&operation, &status));
                 }
                 _ => deleted.push(result.id),
             }
@@ -157,7 +157,7 @@ pub async fn list(
         let asked = wire::ListEntriesRequest {
             filter: Some(filter.clone()),
             output_mask: None,
-            page_size: PAGE,
+            page_size: PAGE_SIZE,
             page_token,
         };
         let response = consistency

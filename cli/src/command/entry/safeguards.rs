@@ -6,9 +6,9 @@ use super::changes::{EntryChanges, EntryUpdate};
 use crate::failure::{Exit, Failure};
 
 /// Entries that --prune deletes at once without being told how many: usual changes, also in small clusters.
-const PRUNED_MIN: usize = 10;
+const PRUNE_LIMIT_FLOOR: usize = 10;
 /// The same as a part of all entries: one in this many. A truncated file leaves out more.
-const PRUNED_PART: usize = 4;
+const PRUNE_LIMIT_DIVISOR: usize = 4;
 /// Why nothing may be changed.
 pub fn find_unsafe_change(changes: &EntryChanges, prune_max: Option<usize>) -> Option<Failure> {
     changes
@@ -45,7 +45,7 @@ fn stale(update: &EntryUpdate) -> Failure {
 /// More deletions than a change of the files explains, unless that number was allowed.
 fn too_many(changes: &EntryChanges, allowed: Option<usize>) -> Option<Failure> {
     let (count, all) = (changes.delete.len(), changes.prunable);
-    let usual = PRUNED_MIN.max(all.checked_div(PRUNED_PART).unwrap_or_default());
+    let usual = PRUNE_LIMIT_FLOOR.max(all.checked_div(PRUNE_LIMIT_DIVISOR).unwrap_or_default());
     (count > allowed.unwrap_or(usual)).then(|| {
         let what = format!("--prune would delete {count} of {all} entries, so nothing was applied");
         Failure::new("MM-3656", Exit::Usage, what)

@@ -11,9 +11,9 @@ use node_agent::workload::registry::SELECTOR_KINDS;
 use node_agent::workload::unix::SELECTOR_NAMES as UNIX;
 
 /// Kinds of selectors of workloads that only SPIRE's agents give. Nodes have others.
-const FOREIGN: [&str; 3] = ["systemd", "windows", "slurm"];
+const SPIRE_ONLY_TYPES: [&str; 3] = ["systemd", "windows", "slurm"];
 /// What people call things that selectors call otherwise.
-const OTHER_WORDS: [(&str, &str, &str); 9] = [
+const SELECTOR_SYNONYMS: [(&str, &str, &str); 9] = [
     ("k8s", "namespace", "ns"),
     ("k8s", "serviceaccount", "sa"),
     ("k8s", "service-account", "sa"),
@@ -25,7 +25,7 @@ const OTHER_WORDS: [(&str, &str, &str); 9] = [
     ("docker", "image", "image_id"),
 ];
 /// What has a key and a value of its own, with a colon between them.
-const PAIRS: [&str; 4] = ["pod-label", "pod-owner", "pod-owner-uid", "label"];
+const KEY_VALUE_SELECTORS: [&str; 4] = ["pod-label", "pod-owner", "pod-owner-uid", "label"];
 
 /// Why no process has this selector, and what was probably meant.
 pub fn problem(text: &str) -> Option<String> {
@@ -101,7 +101,7 @@ fn problem_of_path(text: &str) -> Option<String> {
 /// What is in front of a selector that only SPIRE's agents give: `systemd`, or `k8s:ns-label`.
 pub fn spire_only_prefix(text: &str) -> Option<String> {
     let (kind, value) = text.split_once(':')?;
-    if FOREIGN.contains(&kind) {
+    if SPIRE_ONLY_TYPES.contains(&kind) {
         return Some(kind.to_owned());
     }
     let names = names(kind).filter(|_| suggest_selector(text).is_none())?;
@@ -115,9 +115,9 @@ fn suggest_selector(text: &str) -> Option<String> {
     let known: Vec<&str> = SELECTOR_KINDS
         .iter()
         .map(|(kind, _)| *kind)
-        .chain(FOREIGN)
+        .chain(SPIRE_ONLY_TYPES)
         .collect();
-    if FOREIGN.contains(&kind) {
+    if SPIRE_ONLY_TYPES.contains(&kind) {
         return None;
     }
     let near = closest_word(kind, &known)?;
@@ -139,11 +139,11 @@ fn names(kind: &str) -> Option<&'static [&'static str]> {
 /// The value as an agent would give it, if it can be guessed.
 fn meant(kind: &str, names: &'static [&'static str], value: &str) -> Option<String> {
     let (name, rest) = value.split_once([':', '='])?;
-    let other = OTHER_WORDS
+    let other = SELECTOR_SYNONYMS
         .iter()
         .find(|(of, word, _)| *of == kind && name.eq_ignore_ascii_case(word));
     let name = other.map_or_else(|| closest_word(name, names), |(_, _, name)| Some(*name))?;
-    let is_pair = PAIRS.contains(&name) && !rest.contains(':');
+    let is_pair = KEY_VALUE_SELECTORS.contains(&name) && !rest.contains(':');
     let rest = if is_pair {
         rest.replacen('=', ":", 1)
     } else {

@@ -6,7 +6,7 @@
 use mintmark_runtime::config::{closest_word, split_unknown_field};
 
 /// Names that SPIRE's Kubernetes objects and other tools use, or that people guess, without case and underscores.
-const OTHER_NAMES: [(&str, &str); 29] = [
+const FIELD_SYNONYMS: [(&str, &str); 29] = [
     ("spiffe", "spiffe_id"),
     ("identity", "spiffe_id"),
     ("uri", "spiffe_id"),
@@ -38,7 +38,7 @@ const OTHER_NAMES: [(&str, &str); 29] = [
     ("notafter", "expires_at"),
 ];
 /// Names that are read too, and those that the manual has for them.
-const SHORT_NAMES: [(&str, &str); 5] = [
+const FIELD_ALIASES: [(&str, &str); 5] = [
     ("entry_id", "id"),
     ("selector", "selectors"),
     ("ttl", "x509_svid_ttl"),
@@ -46,7 +46,7 @@ const SHORT_NAMES: [(&str, &str); 5] = [
     ("entry_expiry", "expires_at"),
 ];
 /// What only an object for Kubernetes begins with.
-const OF_KUBERNETES: [&str; 4] = ["apiVersion", "kind", "metadata", "spec"];
+const KUBERNETES_OBJECT_KEYS: [&str; 4] = ["apiVersion", "kind", "metadata", "spec"];
 
 /// What is wrong with a text in YAML, and in which line.
 pub fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
@@ -76,7 +76,7 @@ pub fn describe_json_error(error: &serde_json::Error) -> String {
 
 fn describe_unknown_field<S: AsRef<str>>(field: &str, known: &[S]) -> String {
     let known: Vec<&str> = known.iter().map(AsRef::as_ref).collect();
-    if OF_KUBERNETES.contains(&field) && known.contains(&"spiffe_id") {
+    if KUBERNETES_OBJECT_KEYS.contains(&field) && known.contains(&"spiffe_id") {
         return format!("`{field}` belongs to an object for Kubernetes: use `kubectl apply -f`");
     }
     let near = || closest_word(field, &known).map(manual_name);
@@ -93,13 +93,13 @@ fn usual_name(field: &str, known: &[&str]) -> Option<&'static str> {
         .filter(|c| !matches!(c, '_' | '-'))
         .map(|c| c.to_ascii_lowercase())
         .collect();
-    let (_, meant) = OTHER_NAMES.iter().find(|(other, _)| *other == plain)?;
+    let (_, meant) = FIELD_SYNONYMS.iter().find(|(other, _)| *other == plain)?;
     known.contains(meant).then_some(*meant)
 }
 
 /// The name that the manual has for a field.
 fn manual_name(field: &str) -> &str {
-    let mut short_names = SHORT_NAMES.iter();
+    let mut short_names = FIELD_ALIASES.iter();
     let found = short_names.find(|(short, _)| *short == field);
     found.map_or(field, |(_, usual)| *usual)
 }

@@ -30,7 +30,7 @@ const FIELDS: [&str; 20] = [
 ];
 
 /// The first slip, and where it is.
-pub fn find_slip(text: &str) -> Option<String> {
+pub fn find_yaml_mistake(text: &str) -> Option<String> {
     // How far the fields of the present entry are indented.
     let mut indent: Option<usize> = None;
     let mut is_list = false;
@@ -91,8 +91,11 @@ mod tests {
         let good = "entries:\n  - spiffe_id: spiffe://a.test/web\n    parent_id: spiffe://a.test/node\n    \
                     selectors:\n      - unix:uid:1\n    additional_attributes:\n      jwt_svid_include_jti: true\n  \
                     -   hint: x\n      admin: true\n";
-        assert_eq!(find_slip(good), None);
-        assert_eq!(find_slip("hint: x\nadmin: true\n---\n- hint: y\n"), None);
+        assert_eq!(find_yaml_mistake(good), None);
+        assert_eq!(
+            find_yaml_mistake("hint: x\nadmin: true\n---\n- hint: y\n"),
+            None
+        );
         for (from, to, says) in [
             (
                 "    selectors:",
@@ -121,7 +124,7 @@ mod tests {
                 "line 2 begins an entry of a list",
             ),
         ] {
-            let slip = find_slip(&good.replacen(from, to, 1)).unwrap();
+            let slip = find_yaml_mistake(&good.replacen(from, to, 1)).unwrap();
             assert!(slip.starts_with(says), "{slip}");
         }
     }

@@ -12,12 +12,12 @@ use nix::unistd::Pid;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::command::dev::exec::{cannot_run, exit_code};
+use crate::command::dev::exec::{exit_code, spawn_error};
 use crate::command::dev::interrupts::is_in_terminal_foreground;
 use crate::failure::Failure;
 
 /// Signals that people and job runners send to programs, and whether a terminal sends them to all of its foreground.
-const FORWARDED: [(Signal, SignalKind, bool); 7] = [
+const FORWARDED_SIGNALS: [(Signal, SignalKind, bool); 7] = [
     (Signal::SIGINT, SignalKind::interrupt(), true),
     (Signal::SIGQUIT, SignalKind::quit(), true),
     (Signal::SIGWINCH, SignalKind::window_change(), true),
@@ -34,13 +34,15 @@ pub async fn run_child(
     disk: &dyn Disk,
 ) -> Result<u8, Failure> {
     // Heard from here on, so that none is lost between the start and the first wait.
-    let heard = FORWARDED.iter();
+    let heard = FORWARDED_SIGNALS.iter();
     let mut heard: Vec<_> = heard
         .filter_map(|(name, kind, is_of_terminal)| {
             Some((*name, signal(*kind).ok()?, *is_of_terminal))
         })
         .collect();
-    let mut child = command.spawn().map_err(|e| cannot_run(program, &e, disk))?;
+    let mut child = command
+        .spawn()
+        .map_err(|e| spawn_error(program, &e, disk))?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
     let status = loop {
         let next = poll_fn(|context| {
@@ -52,7 +54,7 @@ pub async fn run_child(
             found.map_or(Poll::Pending, Poll::Ready)
         });
         tokio::select! {
-            status = child.wait() => break status.map_err(|e| cannot_run(program, &e, disk))?,
+            status = child.wait() => break status.map_err(|e| spawn_error(program, &e, disk))?,
             (name, is_of_terminal) = next => {
                 let is_told = is_of_terminal && is_in_terminal_foreground(disk);
                 if let Some(pid) = pid.filter(|_| !is_told) {

@@ -18,14 +18,14 @@ use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use tokio::process::Command;
 
 use crate::context::Context;
-use crate::failure::{Exit, Failure, unwritable};
+use crate::failure::{Exit, Failure, write_error};
 use crate::publish::file_layout::{FileLayout, FileOptions};
 use crate::publish::file_set;
 use crate::remote::session::SessionKey;
 use crate::workload_api::IdentityChoice;
 
 /// The file with the first token. Others have numbers from 2 on.
-const TOKEN: &str = "token";
+const TOKEN_FILE: &str = "token";
 
 /// What the servers gave.
 pub struct ExchangedSvid {
@@ -33,7 +33,7 @@ pub struct ExchangedSvid {
     /// When the certificate ends.
     pub not_after: Timestamp,
     /// When the first of certificate and tokens ends.
-    pub first_end: Timestamp,
+    pub earliest_expiry: Timestamp,
     identities: X509Update,
     tokens: Vec<String>,
 }
@@ -49,7 +49,7 @@ impl ExchangedSvid {
             Failure::new("MM-3426", Exit::Failure, what).with_cause(&e)
         })?;
         let not_after = Timestamp::from_unix_millis(given.not_after_ms);
-        let first_end = match given.jwt_not_after_ms {
+        let earliest_expiry = match given.jwt_not_after_ms {
             0 => not_after,
             end => not_after.min(Timestamp::from_unix_millis(end)),
         };
@@ -64,7 +64,7 @@ impl ExchangedSvid {
         Ok(Self {
             spiffe_id: given.spiffe_id.clone(),
             not_after,
-            first_end,
+            earliest_expiry,
             identities: X509Update {
                 identities: vec![identity],
                 federated: BTreeMap::new(),
@@ -103,7 +103,7 @@ impl<'a> SvidFolder<'a> {
         let name = hex::encode(draw_bytes::<16>(&*context.host.entropy));
         let path = above.join(format!("mintmark-{name}"));
         let made = context.host.disk.create_dir_all(&path, MODE_DIRECTORY);
-        made.map_err(|e| unwritable(&path, &e))?;
+        made.map_err(|e| write_error(&path, &e))?;
         Ok(Self {
             path,
             is_temporary: true,
@@ -120,10 +120,10 @@ impl<'a> SvidFolder<'a> {
 
     fn token_path(&self, number: usize) -> PathBuf {
         match number {
-            0 => self.path.join(TOKEN),
+            0 => self.path.join(TOKEN_FILE),
             number => self
                 .path
-                .join(format!("{TOKEN}.{}", number.saturating_add(1))),
+                .join(format!("{TOKEN_FILE}.{}", number.saturating_add(1))),
         }
     }
 
@@ -149,7 +149,7 @@ impl<'a> SvidFolder<'a> {
             .args(arguments)
             .env("MINTMARK_SPIFFE_ID", &svid.spiffe_id);
         if !svid.tokens.is_empty() {
-            command.env("MINTMARK_TOKEN_FILE", folder.join(TOKEN));
+            command.env("MINTMARK_TOKEN_FILE", folder.join(TOKEN_FILE));
         }
         command.env("MINTMARK_SVID_DIR", folder);
         command
@@ -177,5 +177,5 @@ impl<'a> SvidFolder<'a> {
 fn is_token(name: &str) -> bool {
     Path::new(name)
         .file_stem()
-        .is_some_and(|stem| stem == TOKEN)
+        .is_some_and(|stem| stem == TOKEN_FILE)
 }

@@ -19,12 +19,12 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
 /// Where GitHub Actions gives tokens, and the word that it wants for one.
-const GITHUB_URL: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
-const GITHUB_WORD: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
+const GITHUB_URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
+const GITHUB_TOKEN_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
 /// What our guide calls the token in GitLab.
-const VARIABLE: &str = "MINTMARK_ID_TOKEN";
+const ID_TOKEN_VARIABLE: &str = "MINTMARK_ID_TOKEN";
 /// Where our guide mounts the token in Kubernetes.
-const MOUNTED: &str = "/var/run/secrets/mintmark/token";
+const MOUNTED_TOKEN_PATH: &str = "/var/run/secrets/mintmark/token";
 /// For GitHub's answer.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const ANSWER_MAX: usize = 64 * 1024;
@@ -40,7 +40,7 @@ pub enum TokenSource {
     /// A file that the platform keeps current.
     File(PathBuf),
     /// GitHub Actions, which makes one for each request.
-    GitHub { url: String, word: String },
+    GitHub { url: String, request_token: String },
 }
 
 impl TokenSource {
@@ -65,19 +65,22 @@ impl TokenSource {
         disk: &dyn Disk,
         audience: &str,
     ) -> Result<Self, Failure> {
-        if let Some(token) = variable(VARIABLE) {
+        if let Some(token) = variable(ID_TOKEN_VARIABLE) {
             return Ok(Self::Text(token.trim().to_owned()));
         }
-        if let (Some(url), Some(word)) = (variable(GITHUB_URL), variable(GITHUB_WORD)) {
+        if let (Some(url), Some(request_token)) = (
+            variable(GITHUB_URL_VARIABLE),
+            variable(GITHUB_TOKEN_VARIABLE),
+        ) {
             let joint = if url.contains('?') { '&' } else { '?' };
             let query = form_urlencoded::Serializer::new(String::new())
                 .append_pair("audience", audience)
                 .finish();
             let url = format!("{url}{joint}{query}");
-            return Ok(Self::GitHub { url, word });
+            return Ok(Self::GitHub { url, request_token });
         }
-        if disk.exists(Path::new(MOUNTED)).unwrap_or(false) {
-            return Ok(Self::File(MOUNTED.into()));
+        if disk.exists(Path::new(MOUNTED_TOKEN_PATH)).unwrap_or(false) {
+            return Ok(Self::File(MOUNTED_TOKEN_PATH.into()));
         }
         let is_set = |name| variable(name).is_some();
         let next = if is_set("GITHUB_ACTIONS") {
@@ -85,11 +88,11 @@ impl TokenSource {
                 .to_owned()
         } else if is_set("GITLAB_CI") {
             format!(
-                "add to the job in .gitlab-ci.yml: id_tokens: {{ {VARIABLE}: {{ aud: \"{audience}\" }} }}"
+                "add to the job in .gitlab-ci.yml: id_tokens: {{ {ID_TOKEN_VARIABLE}: {{ aud: \"{audience}\" }} }}"
             )
         } else if is_set("KUBERNETES_SERVICE_HOST") {
             format!(
-                "mount a token of the pod's service account for the audience {audience} at {MOUNTED}"
+                "mount a token of the pod's service account for the audience {audience} at {MOUNTED_TOKEN_PATH}"
             )
         } else {
             "name a file that holds one with --token-file".to_owned()
@@ -99,7 +102,7 @@ impl TokenSource {
     }
 
     /// Whether it gives another token when this one is spent.
-    pub fn gives_more(&self) -> bool {
+    pub fn is_refreshable(&self) -> bool {
         !matches!(self, Self::Text(_))
     }
 
@@ -108,12 +111,18 @@ impl TokenSource {
         match self {
             Self::Text(token) => Ok(token.clone()),
             Self::File(path) => Ok(context.read_text(path)?.trim().to_owned()),
-            Self::GitHub { url, word } => request_github_token(url, word, &context.host).await,
+            Self::GitHub { url, request_token } => {
+                request_github_token(url, request_token, &context.host).await
+            }
         }
     }
 }
 
-async fn request_github_token(url: &str, word: &str, host: &Host) -> Result<String, Failure> {
+async fn request_github_token(
+    url: &str,
+    request_token: &str,
+    host: &Host,
+) -> Result<String, Failure> {
     #[derive(Deserialize)]
     struct Answer {
         value: String,
@@ -124,13 +133,13 @@ async fn request_github_token(url: &str, word: &str, host: &Host) -> Result<Stri
     };
     let address = url
         .parse::<WebAddress>()
-        .map_err(|error| failed(format!("the address in {GITHUB_URL} {error}")))?;
+        .map_err(|error| failed(format!("the address in {GITHUB_URL_VARIABLE} {error}")))?;
     let web = WebClient {
         host: host.clone(),
         timeout: TIMEOUT,
         response_bytes_max: ANSWER_MAX,
     };
-    let answer = web.get_with_bearer(&address, word).await;
+    let answer = web.get_with_bearer(&address, request_token).await;
     let answer = answer.map_err(|error| failed(describe_with_causes(&error)))?;
     if answer.status() != StatusCode::OK {
         return Err(failed(format!("it answers {}", answer.status())));
@@ -169,8 +178,8 @@ mod tests {
     fn a_job_finds_the_token_of_its_platform_or_hears_how_to_get_one() {
         let host = MemoryHost::new(Timestamp::from_unix_secs(0), 1).host();
         let github = [
-            (GITHUB_URL, "https://ci.example.org/t?v=2"),
-            (GITHUB_WORD, "w"),
+            (GITHUB_URL_VARIABLE, "https://ci.example.org/t?v=2"),
+            (GITHUB_TOKEN_VARIABLE, "w"),
         ];
         let Ok(TokenSource::GitHub { url, .. }) = found(&github, &host) else {
             unreachable!("both variables are there");
@@ -179,7 +188,7 @@ mod tests {
             url,
             "https://ci.example.org/t?v=2&audience=mintmark%3Aa.org"
         );
-        let given = found(&[(VARIABLE, " a.b.c\n")], &host);
+        let given = found(&[(ID_TOKEN_VARIABLE, " a.b.c\n")], &host);
         assert!(given == Ok(TokenSource::Text("a.b.c".to_owned())));
         for (platform, says) in [
             ("GITHUB_ACTIONS", "id-token: write"),
@@ -187,17 +196,17 @@ mod tests {
                 "GITLAB_CI",
                 "id_tokens: { MINTMARK_ID_TOKEN: { aud: \"mintmark:a.org\" } }",
             ),
-            ("KUBERNETES_SERVICE_HOST", MOUNTED),
+            ("KUBERNETES_SERVICE_HOST", MOUNTED_TOKEN_PATH),
             ("HOME", "--token-file"),
         ] {
             let refused = found(&[(platform, "true")], &host).err().unwrap();
             assert!(refused.contains(says), "{platform}: {refused}");
         }
-        let folder = Path::new(MOUNTED).parent().unwrap();
+        let folder = Path::new(MOUNTED_TOKEN_PATH).parent().unwrap();
         host.disk.create_dir_all(folder, 0o700).unwrap();
         host.disk
-            .write_atomic(Path::new(MOUNTED), b"t", 0o600)
+            .write_atomic(Path::new(MOUNTED_TOKEN_PATH), b"t", 0o600)
             .unwrap();
-        assert!(found(&[], &host) == Ok(TokenSource::File(MOUNTED.into())));
+        assert!(found(&[], &host) == Ok(TokenSource::File(MOUNTED_TOKEN_PATH.into())));
     }
 }

@@ -26,7 +26,7 @@ pub struct Explanation {
     pub selectors: Vec<String>,
     unreadable: Vec<UnreadableSelector>,
     pub matches: Vec<MatchingEntry>,
-    pub near: Vec<NearEntry>,
+    pub near: Vec<NearMatchEntry>,
     pub registered: Vec<RegisteredEntry>,
     /// Whether no machine was asked about, so that nothing is said about one.
     #[serde(skip)]
@@ -54,7 +54,7 @@ pub struct MatchingEntry {
 }
 
 #[derive(Debug, Serialize)]
-pub struct NearEntry {
+pub struct NearMatchEntry {
     pub entry_id: String,
     pub spiffe_id: String,
     pub missing: Vec<String>,
@@ -123,7 +123,7 @@ impl MatchingEntry {
     }
 }
 
-impl NearEntry {
+impl NearMatchEntry {
     fn line(&self) -> String {
         let missing = to_one_line(&self.missing.join(", "));
         format!(
@@ -192,19 +192,19 @@ impl Explanation {
             selectors: selectors.iter().map(ToString::to_string).collect(),
             ..Self::default()
         };
-        explanation.take_server(found);
+        explanation.merge_server_response(found);
         explanation.verdict = explanation.verdict_anywhere();
         explanation
     }
 
     /// Adds what a server knows.
-    pub(super) fn take_server(&mut self, found: &cluster::ExplainEntriesResponse) {
+    pub(super) fn merge_server_response(&mut self, found: &cluster::ExplainEntriesResponse) {
         self.server_asked = true;
         self.registered = found.matches.iter().map(RegisteredEntry::new).collect();
     }
 
     /// Adds what the agent of this machine knows.
-    pub(super) fn take_agent(&mut self, local: &agent::ExplainResponse, now: Timestamp) {
+    pub(super) fn merge_agent_response(&mut self, local: &agent::ExplainResponse, now: Timestamp) {
         self.agent.clone_from(&local.agent_id);
         self.agent_connected = local.connected;
         self.last_update = (local.last_update_ms > 0).then(|| time(local.last_update_ms));
@@ -240,7 +240,7 @@ impl Explanation {
             .iter()
             .map(|near| {
                 let entry = near.entry.clone().unwrap_or_default();
-                NearEntry {
+                NearMatchEntry {
                     entry_id: entry.id,
                     spiffe_id: entry.spiffe_id,
                     missing: selector_texts(&near.missing),
@@ -328,7 +328,7 @@ impl Explanation {
             ),
             ("selectors", self.usual_selectors()),
             ("matches", first(&self.matches, 3, MatchingEntry::line)),
-            ("nearly", first(&self.near, 2, NearEntry::line)),
+            ("nearly", first(&self.near, 2, NearMatchEntry::line)),
             ("elsewhere", first(&elsewhere, 1, |one| one.line())),
         ];
         let mut fields = vec![("verdict", self.verdict.clone())];
@@ -389,7 +389,7 @@ impl Explanation {
                     )
                 }),
             ),
-            ("nearly", lines(&self.near, NearEntry::line)),
+            ("nearly", lines(&self.near, NearMatchEntry::line)),
             ("registered", lines(&self.registered, RegisteredEntry::text)),
         ];
         fields.extend(blocks.into_iter().filter(|(_, text)| !text.is_empty()));

@@ -23,7 +23,7 @@ use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -153,8 +153,8 @@ pub async fn run(args: &AcceptArgs, channel: Channel, context: &Context) -> Resu
         Ok(()) => return refresh(&mut client, domain).await,
         Err(refused) if refused.code() == Code::AlreadyExists => {}
         Err(refused) => {
-            let doing = format!("federate with {domain}");
-            return Err(Failure::from_status(&doing, &refused));
+            let operation = format!("federate with {domain}");
+            return Err(Failure::from_status(&operation, &refused));
         }
     }
     if args.bundle.is_none() {
@@ -173,13 +173,13 @@ async fn refresh(
     client: &mut TrustDomainClient<Channel>,
     domain: &TrustDomain,
 ) -> Result<(), Failure> {
-    let doing = format!(
+    let operation = format!(
         "fetch the bundle of {domain} yet; the federation stands, and the servers ask again by themselves"
     );
     let asked = wire::RefreshBundleRequest {
         trust_domain: domain.to_string(),
     };
-    send_request(&doing, client.refresh_bundle(asked)).await
+    send_request(&operation, client.refresh_bundle(asked)).await
 }
 
 /// The status of the only item of a batch.
@@ -197,13 +197,13 @@ pub async fn create(
     wanted: types::FederationRelationship,
     context: &Context,
 ) -> Result<Result<(), Status>, Failure> {
-    let doing = format!("federate with {}", wanted.trust_domain);
+    let operation = format!("federate with {}", wanted.trust_domain);
     let asked = wire::BatchCreateFederationRelationshipRequest {
         federation_relationships: vec![wanted],
         output_mask: None,
     };
     let call = async |asked| client.batch_create_federation_relationship(asked).await;
-    let answer = send_critical(context, &doing, asked, call).await?;
+    let answer = send_with_approval(context, &operation, asked, call).await?;
     let mut results = answer.results.into_iter();
     Ok(only(results.next().and_then(|result| result.status)))
 }
@@ -214,7 +214,7 @@ async fn update(
     with_bundle: bool,
     context: &Context,
 ) -> Result<(), Failure> {
-    let doing = format!("change the federation with {}", wanted.trust_domain);
+    let operation = format!("change the federation with {}", wanted.trust_domain);
     let asked = wire::BatchUpdateFederationRelationshipRequest {
         federation_relationships: vec![wanted],
         input_mask: Some(types::FederationRelationshipMask {
@@ -225,10 +225,10 @@ async fn update(
         output_mask: None,
     };
     let call = async |asked| client.batch_update_federation_relationship(asked).await;
-    let answer = send_critical(context, &doing, asked, call).await?;
+    let answer = send_with_approval(context, &operation, asked, call).await?;
     let mut results = answer.results.into_iter();
     let updated = only(results.next().and_then(|result| result.status));
-    updated.map_err(|refused| Failure::from_status(&doing, &refused))
+    updated.map_err(|refused| Failure::from_status(&operation, &refused))
 }
 
 /// Without an endpoint there is only the bundle, until an operator changes it.
@@ -248,17 +248,17 @@ pub async fn put_bundle(
     channel: Channel,
     context: &Context,
 ) -> Result<(), Failure> {
-    let doing = format!("set the bundle of {}", bundle.trust_domain);
+    let operation = format!("set the bundle of {}", bundle.trust_domain);
     let asked = bundles::BatchSetFederatedBundleRequest {
         bundle: vec![bundle],
         output_mask: None,
     };
     let mut client = BundleClient::new(channel);
     let call = async |asked| client.batch_set_federated_bundle(asked).await;
-    let answer = send_critical(context, &doing, asked, call).await?;
+    let answer = send_with_approval(context, &operation, asked, call).await?;
     let mut results = answer.results.into_iter();
     let set = only(results.next().and_then(|result| result.status));
-    set.map_err(|refused| Failure::from_status(&doing, &refused))
+    set.map_err(|refused| Failure::from_status(&operation, &refused))
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ pub struct CreateArgs {
 /// A grant as a file has it.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct GrantFileEntry {
     who: Vec<Selector>,
     role: String,
     scope: Option<Scope>,
@@ -64,7 +64,7 @@ struct Written {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    grant: Vec<Written>,
+    grant: Vec<GrantFileEntry>,
 }
 
 impl CreateArgs {
@@ -72,7 +72,7 @@ impl CreateArgs {
     pub fn read(self, context: &Context) -> Result<Vec<Grant>, Failure> {
         let (now, entropy) = (context.now(), &*context.host.entropy);
         let Some(path) = &self.file else {
-            let written = Written {
+            let written = GrantFileEntry {
                 who: self.who,
                 role: self.role.map(|role| role.to_string()).unwrap_or_default(),
                 scope: self.scope,
@@ -99,7 +99,7 @@ impl CreateArgs {
     }
 }
 
-impl Written {
+impl GrantFileEntry {
     fn grant(self, now: Timestamp, entropy: &dyn Entropy) -> Result<Grant, String> {
         let role: OperatorRole = self.role.parse().map_err(|e| format!("{e}"))?;
         let scope = match self.scope {

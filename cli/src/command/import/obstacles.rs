@@ -11,10 +11,10 @@ use crate::command::entry::advice::check_selectors;
 use crate::command::entry::document::EntryDocument;
 
 /// Ways to attest whose agents have the same names and selectors here.
-const SAME_METHODS: [&str; 2] = ["k8s_psat", "x509pop"];
+const COMPATIBLE_ATTESTORS: [&str; 2] = ["k8s_psat", "x509pop"];
 
 /// What keeps an entry from being taken, and what to do about it.
-pub fn entry_obstacle(
+pub fn entry_skip_reason(
     entry: &EntryDocument,
     domain: &TrustDomain,
     now: Timestamp,
@@ -42,7 +42,7 @@ pub fn entry_obstacle(
         return node_obstacle(entry);
     }
     let method = agent_method(&parent);
-    if let Some(method) = method.filter(|method| !SAME_METHODS.contains(&method.as_str())) {
+    if let Some(method) = method.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str())) {
         return Some(format!(
             "its parent is an agent that attested by {method}, and will have another name here: register it below a name \
              that you give to the machine with `mintmark token generate --spiffe-id ID`"
@@ -63,7 +63,7 @@ fn node_obstacle(entry: &EntryDocument) -> Option<String> {
             kind => Some(kind.to_owned()),
         }
     });
-    let mut other = methods.filter(|method| !SAME_METHODS.contains(&method.as_str()));
+    let mut other = methods.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str()));
     other.next().map(|method| {
         format!(
             "it names machines that attested to SPIRE by {method}: when they move, give them the name with `mintmark token \
@@ -99,7 +99,7 @@ mod tests {
     fn what_would_give_nobody_an_identity_is_left_out_with_the_reason() {
         let domain = TrustDomain::parse("example.org").unwrap();
         let now = Timestamp::from_unix_secs(1_790_000_000);
-        let why = |entry: &EntryDocument| entry_obstacle(entry, &domain, now);
+        let why = |entry: &EntryDocument| entry_skip_reason(entry, &domain, now);
         let (web, agent) = ("unix:user:web", "/spire/agent/k8s_psat/prod/n-1");
         for good in [
             entry("/web", "/node/a", web),

@@ -35,17 +35,17 @@ pub struct ImportReport {
 }
 
 impl ImportReport {
-    pub fn leave_out(&mut self, what: impl Into<String>, why: impl Into<String>) {
+    pub fn record_skipped(&mut self, what: impl Into<String>, why: impl Into<String>) {
         let names = self.left_out.entry(why.into()).or_default();
         names.push(what.into());
     }
 
-    pub fn differs(&mut self, what: String) {
+    pub fn record_difference(&mut self, what: String) {
         self.different.push(what);
     }
 
     pub fn print(&self, context: &Context) -> Result<(), Failure> {
-        if context.output.is_for_programs() {
+        if context.output.is_machine_readable() {
             return context.output.structured(self);
         }
         context.output.lines(&self.text())?;
@@ -107,7 +107,7 @@ mod tests {
     fn what_is_left_out_is_counted_and_named_once_for_each_reason() {
         let mut report = ImportReport::default();
         for number in 0..7 {
-            report.leave_out(format!("entry-{number}"), "it has expired");
+            report.record_skipped(format!("entry-{number}"), "it has expired");
         }
         report.federations.push("partner.example".to_owned());
         let text = report.text();

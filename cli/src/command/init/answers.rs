@@ -11,7 +11,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::network::Address;
 
 use super::{InitArgs, server_config_file};
-use crate::connect::{address, wrong_value};
+use crate::connect::{address, invalid_flag_error};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::installation::DaemonPaths;
@@ -52,7 +52,7 @@ impl InitAnswers {
             None,
         )?;
         let trust_domain = TrustDomain::from_id_or_name(&trust_domain)
-            .map_err(|e| wrong_value("--trust-domain", &trust_domain, &e))?;
+            .map_err(|e| invalid_flag_error("--trust-domain", &trust_domain, &e))?;
         let join = join(args)?;
         let own = match (&args.address, &join) {
             (None, Some(join)) => own_address(&join.address, context).await?,

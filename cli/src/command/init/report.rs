@@ -36,8 +36,8 @@ struct InitDocument {
     fingerprint: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pid: Option<u32>,
-    join_server: Vec<Line>,
-    join_agent: Vec<Line>,
+    join_server: Vec<RemoteCommand>,
+    join_agent: Vec<RemoteCommand>,
     /// Names that machines have already, for which there is no line.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     named_agents: Vec<NamedAgent>,
@@ -54,7 +54,7 @@ struct NamedAgent {
 
 /// A command for another machine.
 #[derive(Serialize)]
-struct Line {
+struct RemoteCommand {
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_id: Option<String>,
     /// With the token in it, for scripts.
@@ -95,7 +95,7 @@ impl InitReport<'_> {
         let mut findings = checklist::check_server(&places.config, self.context).await;
         findings.retain(|finding| finding.severity >= Severity::Warning);
         let document = InitDocument {
-            address: invitation.own().to_owned(),
+            address: invitation.local_server_address().to_owned(),
             trust_domain: status.trust_domain,
             configuration: places.config.display().to_string(),
             admin_socket: places.admin_socket.display().to_string(),
@@ -107,22 +107,26 @@ impl InitReport<'_> {
             backup: BACKUP_INSTRUCTIONS.to_vec(),
             not_yet_safe: findings,
         };
-        if self.context.output.is_for_programs() {
+        if self.context.output.is_machine_readable() {
             return self.context.output.structured(&document);
         }
         self.context.output.lines(&self.text(&document))
     }
 
-    async fn server_line(&self, to: &Invitation, channel: &Channel) -> Result<Line, Failure> {
+    async fn server_line(
+        &self,
+        to: &Invitation,
+        channel: &Channel,
+    ) -> Result<RemoteCommand, Failure> {
         let mut client = ClusterClient::new(channel.clone());
         let asked = client.create_server_token(wire::CreateServerTokenRequest {
             ttl_seconds: u64::from(self.args.token_ttl.0),
         });
         let made = send_request("make a server token", asked).await?;
         let join = to.for_server(&made.token);
-        Ok(Line {
+        Ok(RemoteCommand {
             spiffe_id: None,
-            to_paste: join.to_paste(),
+            to_paste: join.paste_text(),
             command: join.command,
             expires_at: Timestamp::from_unix_millis(made.expires_at_ms).unix_secs(),
         })
@@ -133,7 +137,7 @@ impl InitReport<'_> {
         id: String,
         to: &Invitation,
         channel: &Channel,
-    ) -> Result<Line, Failure> {
+    ) -> Result<RemoteCommand, Failure> {
         let mut client = AgentClient::new(channel.clone());
         let asked = client.create_join_token(CreateJoinTokenRequest {
             ttl: i32::try_from(self.args.token_ttl.0).unwrap_or(i32::MAX),
@@ -142,9 +146,9 @@ impl InitReport<'_> {
         });
         let made = send_request("make a join token", asked).await?;
         let join = to.for_agent(&made.value);
-        Ok(Line {
+        Ok(RemoteCommand {
             spiffe_id: Some(id),
-            to_paste: join.to_paste(),
+            to_paste: join.paste_text(),
             command: join.command,
             expires_at: made.expires_at,
         })
@@ -170,12 +174,12 @@ impl InitReport<'_> {
                 text.push_str(&format!("\n{title}\n\n{}\n", lines.join("\n")));
             }
         };
-        let expires = |lines: &[Line]| {
+        let expires = |lines: &[RemoteCommand]| {
             let at = lines.first().map_or(0, |line| line.expires_at);
             Timestamp::from_unix_secs(at).to_string()
         };
-        let commands = |lines: &[Line]| {
-            let one = |line: &Line| {
+        let commands = |lines: &[RemoteCommand]| {
+            let one = |line: &RemoteCommand| {
                 let name = line.spiffe_id.iter().map(|id| format!("# {id}"));
                 let pasted = line.to_paste.lines().map(ToOwned::to_owned);
                 name.chain(pasted)

@@ -14,14 +14,14 @@ use super::answers::{self, InitAnswers};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::installation::DaemonPaths;
-use crate::service::{RunMode, is_service};
+use crate::service::{RunMode, is_systemd_service};
 
 /// The first line of a file that is written here.
 pub const GENERATED_HEADER: &str =
     "# Written by `mintmark init`. docs/configuration.md explains every key.\n";
 /// The credential that the unit loads, and the file where systemd looks for it.
 const CREDENTIAL: &str = "mintmark-kek";
-const CREDENTIALS: &str = "/etc/credstore";
+const CREDENTIAL_STORE_DIR: &str = "/etc/credstore";
 
 #[derive(Serialize)]
 struct ServerFile<'a> {
@@ -64,7 +64,7 @@ pub fn write_server_config(
     run_mode: RunMode,
     context: &Context,
 ) -> Result<(), Failure> {
-    let is_unit = run_mode == RunMode::OnlyWrite && is_service(&paths.config);
+    let is_unit = run_mode == RunMode::OnlyWrite && is_systemd_service(&paths.config);
     let kek = (run_mode == RunMode::Systemd || is_unit).then_some(Kek {
         credential: CREDENTIAL,
     });
@@ -174,11 +174,11 @@ pub fn write_config<T: Serialize>(
 
 /// Draws the key-encryption key, unless there is one.
 fn write_credential(context: &Context) -> Result<(), Failure> {
-    let path = Path::new(CREDENTIALS).join(CREDENTIAL);
+    let path = Path::new(CREDENTIAL_STORE_DIR).join(CREDENTIAL);
     if context.host.disk.exists(&path).unwrap_or(false) {
         return Ok(());
     }
-    context.make_directory(Path::new(CREDENTIALS), 0o700)?;
+    context.make_directory(Path::new(CREDENTIAL_STORE_DIR), 0o700)?;
     let mut key = [0; 32];
     context.host.entropy.fill(&mut key);
     context.write(&path, &hex::encode(key), 0o600)

@@ -19,14 +19,14 @@ use mintmark_workload_api::error::ClientError;
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::output::Complaints;
+use crate::output::RetryWarnings;
 use crate::workload_api::{self, workload_api_failure};
 
 /// What fails when the agent does.
-const FETCH: &str = "fetch a JWT-SVID";
+const FETCH_OPERATION: &str = "fetch a JWT-SVID";
 /// Pauses between attempts.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// For whom a token is, and whose.
 #[derive(Debug, Clone, Copy)]
@@ -59,8 +59,11 @@ impl WantedToken<'_> {
     }
 
     /// Keeps the file current until this process ends.
-    pub async fn keep_written(self, path: &Path, context: &Context) -> Result<(), Failure> {
-        let (mut complaints, mut pauses) = (Complaints::default(), Backoff::new(PAUSE, PAUSE_MAX));
+    pub async fn keep_file_updated(self, path: &Path, context: &Context) -> Result<(), Failure> {
+        let (mut complaints, mut pauses) = (
+            RetryWarnings::default(),
+            Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
+        );
         let mut is_written = false;
         loop {
             let fetched = self.fetch(context).await;
@@ -74,12 +77,12 @@ impl WantedToken<'_> {
                         until
                             .since(context.now())
                             .checked_div(2)
-                            .unwrap_or(PAUSE)
-                            .max(PAUSE)
+                            .unwrap_or(RETRY_DELAY)
+                            .max(RETRY_DELAY)
                     }
                     Err(failure) if !is_written => return Err(failure),
                     Err(failure) => {
-                        complaints.make(&failure, "trying again");
+                        complaints.warn_once(&failure, "trying again");
                         pauses.next_delay(draw_u64(&*context.host.entropy))
                     }
                 },
@@ -93,7 +96,7 @@ impl WantedToken<'_> {
                     } else if is_final && !is_withdrawn {
                         return Err(failure);
                     }
-                    complaints.make(&failure, "trying again");
+                    complaints.warn_once(&failure, "trying again");
                     pauses.next_delay(draw_u64(&*context.host.entropy))
                 }
             };
@@ -119,7 +122,7 @@ pub fn token_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) -> Failu
                 .with_cause(error)
                 .next("that person runs `mintmark delegation create`, with the SPIFFE ID of this program and the same audience")
         }
-        error => workload_api_failure(FETCH, error),
+        error => workload_api_failure(FETCH_OPERATION, error),
     }
 }
 

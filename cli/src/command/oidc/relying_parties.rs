@@ -30,7 +30,7 @@ pub enum RelyingParty {
 
 /// What a service has to know.
 #[derive(Debug, Clone, Copy)]
-pub struct TrustFacts<'a> {
+pub struct OidcTrustParams<'a> {
     pub issuer: &'a str,
     /// The SPIFFE ID.
     pub subject: &'a str,
@@ -65,7 +65,7 @@ impl RelyingParty {
     }
 
     /// The audience that its tokens have unless somebody says otherwise.
-    pub const fn usual_audience(self) -> Option<&'static str> {
+    pub const fn default_audience(self) -> Option<&'static str> {
         match self {
             Self::Aws => Some("sts.amazonaws.com"),
             Self::Azure => Some("api://AzureADTokenExchange"),
@@ -75,7 +75,7 @@ impl RelyingParty {
     }
 
     /// Whether it reads the keys at the issuer, over the internet.
-    pub const fn reads_keys(self) -> bool {
+    pub const fn fetches_jwks(self) -> bool {
         matches!(
             self,
             Self::Aws | Self::Gcp | Self::Azure | Self::Openai | Self::Anthropic
@@ -88,7 +88,7 @@ impl RelyingParty {
     }
 
     /// What to paste there.
-    pub fn instructions(self, facts: &TrustFacts<'_>) -> String {
+    pub fn instructions(self, facts: &OidcTrustParams<'_>) -> String {
         let template = match self {
             Self::Aws => AWS,
             Self::Gcp => GCP,

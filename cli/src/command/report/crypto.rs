@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::facts::{ClusterFacts, WholeCluster};
+use super::facts::{ClusterFacts, ClusterWideFacts};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -84,7 +84,7 @@ struct KeyUse {
 pub async fn run(context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let facts = ClusterFacts::read(&channel).await?;
-    let cluster = facts.whole.ok_or_else(|| {
+    let cluster = facts.cluster_wide.ok_or_else(|| {
         let what = "only roles for the whole cluster see its keys";
         Failure::new("MM-3011", Exit::Denied, what)
             .next("ask somebody with role `auditor`, or run the command on a server")
@@ -92,7 +92,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
     let mut audit = AuditClient::new(channel);
     let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
     let keys = keys_in_use(&cluster, &log.origin, &log.vkey);
-    if context.output.is_for_programs() {
+    if context.output.is_machine_readable() {
         return context.output.structured(&to_cyclonedx(
             &keys,
             &cluster.status.trust_domain,
@@ -102,7 +102,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
     context.output.list(&keys, "keys")
 }
 
-fn keys_in_use(cluster: &WholeCluster, log: &str, vkey: &str) -> Vec<KeyUse> {
+fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
     let status = &cluster.status;
     let settings = status.settings.clone().unwrap_or_default();
     let is_hybrid = settings.pq() == PqMode::Hybrid;
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn every_reference_leads_to_a_component_and_names_are_unique() {
-        let mut cluster = WholeCluster::default();
+        let mut cluster = ClusterWideFacts::default();
         cluster.status.members = vec![
             Member::default(),
             Member {

@@ -242,7 +242,7 @@ fn answer_query(
         return (counted, None);
     }
     let query = STATE_QUERIES.iter().find(|query| query.name == name);
-    match (query, &facts.whole) {
+    match (query, &facts.cluster_wide) {
         (Some(query), Some(cluster)) => {
             let answer = (query.answer)(cluster, now);
             (figure(answer.says), answer.gap)

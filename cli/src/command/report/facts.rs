@@ -29,12 +29,12 @@ pub struct ClusterFacts {
     pub caller: String,
     pub roles: Vec<String>,
     /// `None` for whoever sees only a scope.
-    pub whole: Option<WholeCluster>,
+    pub cluster_wide: Option<ClusterWideFacts>,
 }
 
 /// What lies in no scope.
 #[derive(Debug, Default)]
-pub struct WholeCluster {
+pub struct ClusterWideFacts {
     pub status: cluster::Status,
     pub governance: governance::GetStatusResponse,
     pub grants: Vec<Grant>,
@@ -51,21 +51,21 @@ impl ClusterFacts {
         let asked = client.who_am_i(signin::WhoAmIRequest {});
         let me = send_request("find out who you are", asked).await?;
         let mut client = ClusterClient::new(channel.clone());
-        let whole = match client.get_status(cluster::GetStatusRequest {}).await {
-            Ok(status) => Some(WholeCluster::read(channel, status.into_inner()).await?),
+        let cluster_wide = match client.get_status(cluster::GetStatusRequest {}).await {
+            Ok(status) => Some(ClusterWideFacts::read(channel, status.into_inner()).await?),
             Err(status) if status.code() == Code::PermissionDenied => None,
             Err(status) => return Err(Failure::from_status("read the cluster's status", &status)),
         };
         Ok(Self {
             caller: me.caller,
             roles: me.roles,
-            whole,
+            cluster_wide,
         })
     }
 
     /// What the report is about, in words.
     pub fn scope(&self) -> String {
-        match &self.whole {
+        match &self.cluster_wide {
             Some(_) => "the whole cluster".to_owned(),
             None => format!(
                 "only what {} may see: {}",
@@ -76,7 +76,7 @@ impl ClusterFacts {
     }
 }
 
-impl WholeCluster {
+impl ClusterWideFacts {
     async fn read(channel: &Channel, status: cluster::Status) -> Result<Self, Failure> {
         let mut clusters = ClusterClient::new(channel.clone());
         let asked = clusters.list_authorities(cluster::ListAuthoritiesRequest {});

@@ -15,20 +15,21 @@ const HEAD: &str = concat!(
     include_str!("style.css"),
     "</style>\n</head>\n<body>\n"
 );
-const DATA: &str = "<script type=\"application/json\" id=\"report\">";
+const DATA_START: &str = "<script type=\"application/json\" id=\"report\">";
 const DATA_END: &str = "</script>\n";
 const END: &str = "</body>\n</html>";
 
 pub fn to_html(report: &Report) -> Result<String, Failure> {
     let mut html = HtmlWriter::default();
-    html.markup("<header>\n<h1>").whole_text(&report.title);
+    html.markup("<header>\n<h1>")
+        .untruncated_text(&report.title);
     html.markup("</h1>\n<p>Trust domain <b>")
         .text(&report.trust_domain);
     html.markup("</b>, from ").text(&report.since);
     html.markup(" to ").text(&report.until);
     html.markup(". Made at ").text(&report.made_at);
     html.markup(" by ").text(&report.made_by);
-    html.markup(", about ").whole_text(&report.scope);
+    html.markup(", about ").untruncated_text(&report.scope);
     html.markup(
         ".</p>\n<p>To check this file: <code>mintmark report verify FILE --vkey KEY</code>. ",
     );
@@ -45,7 +46,7 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
     html.markup("</table>\n");
     // No text in the data can end the element.
     let data = report.to_json()?.replace('<', "\\u003c");
-    Ok([HEAD, &html.finish(), DATA, &data, DATA_END, END].concat())
+    Ok([HEAD, &html.finish(), DATA_START, &data, DATA_END, END].concat())
 }
 
 fn write_control(html: &mut HtmlWriter, control: &ControlAnswer) {
@@ -66,12 +67,12 @@ fn write_control(html: &mut HtmlWriter, control: &ControlAnswer) {
         .markup(control.answer.name())
         .markup("</p>\n");
     for says in &control.says {
-        html.markup("<p>").whole_text(says).markup("</p>\n");
+        html.markup("<p>").untruncated_text(says).markup("</p>\n");
     }
     write_list(html, "<ul class=\"gaps\">\n", &control.gaps);
     html.markup("<ul>\n");
     for figure in &control.figures {
-        html.markup("<li>").whole_text(&figure.says);
+        html.markup("<li>").untruncated_text(&figure.says);
         for leaf in &figure.leaves {
             let leaf = leaf.to_string();
             html.markup(" <a href=\"#leaf-").text(&leaf);
@@ -93,7 +94,7 @@ fn write_list(html: &mut HtmlWriter, begin: &'static str, items: &[String]) {
     }
     html.markup(begin);
     for item in items {
-        html.markup("<li>").whole_text(item).markup("</li>\n");
+        html.markup("<li>").untruncated_text(item).markup("</li>\n");
     }
     html.markup("</ul>\n");
 }
@@ -111,6 +112,6 @@ fn write_sample(html: &mut HtmlWriter, sample: &SampleLeaf) {
 
 /// The data of a report that is a page.
 pub fn embedded_report(content: &str) -> Option<&str> {
-    let (_, data) = content.rsplit_once(DATA)?;
+    let (_, data) = content.rsplit_once(DATA_START)?;
     data.strip_suffix(DATA_END)
 }

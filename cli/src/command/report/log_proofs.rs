@@ -23,7 +23,7 @@ use crate::failure::{Exit, Failure};
 
 /// The log is signed about once a second. How often to ask whether it was, and the pause in between.
 const TRIES: u32 = 60;
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Asks a server for proofs.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ impl LogProver {
             if self.signed.size > index {
                 return Ok(());
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             (self.note, self.signed) = last_checkpoint(&mut self.audit, &self.verifier).await?;
         }
         let what = format!("the log has not been signed since leaf {index}");

@@ -12,20 +12,20 @@ use crate::failure::{Exit, Failure};
 
 /// How a proof stands in a kind of file.
 #[derive(Debug, Clone, Copy)]
-pub struct SealForm {
+pub struct ProofEmbedding {
     /// The end of the document, which comes after the proof.
     end: &'static str,
     before: &'static str,
     after: &'static str,
 }
 
-pub const JSON: SealForm = SealForm {
+pub const JSON: ProofEmbedding = ProofEmbedding {
     end: "\n}",
     before: ",\n  \"proof\": ",
     after: "\n}",
 };
 
-pub const HTML: SealForm = SealForm {
+pub const HTML: ProofEmbedding = ProofEmbedding {
     end: "</body>\n</html>",
     before: "<script type=\"application/json\" id=\"proof\">",
     after: "</script>\n</body>\n</html>",
@@ -33,15 +33,15 @@ pub const HTML: SealForm = SealForm {
 
 /// A report file, taken apart.
 #[derive(Debug, PartialEq, Eq)]
-pub struct SealedText<'a> {
+pub struct TextWithProof<'a> {
     /// What the hash covers.
     pub content: &'a str,
     pub proof: OfflineProof,
 }
 
-impl SealForm {
+impl ProofEmbedding {
     /// The document up to where the proof comes.
-    pub fn without_end(self, document: &str) -> &str {
+    pub fn strip_closing_text(self, document: &str) -> &str {
         let document = document.trim_end();
         document.strip_suffix(self.end).unwrap_or(document)
     }
@@ -54,18 +54,18 @@ impl SealForm {
         Ok([content, self.before, &text, self.after].concat())
     }
 
-    fn open(self, text: &str) -> Option<SealedText<'_>> {
+    fn open(self, text: &str) -> Option<TextWithProof<'_>> {
         let (content, rest) = text.rsplit_once(self.before)?;
         let proof: String = serde_json::from_str(rest.strip_suffix(self.after)?).ok()?;
         let proof = proof.parse().ok()?;
         // Another spelling of the same proof is a change too.
         let same = self.seal(content, &proof).ok()?;
-        (same == text).then_some(SealedText { content, proof })
+        (same == text).then_some(TextWithProof { content, proof })
     }
 }
 
 /// Undoes what programs change when they save a text.
-pub fn as_written(text: &str) -> Cow<'_, str> {
+pub fn normalize_saved_text(text: &str) -> Cow<'_, str> {
     let text = text.strip_suffix('\n').unwrap_or(text);
     let text = text.strip_suffix('\r').unwrap_or(text);
     match text.contains("\r\n") {
@@ -75,7 +75,7 @@ pub fn as_written(text: &str) -> Cow<'_, str> {
 }
 
 /// Takes a report file apart; `None` if it has no proof that can be read.
-pub fn open_sealed(text: &str) -> Option<SealedText<'_>> {
+pub fn extract_proof(text: &str) -> Option<TextWithProof<'_>> {
     [JSON, HTML].into_iter().find_map(|form| form.open(text))
 }
 

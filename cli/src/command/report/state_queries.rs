@@ -2,13 +2,13 @@
 //!
 //! Always: a query has a name, which `controls.toml` uses; a gap says what to do about it.
 
-use ca_server::request::action_words::rule_words;
+use ca_server::request::action_words::describe_rule;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::Grant;
 use mintmark_identity::role::OperatorRole;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Incident, WitnessMode};
 
-use super::facts::WholeCluster;
+use super::facts::ClusterWideFacts;
 
 /// An answer: a sentence, and what is missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct StateAnswer {
 /// One question about the state.
 pub struct StateQuery {
     pub name: &'static str,
-    pub answer: fn(&WholeCluster, Timestamp) -> StateAnswer,
+    pub answer: fn(&ClusterWideFacts, Timestamp) -> StateAnswer,
 }
 
 /// All of them.
@@ -68,7 +68,7 @@ pub const STATE_QUERIES: &[StateQuery] = &[
 ];
 
 /// A backup is old after this time, in seconds, as for the alert.
-const BACKUP_OLD: i64 = 8 * 86_400;
+const BACKUP_MAX_AGE_SECONDS: i64 = 8 * 86_400;
 
 fn answer(says: impl Into<String>, gap: Option<&str>) -> StateAnswer {
     StateAnswer {
@@ -77,7 +77,7 @@ fn answer(says: impl Into<String>, gap: Option<&str>) -> StateAnswer {
     }
 }
 
-fn roles(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
+fn roles(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     let status = &cluster.governance;
     if status.governed_since_ms == 0 {
         let gap = "nobody has a role: begin with `mintmark governance enable`";
@@ -90,7 +90,7 @@ fn roles(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn admins(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
+fn admins(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     let is_admin = |grant: &&Grant| grant.role == OperatorRole::Admin && grant.is_live(now);
     let admins: Vec<_> = cluster.grants.iter().filter(is_admin).collect();
     let endless = admins
@@ -105,7 +105,7 @@ fn admins(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn reviews(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
+fn reviews(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     let live: Vec<_> = cluster
         .grants
         .iter()
@@ -124,10 +124,10 @@ fn reviews(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn approvals(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
+fn approvals(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     match &cluster.approval_rule {
         Some(rule) => answer(
-            format!("Now, critical actions need {}.", rule_words(rule)),
+            format!("Now, critical actions need {}.", describe_rule(rule)),
             None,
         ),
         None => {
@@ -137,7 +137,7 @@ fn approvals(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
     }
 }
 
-fn api_keys(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
+fn api_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     let unused = cluster
         .api_keys
         .iter()
@@ -153,7 +153,7 @@ fn api_keys(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn signing_keys(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
+fn signing_keys(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     let signs = |state| state == AuthorityState::Active;
     let active = cluster.authorities.iter().filter(|one| signs(one.state()));
     let (count, end) = active.fold((0_u32, i64::MAX), |(count, end), one| {
@@ -174,7 +174,7 @@ fn signing_keys(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn retention(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
+fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     let settings = cluster.status.settings.clone().unwrap_or_default();
     let kept = |seconds: u64| match seconds {
         0 => "for ever".to_owned(),
@@ -191,7 +191,7 @@ fn retention(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn witnesses(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
+fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     let witnesses = cluster.status.witnesses.clone().unwrap_or_default();
     let mode = witnesses.settings.unwrap_or_default().mode();
     if mode == WitnessMode::Off {
@@ -208,21 +208,21 @@ fn witnesses(cluster: &WholeCluster, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn last_backup(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
+fn last_backup(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     let made_at = cluster.status.backed_up_at_ms;
     if made_at == 0 {
         let gap = "there is no backup: make one with `mintmark backup create`";
         return answer("No backup was made.", Some(gap));
     }
     let made_at = Timestamp::from_unix_millis(made_at);
-    let is_old = now.unix_secs().saturating_sub(made_at.unix_secs()) > BACKUP_OLD;
+    let is_old = now.unix_secs().saturating_sub(made_at.unix_secs()) > BACKUP_MAX_AGE_SECONDS;
     answer(
         format!("The last backup was made at {made_at}."),
         is_old.then_some("the last backup is older than eight days"),
     )
 }
 
-fn deadlines(cluster: &WholeCluster, now: Timestamp) -> StateAnswer {
+fn deadlines(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     let is_open = |one: &&Incident| one.closed_at_ms == 0;
     let open: Vec<_> = cluster.incidents.iter().filter(is_open).collect();
     let duties = open
@@ -268,8 +268,8 @@ mod tests {
         }
     }
 
-    fn in_order() -> WholeCluster {
-        let mut cluster = WholeCluster::default();
+    fn in_order() -> ClusterWideFacts {
+        let mut cluster = ClusterWideFacts::default();
         cluster.governance.governed_since_ms = 1;
         cluster.approval_rule = Some(ApprovalRule::default());
         let later = NOW.saturating_add(std::time::Duration::from_hours(240));
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn a_cluster_in_order_has_no_gap_and_each_fault_is_one() {
-        let gaps = |cluster: &WholeCluster| -> Vec<&str> {
+        let gaps = |cluster: &ClusterWideFacts| -> Vec<&str> {
             let all = STATE_QUERIES.iter();
             let open = all.filter(|one| (one.answer)(cluster, NOW).gap.is_some());
             open.map(|one| one.name).collect()
@@ -305,7 +305,7 @@ mod tests {
             }],
             ..Incident::default()
         };
-        type Damage = fn(&mut WholeCluster);
+        type Damage = fn(&mut ClusterWideFacts);
         let faults: [(Damage, &[&str]); 9] = [
             (|one| one.governance.governed_since_ms = 0, &["roles"]),
             (|one| one.approval_rule = None, &["approvals"]),

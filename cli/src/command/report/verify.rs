@@ -16,9 +16,9 @@ use serde::Serialize;
 
 use super::document::{FORMAT, Report, SampleLeaf};
 use super::html::embedded_report;
-use super::seal::{SealedText, as_written, leaf_subject, open_sealed};
+use super::seal::{TextWithProof, extract_proof, leaf_subject, normalize_saved_text};
 use crate::command::audit::leaf::read_leaf_at;
-use crate::command::audit::{LogKeyArgs, tampered_log};
+use crate::command::audit::{LogKeyArgs, tampered_log_error};
 use crate::context::{Context, decode_text};
 use crate::failure::Failure;
 use crate::output::print_note;
@@ -74,9 +74,9 @@ pub fn verify_report(
 ) -> Result<(), Failure> {
     let name = path.display();
     let text = decode_text(path, content)?;
-    let text = as_written(&text);
+    let text = normalize_saved_text(&text);
     let verified = check(&text, verifier).map_err(|why| {
-        tampered_log(format!("{name} is not a report as it was made"))
+        tampered_log_error(format!("{name} is not a report as it was made"))
             .why(why)
             .next("get the file again from whoever made it, and the key from the operator of the cluster")
     })?;
@@ -100,7 +100,7 @@ pub fn verify_report(
         ),
     ];
     context.output.item(&verified, &fields)?;
-    if !context.output.is_for_programs() {
+    if !context.output.is_machine_readable() {
         print_note(
             "The log proves who recorded this report and when. Its figures can be counted again in a copy of the log.",
         );
@@ -109,8 +109,8 @@ pub fn verify_report(
 }
 
 fn check(text: &str, verifier: &NoteVerifier) -> Result<VerifiedReport, String> {
-    let SealedText { content, proof } =
-        open_sealed(text).ok_or("its proof is missing, or was changed")?;
+    let TextWithProof { content, proof } =
+        extract_proof(text).ok_or("its proof is missing, or was changed")?;
     let checked = proof.verify(&leaf_hash(&proof.extra), verifier);
     checked.map_err(|error| mintmark_runtime::error_text::describe_with_causes(&error))?;
     let leaf = read_leaf_at(proof.index, &proof.extra).map_err(|error| error.to_string())?;

@@ -36,7 +36,7 @@ async fn find_name(requester: &str, context: &Context) -> Option<String> {
 }
 
 /// Tells people who cannot approve their own request what to do. Another role would not help them.
-pub fn advise_requester(failure: Failure, request: &ActionRequest) -> Failure {
+pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Failure {
     if !failure.reason().contains(&code::OUT_OF_ROLE.to_string()) {
         return failure;
     }
@@ -61,7 +61,7 @@ mod tests {
         let advice = |message: &str| {
             let status = tonic::Status::permission_denied(message);
             let failure = Failure::from_status("approve the request", &status);
-            let failure = advise_requester(failure, &request);
+            let failure = add_self_approval_hint(failure, &request);
             failure.next_step().unwrap_or_default().to_owned()
         };
         let own = advice("MM-1340: you asked for this");

@@ -27,16 +27,16 @@ use crate::command::oidc::role_name;
 use crate::command::x509::inspect::read_certificates;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::output::{Complaints, print_note};
+use crate::output::{RetryWarnings, print_note};
 use crate::workload_api::{self, workload_api_failure};
 
 /// For one request, from connecting to the last byte.
-const LIMIT: Duration = Duration::from_secs(30);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 const ANSWER_MAX: usize = 1024 * 1024;
 /// The header for the token of a session, in OpenBao and in Vault.
 const TOKEN_HEADER: &str = "x-vault-token";
 /// The shortest pause between renewals.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How OpenBao or Vault is reached.
 #[derive(Debug, Args)]
@@ -141,12 +141,14 @@ impl OpenBaoSession {
         let role = args.bao_role.as_deref().unwrap_or(&own_name);
         let path = format!("auth/{}/login", args.bao_mount.trim_matches('/'));
         let login = json!({ "role": role, "jwt": svid.token });
-        let doing = format!("log in as {role}");
+        let operation = format!("log in as {role}");
         let answer = server.send(Method::POST, &path, &login, None);
-        let answer = answer.await.map_err(|failure| failure.why_not(&doing))?;
-        let LoginAnswer { auth } = parse(&answer, &doing)?;
+        let answer = answer
+            .await
+            .map_err(|failure| failure.why_not(&operation))?;
+        let LoginAnswer { auth } = parse(&answer, &operation)?;
         let token = HeaderValue::from_str(&auth.client_token);
-        let mut token = token.map_err(|_| unreadable(&doing))?;
+        let mut token = token.map_err(|_| unreadable(&operation))?;
         token.set_sensitive(true);
         let own = Lease {
             id: String::new(),
@@ -164,13 +166,15 @@ impl OpenBaoSession {
 
     /// A field of what lies at a path.
     pub async fn read(&mut self, path: &str, field: &str) -> Result<SecretBytes, Failure> {
-        let doing = format!("read {path}");
+        let operation = format!("read {path}");
         if !self.read.contains_key(path) {
             let answer = self
                 .server
                 .send(Method::GET, path, &Value::Null, Some(&self.token));
-            let answer = answer.await.map_err(|failure| failure.why_not(&doing))?;
-            let answer: SecretAnswer = parse(&answer, &doing)?;
+            let answer = answer
+                .await
+                .map_err(|failure| failure.why_not(&operation))?;
+            let answer: SecretAnswer = parse(&answer, &operation)?;
             if answer.renewable && !answer.lease_id.is_empty() {
                 self.leases.push(Lease {
                     id: answer.lease_id.clone(),
@@ -188,16 +192,19 @@ impl OpenBaoSession {
     }
 
     /// Renews the login and what was read, before they end.
-    pub async fn keep_leases(&self) -> Infallible {
+    pub async fn renew_leases(&self) -> Infallible {
         join_all(self.leases.iter().map(|lease| self.keep_lease(lease))).await;
         std::future::pending().await
     }
 
     async fn keep_lease(&self, lease: &Lease) {
-        let (mut left, mut complaints) = (lease.left, Complaints::default());
+        let (mut left, mut complaints) = (lease.left, RetryWarnings::default());
         loop {
-            let pause = left.saturating_mul(2).checked_div(3).unwrap_or(PAUSE);
-            tokio::time::sleep(pause.max(PAUSE)).await;
+            let pause = left
+                .saturating_mul(2)
+                .checked_div(3)
+                .unwrap_or(MIN_RENEWAL_INTERVAL);
+            tokio::time::sleep(pause.max(MIN_RENEWAL_INTERVAL)).await;
             match self.renew(lease).await {
                 Ok(renewed) => {
                     left = renewed;
@@ -206,14 +213,14 @@ impl OpenBaoSession {
                 Err(failure) => {
                     left = left.checked_div(3).unwrap_or_default();
                     let then = "trying again; if this lasts, start the command again, for its credentials end";
-                    complaints.make(&failure, then);
+                    complaints.warn_once(&failure, then);
                 }
             }
         }
     }
 
     async fn renew(&self, lease: &Lease) -> Result<Duration, Failure> {
-        let doing = format!("renew {}", lease.what);
+        let operation = format!("renew {}", lease.what);
         let (path, asked) = match lease.id.as_str() {
             "" => ("auth/token/renew-self", json!({})),
             id => ("sys/leases/renew", json!({ "lease_id": id })),
@@ -221,15 +228,21 @@ impl OpenBaoSession {
         let answer = self
             .server
             .send(Method::POST, path, &asked, Some(&self.token));
-        let answer = answer.await.map_err(|failure| failure.why_not(&doing))?;
+        let answer = answer
+            .await
+            .map_err(|failure| failure.why_not(&operation))?;
         let seconds = match lease.id.as_str() {
-            "" => parse::<LoginAnswer>(&answer, &doing)?.auth.lease_duration,
+            "" => {
+                parse::<LoginAnswer>(&answer, &operation)?
+                    .auth
+                    .lease_duration
+            }
             _ => {
                 #[derive(Deserialize)]
                 struct RenewedLease {
                     lease_duration: u64,
                 }
-                parse::<RenewedLease>(&answer, &doing)?.lease_duration
+                parse::<RenewedLease>(&answer, &operation)?.lease_duration
             }
         };
         Ok(Duration::from_secs(seconds))
@@ -255,11 +268,11 @@ struct RequestFailure {
 }
 
 impl RequestFailure {
-    fn why_not(self, doing: &str) -> Failure {
-        let what = format!("OpenBao does not let this process {doing}");
+    fn why_not(self, operation: &str) -> Failure {
+        let what = format!("OpenBao does not let this process {operation}");
         let what = match self.exit {
             Exit::Denied => what,
-            _ => format!("cannot {doing} in OpenBao"),
+            _ => format!("cannot {operation} in OpenBao"),
         };
         Failure::new("MM-3752", self.exit, what).why(self.reason)
     }
@@ -280,16 +293,17 @@ impl OpenBaoServer {
             }),
             None => Some(system_web_trust(&context.host)),
         };
-        let target = web_target(&context.host, address.place(), trust).map_err(|error| {
-            let what = "no certificate can vouch for OpenBao";
-            Failure::new("MM-3752", Exit::Usage, what)
-                .with_cause(&error)
-                .next("name a file with its authority: --bao-ca FILE")
-        })?;
+        let target =
+            web_target(&context.host, address.host_and_port(), trust).map_err(|error| {
+                let what = "no certificate can vouch for OpenBao";
+                Failure::new("MM-3752", Exit::Usage, what)
+                    .with_cause(&error)
+                    .next("name a file with its authority: --bao-ca FILE")
+            })?;
         let client = HttpClient {
             network: Arc::clone(&context.host.network),
             target,
-            timeout: LIMIT,
+            timeout: HTTP_TIMEOUT,
             response_bytes_max: ANSWER_MAX,
         };
         Ok(Self { address, client })
@@ -359,13 +373,13 @@ fn errors(answer: &Response<Bytes>) -> String {
 /// Reads an answer. What serde says of a wrong one may repeat a part of a secret.
 fn parse<T: for<'de> Deserialize<'de>>(
     answer: &Response<Bytes>,
-    doing: &str,
+    operation: &str,
 ) -> Result<T, Failure> {
-    serde_json::from_slice(answer.body()).map_err(|_| unreadable(doing))
+    serde_json::from_slice(answer.body()).map_err(|_| unreadable(operation))
 }
 
-fn unreadable(doing: &str) -> Failure {
-    let what = format!("cannot {doing} in OpenBao");
+fn unreadable(operation: &str) -> Failure {
+    let what = format!("cannot {operation} in OpenBao");
     Failure::new("MM-3752", Exit::Failure, what).why("its answer is not what OpenBao and Vault say")
 }
 

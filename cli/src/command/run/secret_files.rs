@@ -16,14 +16,14 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use super::workload_secret::WorkloadSecretStream;
 use crate::context::Context;
-use crate::failure::{Exit, Failure, unwritable};
-use crate::output::Complaints;
+use crate::failure::{Exit, Failure, write_error};
+use crate::output::RetryWarnings;
 
 /// Where Linux has a file system in memory for everybody.
 const SHARED_MEMORY: &str = "/dev/shm";
 /// Pauses between attempts.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// The files of one command.
 pub struct SecretFiles<'a> {
@@ -68,10 +68,10 @@ impl<'a> SecretFiles<'a> {
     }
 
     /// Replaces files when their secrets get other values.
-    pub async fn keep_current(&mut self) -> Infallible {
+    pub async fn keep_updated(&mut self) -> Infallible {
         let context = self.context;
         let files = self.files.iter_mut();
-        join_all(files.map(|file| file.keep_current(context))).await;
+        join_all(files.map(|file| file.keep_updated(context))).await;
         std::future::pending().await
     }
 
@@ -89,11 +89,14 @@ impl<'a> SecretFiles<'a> {
 }
 
 impl SecretFile {
-    async fn keep_current(&mut self, context: &Context) {
+    async fn keep_updated(&mut self, context: &Context) {
         let Some(stream) = &mut self.stream else {
             return;
         };
-        let (mut complaints, mut pauses) = (Complaints::default(), Backoff::new(PAUSE, PAUSE_MAX));
+        let (mut complaints, mut pauses) = (
+            RetryWarnings::default(),
+            Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
+        );
         loop {
             let next = stream.next().await;
             let Err(failure) = next.and_then(|value| write(&self.path, &value, context)) else {
@@ -107,7 +110,7 @@ impl SecretFile {
                 let _ = context.remove(&self.path);
                 then = "the file is gone; trying again";
             }
-            complaints.make(&failure, then);
+            complaints.warn_once(&failure, then);
             loop {
                 tokio::time::sleep(pauses.next_delay(draw_u64(&*context.host.entropy))).await;
                 match WorkloadSecretStream::open(stream.name.clone(), context).await {
@@ -115,7 +118,7 @@ impl SecretFile {
                         *stream = opened;
                         break;
                     }
-                    Err(failure) => complaints.make(&failure, "trying again"),
+                    Err(failure) => complaints.warn_once(&failure, "trying again"),
                 }
             }
         }
@@ -123,7 +126,7 @@ impl SecretFile {
 }
 
 fn write(path: &Path, value: &SecretBytes, context: &Context) -> Result<(), Failure> {
-    context.write_for(None, path, value.expose(), MODE_SECRET)
+    context.write_with_owner(None, path, value.expose(), MODE_SECRET)
 }
 
 /// A new folder of this user's in memory.
@@ -146,7 +149,7 @@ fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
     let name = hex::encode(draw_bytes::<16>(&*context.host.entropy));
     let folder = above.join(format!("mintmark-{name}"));
     let made = context.host.disk.create_dir_all(&folder, MODE_DIRECTORY);
-    made.map_err(|e| unwritable(&folder, &e))?;
+    made.map_err(|e| write_error(&folder, &e))?;
     Ok(folder)
 }
 

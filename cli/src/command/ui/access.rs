@@ -57,14 +57,14 @@ impl PageAccess {
     }
 
     /// The same for one browser.
-    pub fn link_for_once(&self) -> String {
+    pub fn one_time_link(&self) -> String {
         let key = self.key_for_once.lock();
         let key = key.unwrap_or_else(PoisonError::into_inner).clone();
         format!("/?key={}", key.unwrap_or_default())
     }
 
     /// The cookie for who came with this key, if it is one of ours.
-    pub fn exchange_key(&self, shown: &str) -> Option<String> {
+    pub fn exchange_key_for_cookie(&self, shown: &str) -> Option<String> {
         let for_once = self.key_for_once.lock();
         let mut for_once = for_once.unwrap_or_else(PoisonError::into_inner);
         let is_first = for_once.take_if(|key| is_same(key, shown)).is_some();
@@ -79,7 +79,7 @@ impl PageAccess {
     }
 
     /// Whether a browser that was let in sent this request.
-    pub fn is_let_in(&self, headers: &HeaderMap) -> bool {
+    pub fn has_valid_cookie(&self, headers: &HeaderMap) -> bool {
         let cookies = headers.get_all(header::COOKIE).iter();
         let mut cookies = cookies
             .filter_map(|line| line.to_str().ok())
@@ -127,23 +127,29 @@ mod tests {
     fn an_address_lets_a_browser_in_and_the_one_for_once_only_once() {
         let access = PageAccess::new(&SeededEntropy::new(1));
         let key = |link: String| link.strip_prefix("/?key=").unwrap().to_owned();
-        let (printed, once) = (key(access.link()), key(access.link_for_once()));
-        assert!(access.exchange_key(&once).is_some());
-        assert!(access.exchange_key(&once).is_none(), "it was used");
-        assert!(access.exchange_key("").is_none());
-        assert!(access.exchange_key(&printed).is_some());
-        let cookie = access.exchange_key(&printed).unwrap();
+        let (printed, once) = (key(access.link()), key(access.one_time_link()));
+        assert!(access.exchange_key_for_cookie(&once).is_some());
+        assert!(
+            access.exchange_key_for_cookie(&once).is_none(),
+            "it was used"
+        );
+        assert!(access.exchange_key_for_cookie("").is_none());
+        assert!(access.exchange_key_for_cookie(&printed).is_some());
+        let cookie = access.exchange_key_for_cookie(&printed).unwrap();
         let (cookie, rest) = cookie.split_once(';').unwrap();
         let path = format!("Path={}/; HttpOnly; SameSite=Lax", access.folder());
         assert_eq!(rest.trim(), path);
 
-        let is_let_in = |cookies: &[&str]| access.is_let_in(&headers(header::COOKIE, cookies));
-        assert!(is_let_in(&[&format!("theme=dark; {cookie}")]));
-        assert!(!is_let_in(&[]));
-        assert!(!is_let_in(&["mintmark=", "mintmark"]));
-        assert!(!is_let_in(&[&cookie.replace("mintmark=", "mintmark=x")]));
+        let has_valid_cookie =
+            |cookies: &[&str]| access.has_valid_cookie(&headers(header::COOKIE, cookies));
+        assert!(has_valid_cookie(&[&format!("theme=dark; {cookie}")]));
+        assert!(!has_valid_cookie(&[]));
+        assert!(!has_valid_cookie(&["mintmark=", "mintmark"]));
+        assert!(!has_valid_cookie(&[
+            &cookie.replace("mintmark=", "mintmark=x")
+        ]));
         let other = PageAccess::new(&SeededEntropy::new(2));
-        assert!(!other.is_let_in(&headers(header::COOKIE, &[cookie])));
+        assert!(!other.has_valid_cookie(&headers(header::COOKIE, &[cookie])));
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl From<Timestamp> for Cell {
 }
 
 impl Cell {
-    pub fn with_address(self, address: String) -> Self {
+    pub fn with_link(self, address: String) -> Self {
         let address = Some(address);
         Self { address, ..self }
     }

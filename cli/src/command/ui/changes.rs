@@ -15,7 +15,7 @@ use crate::command::audit::{CHANGE_ACTIONS, audit_client, parse_serial, search_l
 use crate::failure::Failure;
 
 /// Leaves on a page.
-const PAGE: usize = 50;
+const PAGE_SIZE: usize = 50;
 /// Leaves that one command can append at the same time: so many may have to be skipped on the next page.
 const SAME_TIME_MAX: usize = 1_000;
 /// What is asked of the log.
@@ -36,8 +36,8 @@ impl ChangesQuery {
             false => CHANGE_ACTIONS.map(str::to_owned).to_vec(),
         };
         let limit = match self.before {
-            Some(_) => PAGE.saturating_add(SAME_TIME_MAX),
-            None => PAGE,
+            Some(_) => PAGE_SIZE.saturating_add(SAME_TIME_MAX),
+            None => PAGE_SIZE,
         };
         let search = SearchRequest {
             actions,
@@ -86,8 +86,8 @@ pub async fn list_changes(
         };
         leaves = find(cluster, channel, &search, query.before).await?;
     }
-    let next = leaves.get(PAGE).is_some();
-    leaves.truncate(PAGE);
+    let next = leaves.get(PAGE_SIZE).is_some();
+    leaves.truncate(PAGE_SIZE);
     let names = operator_names(channel).await;
     let rows = leaves.iter().map(|leaf| row(leaf, &names)).collect();
     let mut links = Vec::new();
@@ -133,7 +133,7 @@ async fn find(
 ) -> Result<Vec<Leaf>, Failure> {
     let mut leaves = Vec::new();
     let take = |leaf: Leaf| {
-        if leaves.len() <= PAGE && before.is_none_or(|(_, number)| leaf.index < number) {
+        if leaves.len() <= PAGE_SIZE && before.is_none_or(|(_, number)| leaf.index < number) {
             leaves.push(leaf);
         }
         Ok(())
@@ -180,16 +180,14 @@ fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
     }
     let what = Cell::from(what).bad_if(is_denied);
     let what = match SpiffeId::parse(subject) {
-        Ok(id) if !id.is_reserved() => {
-            what.with_address(address("identity", &[("id", id.as_str())]))
-        }
+        Ok(id) if !id.is_reserved() => what.with_link(address("identity", &[("id", id.as_str())])),
         _ => what,
     };
     vec![
         what,
         Cell::from(Timestamp::from_unix_millis(leaf.time_ms)),
         Cell::from(describe_actor(&leaf.actor, names)),
-        Cell::from(format!("leaf {number}")).with_address(address("leaf", &[("number", &number)])),
+        Cell::from(format!("leaf {number}")).with_link(address("leaf", &[("number", &number)])),
     ]
 }
 

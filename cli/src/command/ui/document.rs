@@ -79,7 +79,7 @@ impl Page<'_> {
         let mut html = HtmlWriter::default();
         self.head(&mut html);
         html.markup("<main id=\"main\">");
-        if let Some(trouble) = self.operator.trouble() {
+        if let Some(trouble) = self.operator.server_problems() {
             html.markup("<p class=\"trouble\" role=\"alert\">")
                 .text(&trouble);
             html.markup(" <code>mintmark doctor</code></p>");
@@ -156,7 +156,7 @@ impl Page<'_> {
         html.markup("\" name=\"")
             .markup(field.name)
             .markup("\" value=\"")
-            .whole_text(self.text);
+            .untruncated_text(self.text);
         html.markup("\" autocapitalize=\"off\" autocomplete=\"off\" spellcheck=\"false\" enterkeyhint=\"search\">")
             .markup("<button>Find</button></div></form>");
     }
@@ -164,7 +164,7 @@ impl Page<'_> {
     fn answer(&self, html: &mut HtmlWriter, answer: &Answer) {
         if !answer.sentence.is_empty() {
             html.markup("<p class=\"sentence\">")
-                .whole_text(&answer.sentence)
+                .untruncated_text(&answer.sentence)
                 .markup("</p>");
         }
         for table in &answer.tables {
@@ -174,7 +174,7 @@ impl Page<'_> {
             html.markup("<ul class=\"links\">");
             for &(text, ref address) in &answer.links {
                 html.markup("<li><a href=\"")
-                    .whole_text(address)
+                    .untruncated_text(address)
                     .markup("\">");
                 html.markup(text).markup("</a></li>");
             }
@@ -182,7 +182,7 @@ impl Page<'_> {
         }
         if !answer.command.is_empty() {
             html.markup("<p class=\"command\">The same in a terminal: <code>");
-            html.whole_text(&answer.command).markup("</code></p>");
+            html.untruncated_text(&answer.command).markup("</code></p>");
         }
     }
 
@@ -224,7 +224,9 @@ impl Page<'_> {
 
     fn cell(&self, html: &mut HtmlWriter, cell: &Cell) {
         if let Some(address) = &cell.address {
-            html.markup("<a href=\"").whole_text(address).markup("\">");
+            html.markup("<a href=\"")
+                .untruncated_text(address)
+                .markup("\">");
         }
         match &cell.content {
             CellContent::Text(text) => html.markup("<bdi>").long_text(text).markup("</bdi>"),
@@ -291,7 +293,7 @@ mod tests {
     #[test]
     fn texts_of_others_are_never_markup() {
         let evil = "\"><script>alert(1)</script>'\u{202e}";
-        let cell = Cell::from(evil).with_address(address("identity", &[("id", evil)]));
+        let cell = Cell::from(evil).with_link(address("identity", &[("id", evil)]));
         let answer = Answer {
             sentence: evil.to_owned(),
             tables: vec![Table {

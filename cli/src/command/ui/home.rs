@@ -8,19 +8,19 @@ use crate::command::expiring::{Expiring, ExpiringItems, list_expiring};
 use crate::failure::Failure;
 
 /// Ends on the first page, and on the page about them.
-const FIRST: u32 = 5;
-const ALL: u32 = 200;
+const HOME_EXPIRING_LIMIT: u32 = 5;
+const EXPIRING_PAGE_LIMIT: u32 = 200;
 
 pub async fn home(cluster: &OperatorConnection, channel: &Channel) -> Result<Answer, Failure> {
-    expiring(cluster, channel, FIRST).await
+    expiring(cluster, channel, HOME_EXPIRING_LIMIT).await
 }
 
 /// What expires next?
-pub async fn everything_expiring(
+pub async fn expiring_page(
     cluster: &OperatorConnection,
     channel: &Channel,
 ) -> Result<Answer, Failure> {
-    expiring(cluster, channel, ALL).await
+    expiring(cluster, channel, EXPIRING_PAGE_LIMIT).await
 }
 
 async fn expiring(

@@ -13,13 +13,13 @@ use tonic::transport::Channel;
 
 use super::answer::{Answer, Cell, Table, address, short_id};
 use super::operator::OperatorConnection;
-use crate::agent_sightings::{fetch_sightings, short_names};
+use crate::agent_sightings::{fetch_sightings, format_node_names};
 use crate::command::audit::{audit_client, search_leaves};
 use crate::connect::{ANSWER_BYTES_MAX, send_request};
 use crate::failure::{Exit, Failure};
 
 /// Entries on a page.
-const PAGE: i32 = 50;
+const PAGE_SIZE: i32 = 50;
 /// SVIDs of one identity that are shown.
 const SVIDS_MAX: u64 = 100;
 /// Agents of one entry that are named.
@@ -36,7 +36,7 @@ pub async fn find_identities(
         ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
     let asked = wire::FindEntriesRequest {
         text: text.to_owned(),
-        page_size: PAGE,
+        page_size: PAGE_SIZE,
         page_token: page_token.to_owned(),
     };
     let found = cluster
@@ -46,7 +46,7 @@ pub async fn find_identities(
     let row = |entry: &Entry| {
         let identity = address("identity", &[("id", &entry.spiffe_id)]);
         vec![
-            Cell::from(short_id(&entry.spiffe_id)).with_address(identity),
+            Cell::from(short_id(&entry.spiffe_id)).with_link(identity),
             Cell::from(selectors(entry)),
             Cell::from(short_id(&entry.parent_id)),
             end(entry),
@@ -105,7 +105,7 @@ pub async fn show_identity(
         held_svids(cluster, channel, id),
     );
     let (registered, held) = (registered?.matches, held?);
-    let machines = Machines::of(&registered, &held, channel).await;
+    let machines = MachineNames::of(&registered, &held, channel).await;
     let now = cluster.now();
     let about = |page| address(page, &[("about", id)]);
     Ok(Answer {
@@ -181,9 +181,9 @@ async fn held_svids(
 }
 
 /// What people call the machines of agents.
-struct Machines(BTreeMap<String, String>);
+struct MachineNames(BTreeMap<String, String>);
 
-impl Machines {
+impl MachineNames {
     async fn of(registered: &[Match], held: &[Leaf], channel: &Channel) -> Self {
         let serving = registered
             .iter()
@@ -195,7 +195,7 @@ impl Machines {
         agents.truncate(mintmark_consensus::SIGHTING_QUERY_MAX);
         let sights = fetch_sightings(channel, agents).await.into_iter();
         let named = sights.map(|(agent, sight)| {
-            let name = match (short_names(&sight), sight.host.as_str()) {
+            let name = match (format_node_names(&sight), sight.host.as_str()) {
                 (name, "") => name,
                 (name, host) if name.is_empty() => host.to_owned(),
                 (name, host) => format!("{name} ({host})"),
@@ -223,7 +223,7 @@ impl Machines {
         }
         let changes = address("changes", &[("about", &entry.id)]);
         vec![
-            Cell::from(selectors(&entry)).with_address(changes),
+            Cell::from(selectors(&entry)).with_link(changes),
             Cell::from(short_id(&entry.parent_id)),
             Cell::from(machines.join(", ")).bad_if(found.agents.is_empty()),
             end(&entry),
@@ -238,8 +238,7 @@ impl Machines {
             Cell::from(self.name(&holder(leaf))),
             Cell::from(until).bad_if(until <= now),
             Cell::from(issuance.kind),
-            Cell::from(format!("leaf {number}"))
-                .with_address(address("leaf", &[("number", &number)])),
+            Cell::from(format!("leaf {number}")).with_link(address("leaf", &[("number", &number)])),
         ]
     }
 }

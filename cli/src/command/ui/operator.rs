@@ -54,7 +54,7 @@ impl OperatorConnection {
     }
 
     /// Has the next question look for a server again, because this one failed.
-    pub async fn forget(&self) {
+    pub async fn reset_channel(&self) {
         *self.last.lock().await = None;
     }
 
@@ -123,7 +123,7 @@ impl Operator {
     }
 
     /// What is wrong with servers, if the operator may know.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn server_problems(&self) -> Option<String> {
         let members = &self.status.as_ref()?.members;
         let silent = members.iter().filter(|member| member.silent);
         let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();

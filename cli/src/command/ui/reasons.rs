@@ -99,7 +99,7 @@ fn command(subject: &Subject) -> Vec<String> {
 }
 
 fn identity(id: &str) -> Cell {
-    Cell::from(short_id(id)).with_address(address("identity", &[("id", id)]))
+    Cell::from(short_id(id)).with_link(address("identity", &[("id", id)]))
 }
 
 fn tables(found: &Explanation) -> Vec<Table> {

@@ -27,7 +27,7 @@ use crate::failure::{Exit, Failure};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
-const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src data:; base-uri 'none'; \
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'self'; frame-ancestors 'none'";
 
 /// What every request needs.
@@ -36,7 +36,7 @@ pub struct PageState {
     pub connection: OperatorConnection,
 }
 
-type Shared = State<Arc<PageState>>;
+type SharedPageState = State<Arc<PageState>>;
 
 /// Everything that the page serves.
 pub fn routes(state: Arc<PageState>) -> Router {
@@ -56,22 +56,22 @@ pub fn routes(state: Arc<PageState>) -> Router {
 }
 
 /// Answers only who was let in, and lets in who comes with a key.
-async fn let_in(State(page): Shared, request: Request, next: Next) -> Response {
+async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> Response {
     let headers = request.headers();
     let mut response = if !is_for_loopback(headers) {
         let text = "Open this page by the address that `mintmark ui` printed.\n";
         (StatusCode::MISDIRECTED_REQUEST, text).into_response()
-    } else if page.access.is_let_in(headers) {
+    } else if page.access.has_valid_cookie(headers) {
         next.run(request).await
     } else {
-        exchange_key(&page.access, &request)
+        exchange_key_for_cookie(&page.access, &request)
     };
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::X_FRAME_OPTIONS, "DENY"),
         (header::REFERRER_POLICY, "no-referrer"),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CSP),
     ] {
         response
             .headers_mut()
@@ -80,14 +80,14 @@ async fn let_in(State(page): Shared, request: Request, next: Next) -> Response {
     response
 }
 
-fn exchange_key(access: &PageAccess, request: &Request) -> Response {
+fn exchange_key_for_cookie(access: &PageAccess, request: &Request) -> Response {
     let uri = request.uri();
     let key = uri.query().filter(|_| uri.path() == "/");
     let key = key.and_then(|query| query.strip_prefix("key="));
     let is_get = request.method() == http::Method::GET;
     let cookie = key
         .filter(|_| is_get)
-        .and_then(|key| access.exchange_key(key));
+        .and_then(|key| access.exchange_key_for_cookie(key));
     match cookie {
         Some(cookie) => {
             let place = format!("{}/", access.folder());
@@ -132,12 +132,12 @@ impl PageQuery {
     }
 }
 
-async fn show_home(State(page): Shared) -> Response {
+async fn show_home(State(page): SharedPageState) -> Response {
     respond(&page.connection, &View::Home).await
 }
 
 async fn show_page(
-    State(page): Shared,
+    State(page): SharedPageState,
     Path(name): Path<String>,
     Query(asked): Query<PageQuery>,
 ) -> Response {
@@ -208,7 +208,7 @@ impl View {
     ) -> Result<Answer, Failure> {
         match self {
             Self::Home => home::home(cluster, channel).await,
-            Self::Expiring => home::everything_expiring(cluster, channel).await,
+            Self::Expiring => home::expiring_page(cluster, channel).await,
             Self::Identities { text, page } => find_identities(cluster, channel, text, page).await,
             Self::Identity { id } => show_identity(cluster, channel, id).await,
             Self::Reasons { subject } => explain_subject(cluster, subject).await,
@@ -218,7 +218,7 @@ impl View {
     }
 }
 
-async fn save_proof(State(page): Shared, Query(asked): Query<PageQuery>) -> Response {
+async fn save_proof(State(page): SharedPageState, Query(asked): Query<PageQuery>) -> Response {
     let proof = async {
         let number = asked.leaf_number()?;
         let channel = page.connection.open().await?;
@@ -255,7 +255,7 @@ async fn respond(cluster: &OperatorConnection, view: &View) -> Response {
         Err(failure) => status_of(failure),
     };
     if status.is_server_error() {
-        cluster.forget().await;
+        cluster.reset_channel().await;
     }
     let page = Page {
         question: view.question(),

@@ -23,7 +23,7 @@ use mintmark_tlog::cosignature::{NotCosignable, WitnessKey, WitnessSigner};
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::witness::{AddCheckpoint, CosignRefusal, REQUEST_LENGTH_MAX, SIZE_CONTENT_TYPE};
 
-use super::witness_store::{EvidenceOutcome, Signers, SuspectRequest, WitnessStore, hash_of};
+use super::witness_store::{EvidenceOutcome, Signers, SuspectRequest, WitnessStore, log_name_hash};
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -264,12 +264,12 @@ async fn last_checkpoint(
     Path(hash): Path<String>,
 ) -> CosignerAnswer {
     let mut logs = desk.logs.keys();
-    if let Some(log) = logs.find(|log| hash_of(log) == hash) {
+    if let Some(log) = logs.find(|log| log_name_hash(log) == hash) {
         let (log, reader) = (log.clone(), Arc::clone(&desk));
         let read = desk
             .host
             .disk
-            .run(move || reader.witness_store.last_note(&log));
+            .run(move || reader.witness_store.last_cosigned_note(&log));
         if let Ok(Ok(body)) = read.await.flatten().map(String::from_utf8) {
             return CosignerAnswer {
                 status: StatusCode::OK,

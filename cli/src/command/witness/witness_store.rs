@@ -60,7 +60,7 @@ pub struct WitnessStore {
 }
 
 /// SHA-256 of the name of a log, in hexadecimal digits. It stands for the name in paths.
-pub fn hash_of(log: &str) -> String {
+pub fn log_name_hash(log: &str) -> String {
     hex::encode(digest::digest(&digest::SHA256, log.as_bytes()))
 }
 
@@ -149,7 +149,7 @@ impl WitnessStore {
                 .with_cause(&error)
                 .next("choose a name such as partner.example/witness")
         };
-        let text = WitnessSigner::secret_text(&name, &seed).map_err(unusable)?;
+        let text = WitnessSigner::encode_secret_key(&name, &seed).map_err(unusable)?;
         let signers = WitnessSigner::parse_secret(&text).map_err(unusable)?;
         context.write(path, &format!("{text}\n"), MODE_SECRET)?;
         Ok(signers)
@@ -157,7 +157,7 @@ impl WitnessStore {
 
     /// Where something about a log lies.
     pub fn path_of(&self, log: &str, ending: &str) -> PathBuf {
-        self.folder.join(format!("{}{ending}", hash_of(log)))
+        self.folder.join(format!("{}{ending}", log_name_hash(log)))
     }
 
     /// The last checkpoint of a log that the witness with this key cosigned.
@@ -181,7 +181,7 @@ impl WitnessStore {
     }
 
     /// The last checkpoint of a log that was cosigned, as a note.
-    pub fn last_note(&self, log: &str) -> io::Result<Vec<u8>> {
+    pub fn last_cosigned_note(&self, log: &str) -> io::Result<Vec<u8>> {
         self.disk.read(&self.path_of(log, CHECKPOINT))
     }
 

@@ -16,14 +16,14 @@ use serde::Serialize;
 
 use super::verify::{VerifiedDocument, single_bundle_set, verification_failure};
 use super::{print_certificates, workload_client};
-use crate::connect::{REQUEST_TIMEOUT, awaited};
+use crate::connect::{REQUEST_TIMEOUT, with_waiting_notice};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::output::{Complaints, print_note, wait_until_output_closed};
+use crate::output::{RetryWarnings, print_note, wait_until_output_closed};
 use crate::publish::file_layout::{FileLayout, FileOptions};
 use crate::publish::file_set;
 use crate::publish::reload::ReloadAction;
-use crate::publish::svid_file_updater::{ExportTarget, FETCH, SvidFileUpdater};
+use crate::publish::svid_file_updater::{ExportTarget, FETCH_OPERATION, SvidFileUpdater};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
 /// A fetched SVID, as it is printed.
@@ -86,7 +86,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
                 let target = ExportTarget {
                     directory,
                     layout,
-                    tell: args.on_renew.map(ReloadAction::Command),
+                    reload_action: args.on_renew.map(ReloadAction::Command),
                 };
                 let printed = RefCell::default();
                 let report = |update: &X509Update, paths: &[String]| {
@@ -101,10 +101,10 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
     }
     let mut client = workload_client(context).await?;
     // An agent that has an identity to issue first, and cannot, says nothing.
-    let update = tokio::time::timeout(REQUEST_TIMEOUT, awaited(client.fetch_x509()))
+    let update = tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(client.fetch_x509()))
         .await
         .unwrap_or(Err(ClientError::Timeout(REQUEST_TIMEOUT)))
-        .map_err(|e| workload_api_failure(FETCH, &e))?;
+        .map_err(|e| workload_api_failure(FETCH_OPERATION, &e))?;
     // Verified before anything is written.
     let mut documents = documents(&update, &layout, &[], context)?;
     if let Some(directory) = &args.write {
@@ -128,14 +128,14 @@ pub fn x509_source(context: &Context) -> Result<X509Source, Failure> {
 async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
     let source = x509_source(context)?;
     let mut events = source.watch();
-    let (mut printed, mut complaints) = (Vec::new(), Complaints::default());
+    let (mut printed, mut complaints) = (Vec::new(), RetryWarnings::default());
     while let Some(event) = events.next().await {
         match event {
             Event::Value(update) => {
                 let update = update.to_update();
                 // The identity that was asked for may still come. One that fails its checks ends the command.
                 if let Err(missing) = layout.selected_identities(&update) {
-                    complaints.make(&missing, "waiting for it");
+                    complaints.warn_once(&missing, "waiting for it");
                 } else {
                     let documents = documents(&update, layout, &[], context)?;
                     stream(documents, &mut printed, context)?;
@@ -143,10 +143,13 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
                 }
             }
             Event::Trouble(error) if !error.is_retryable() => {
-                return Err(workload_api_failure(FETCH, &error));
+                return Err(workload_api_failure(FETCH_OPERATION, &error));
             }
             Event::Trouble(error) | Event::Withdrawn(error) => {
-                complaints.make(&workload_api_failure(FETCH, &error), "trying again");
+                complaints.warn_once(
+                    &workload_api_failure(FETCH_OPERATION, &error),
+                    "trying again",
+                );
             }
             _ => {}
         }

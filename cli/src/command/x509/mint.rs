@@ -11,7 +11,7 @@ use mintmark_proto::spire::svid::svid_client::SvidClient;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, SanType};
 use serde::Serialize;
 
-use crate::approvals::send_critical;
+use crate::approvals::send_with_approval;
 use crate::command::bundle;
 use crate::command::entry::document::spiffe_id_to_wire;
 use crate::command::entry::lifetimes;
@@ -21,10 +21,10 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
 /// How much less a lifetime may be than was asked for, because the request took a moment.
-const GRACE: Duration = Duration::from_secs(60);
+const TTL_TOLERANCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize)]
-struct Minted {
+struct MintedDocument {
     spiffe_id: String,
     expires_at: i64,
     certificate_pem: String,
@@ -55,7 +55,7 @@ pub async fn run(
     };
     let mut client = SvidClient::new(channel.clone());
     let call = async |asked| client.mint_x509svid(asked).await;
-    let minted = send_critical(context, "mint an X.509-SVID", asked, call).await?;
+    let minted = send_with_approval(context, "mint an X.509-SVID", asked, call).await?;
     let svid = minted.svid.ok_or_else(|| {
         Failure::new(
             "MM-3426",
@@ -67,7 +67,7 @@ pub async fn run(
         let wish = ttl.duration();
         let given = Timestamp::from_unix_secs(svid.expires_at).since(context.now());
         // The request took a moment.
-        if given + GRACE < wish
+        if given + TTL_TOLERANCE < wish
             && let Some(policy) = lifetimes::fetch_ttl_policy(context).await
             && let Some(text) =
                 lifetimes::shortened_ttl_warning(&policy, wish, policy.x509_svid_for(Some(wish)))
@@ -76,7 +76,7 @@ pub async fn run(
         }
     }
     let bundle = bundle::fetch_bundle(channel).await?;
-    let minted = Minted {
+    let minted = MintedDocument {
         spiffe_id: id.to_owned(),
         expires_at: svid.expires_at,
         certificate_pem: pem::encode_certificates(&svid.cert_chain),
@@ -86,7 +86,7 @@ pub async fn run(
     match write {
         Some(directory) => write_files(directory, &minted, context),
         None => {
-            if context.output.is_for_programs() {
+            if context.output.is_machine_readable() {
                 return context.output.structured(&minted);
             }
             // Blocks that begin their lines, as other programs want them; they pass over the rest.
@@ -116,7 +116,11 @@ fn signing_request(
     Ok(params.serialize_request(&key)?.der().to_vec())
 }
 
-fn write_files(directory: &Path, minted: &Minted, context: &Context) -> Result<(), Failure> {
+fn write_files(
+    directory: &Path,
+    minted: &MintedDocument,
+    context: &Context,
+) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct Written {
         spiffe_id: String,

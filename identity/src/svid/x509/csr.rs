@@ -15,7 +15,8 @@ use x509_cert::name::Name;
 
 use super::certificate::{SUBJECT_ALT_NAME, SubjectAltNames};
 use super::structure::{
-    CertificateError, PublicKeyParts, has_algorithm_id, parse_extensions, read_element, whole_bytes,
+    CertificateError, PublicKeyParts, bit_string_bytes, has_algorithm_id, parse_extensions,
+    read_element,
 };
 use super::subject::format_distinguished_name;
 use crate::key_manager::spki_sha256;
@@ -33,7 +34,7 @@ pub const ALLOWED_RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=4_096;
 const EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.9.14");
 
 /// How a request may be signed, by the kind of its key.
-static PROOFS: &[&dyn SignatureVerificationAlgorithm] = &[
+static SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::ECDSA_P256_SHA256,
     algorithms::ECDSA_P256_SHA384,
     algorithms::ECDSA_P256_SHA512,
@@ -251,7 +252,7 @@ impl<'a> CsrParts<'a> {
             Ok::<_, der::Error>((info, algorithm, signature))
         })?;
         reader.finish()?;
-        let signature = whole_bytes(signature)?;
+        let signature = bit_string_bytes(signature)?;
         let mut reader = SliceReader::new(info)?;
         let (spki, wishes) = reader.sequence(|reader| {
             let version: u8 = reader.decode()?;
@@ -278,7 +279,7 @@ impl<'a> CsrParts<'a> {
 
     fn verify(&self) -> Result<(), CsrError> {
         let key = PublicKeyParts::parse(self.spki)?;
-        let proof = PROOFS.iter().find(|proof| {
+        let proof = SIGNATURE_ALGORITHMS.iter().find(|proof| {
             key.has_algorithm(&proof.public_key_alg_id())
                 && has_algorithm_id(self.signature_algorithm, &proof.signature_alg_id())
         });

@@ -32,7 +32,7 @@ use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
 /// What a native signature and the frames of both take at most.
-const SIGNATURES_ROOM: usize = 1_024;
+const SIGNATURE_OVERHEAD_MAX: usize = 1_024;
 
 /// What an X.509-SVID is to say. All of it comes from the issuer's records but the key, whose
 /// possession was proved.
@@ -129,7 +129,7 @@ pub enum SignError {
     Unreadable(#[from] CertificateError),
     /// What was signed is not what was prepared.
     #[error("signed certificate differs from what was prepared")]
-    Differs,
+    TbsMismatch,
     /// The native signature does not verify: a fault of key, library or memory.
     #[error("native signature does not verify")]
     Native(#[from] SignatureError),
@@ -272,7 +272,7 @@ impl PreparedTbs {
         let tbs = build_tbs(draft)?;
         // Found out only when it is signed, it would have been agreed on in vain.
         let alternative = draft.alternative.map_or(0, |one| one.signature_length());
-        let signatures = alternative.saturating_add(SIGNATURES_ROOM);
+        let signatures = alternative.saturating_add(SIGNATURE_OVERHEAD_MAX);
         if tbs.len().saturating_add(signatures) > CERTIFICATE_MAX {
             return Err(ProfileError::TooLarge);
         }
@@ -319,7 +319,7 @@ impl PreparedTbs {
     ///
     /// # Errors
     /// As [`PreparedTbs::sign`].
-    pub fn sign_before_chain_check(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
+    pub fn sign_without_native_check(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
         let (certificate, prepared) = self.sign_unchecked(key.native(), key.alternative())?;
         prepared.check_content(&certificate)?;
         Ok(certificate)
@@ -374,7 +374,7 @@ impl PreparedTbs {
     fn check_content<'a>(&self, certificate: &'a [u8]) -> Result<CertificateParts<'a>, SignError> {
         let parts = CertificateParts::parse(certificate)?;
         if without_alternative_signature(&parts.tbs)? != self.tbs {
-            return Err(SignError::Differs);
+            return Err(SignError::TbsMismatch);
         }
         if let Some(spki) = &self.issuer_alternative_spki {
             verify_alternative(&parts, spki)?;
@@ -455,6 +455,6 @@ mod tests {
         let key = AuthorityKey::generate(true).unwrap();
         let (this, that) = (prepared(&key, "/this"), prepared(&key, "/that"));
         let signed = that.sign(&key).unwrap();
-        assert_eq!(this.check(&signed), Err(SignError::Differs));
+        assert_eq!(this.check(&signed), Err(SignError::TbsMismatch));
     }
 }

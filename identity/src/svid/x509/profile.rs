@@ -23,7 +23,7 @@ use super::structure::{
 use crate::clock::Timestamp;
 use crate::hybrid::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, AlternativeAlgorithm,
-    SUBJECT_ALT_PUBLIC_KEY_INFO, plain_extension,
+    SUBJECT_ALT_PUBLIC_KEY_INFO, non_critical_extension,
 };
 use crate::key_manager::{KeyAlgorithm, spki_sha256};
 use crate::validity::Validity;
@@ -157,14 +157,17 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
             let usage = FlagSet::from(KeyUsages::DigitalSignature);
             let roles = ExtendedKeyUsage(vec![SERVER_AUTH, CLIENT_AUTH]).to_der()?;
             list.push(critical_extension(KEY_USAGE, &key_usage(usage)?)?);
-            list.push(plain_extension(EXTENDED_KEY_USAGE, &roles)?);
+            list.push(non_critical_extension(EXTENDED_KEY_USAGE, &roles)?);
             list.push(critical_extension(BASIC_CONSTRAINTS, &constraints(false)?)?);
         }
     }
     let subject_key_id = OctetStringRef::new(&compute_key_id(draft.spki)?)?.to_der()?;
-    list.push(plain_extension(SUBJECT_KEY_IDENTIFIER, &subject_key_id)?);
+    list.push(non_critical_extension(
+        SUBJECT_KEY_IDENTIFIER,
+        &subject_key_id,
+    )?);
     if let Some(id) = draft.issuer_key_id {
-        list.push(plain_extension(
+        list.push(non_critical_extension(
             AUTHORITY_KEY_IDENTIFIER,
             &authority_key_identifier(id)?,
         )?);
@@ -173,16 +176,16 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
     list.push(if is_empty_name(draft.subject) {
         critical_extension(SUBJECT_ALT_NAME, &names)?
     } else {
-        plain_extension(SUBJECT_ALT_NAME, &names)?
+        non_critical_extension(SUBJECT_ALT_NAME, &names)?
     });
     if let CertificateProfile::Authority {
         alternative_spki: Some(spki),
     } = draft.profile
     {
-        list.push(plain_extension(SUBJECT_ALT_PUBLIC_KEY_INFO, spki)?);
+        list.push(non_critical_extension(SUBJECT_ALT_PUBLIC_KEY_INFO, spki)?);
     }
     if let Some(alternative) = draft.alternative {
-        list.push(plain_extension(
+        list.push(non_critical_extension(
             ALT_SIGNATURE_ALGORITHM,
             &alternative.identifier()?,
         )?);
@@ -192,7 +195,7 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
 
 /// Extension 74 with an alternative signature.
 pub(crate) fn alternative_signature(signature: &[u8]) -> der::Result<Vec<u8>> {
-    plain_extension(
+    non_critical_extension(
         ALT_SIGNATURE_VALUE,
         &BitString::from_bytes(signature)?.to_der()?,
     )

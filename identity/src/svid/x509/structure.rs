@@ -96,7 +96,7 @@ impl<'a> CertificateParts<'a> {
         if tbs.signature_algorithm != signature_algorithm {
             return Err(CertificateError::SignatureAlgorithm);
         }
-        let signature = whole_bytes(BitStringRef::from_der(signature)?)?;
+        let signature = bit_string_bytes(BitStringRef::from_der(signature)?)?;
         Ok(Self {
             der,
             tbs,
@@ -256,7 +256,7 @@ impl<'a> PublicKeyParts<'a> {
         reader.finish()?;
         Ok(Self {
             algorithm,
-            key: whole_bytes(key)?,
+            key: bit_string_bytes(key)?,
         })
     }
 
@@ -273,7 +273,7 @@ pub(crate) fn has_algorithm_id(algorithm: &[u8], id: &AlgorithmIdentifier) -> bo
 }
 
 /// The bits of a BIT STRING that consists of whole bytes, as keys and signatures do.
-pub(crate) fn whole_bytes(bits: BitStringRef<'_>) -> der::Result<&[u8]> {
+pub(crate) fn bit_string_bytes(bits: BitStringRef<'_>) -> der::Result<&[u8]> {
     bits.as_bytes()
         .ok_or_else(|| Tag::BitString.value_error().into())
 }

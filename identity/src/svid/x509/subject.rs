@@ -15,7 +15,7 @@ use super::structure::{encode_element, encode_sequence};
 
 /// Stands in the subject of every authority of a development cluster, so that `doctor` finds
 /// one that has strayed into production.
-pub const DEVELOPMENT_MARK: &str = "DEV, not for production";
+pub const DEVELOPMENT_SUBJECT_MARKER: &str = "DEV, not for production";
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 const SERIAL_NUMBER: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.5");
@@ -47,7 +47,7 @@ impl CaSubject {
         let number = u128::from_be_bytes(*serial.as_bytes()).to_string();
         let mut attributes = organization_attributes()?;
         if self.is_development {
-            attributes.push(text(ORGANIZATIONAL_UNIT, DEVELOPMENT_MARK)?);
+            attributes.push(text(ORGANIZATIONAL_UNIT, DEVELOPMENT_SUBJECT_MARKER)?);
         }
         attributes.push(printable(SERIAL_NUMBER, &number)?);
         encode_name(&attributes)

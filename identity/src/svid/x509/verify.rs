@@ -228,14 +228,14 @@ pub(crate) fn verify_signed_by(
     if anchors.is_empty() {
         return Err(X509SvidError::NoAuthorities(trust_domain.clone()));
     }
-    let demands = PathRequirements {
+    let requirements = PathRequirements {
         now,
         usage,
         hybrid: policy.pq_required.contains(trust_domain),
         refuse_tainted: policy.refuse_tainted,
         authorities,
     };
-    verify_chain(chain, &leaf, spiffe_id, &anchors, demands)
+    verify_chain(chain, &leaf, spiffe_id, &anchors, requirements)
 }
 
 /// How far the clock of a node may be behind the server that issued its SVID.

@@ -75,7 +75,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
         assert_eq!(found, None, "{context}");
     }
     if said.forgetting {
-        let denied = store.denied().unwrap();
+        let denied = store.load_denial().unwrap();
         assert!(
             found == said.kept || denied == Some(note()),
             "{context}: {found:?}, {denied:?}"
@@ -101,7 +101,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
         9,
         "{context}"
     );
-    assert_eq!(store.denied().unwrap(), None, "{context}");
+    assert_eq!(store.load_denial().unwrap(), None, "{context}");
 }
 
 #[test]

@@ -147,7 +147,7 @@ async fn what_was_kept_is_read_back_after_each_step_of_a_history() {
     for state in history() {
         keeper.keep(&state).await.unwrap();
         same(&open(&disk).1, &state);
-        assert_eq!(*keeper.kept().borrow(), SavedPosition::of(&state));
+        assert_eq!(*keeper.watch_saved().borrow(), SavedPosition::of(&state));
     }
     // A keeper that continues an existing file does it just as well.
     let (mut continued, mut state) = open(&disk);
@@ -235,7 +235,7 @@ async fn a_full_disk_leaves_no_stale_file_and_the_next_change_is_kept_again() {
     refuse_writes(&disk, true);
     keeper.keep(&states[3]).await.unwrap();
     assert_eq!(
-        *keeper.kept().borrow(),
+        *keeper.watch_saved().borrow(),
         SavedPosition::of(&states[3]),
         "nothing stale is left, so it may be told"
     );
@@ -286,7 +286,7 @@ async fn a_file_that_grew_far_beyond_its_content_is_written_anew() {
         keeper.keep(&state).await.unwrap();
         largest = largest.max(disk.read(Path::new(FILE)).unwrap().len());
     }
-    assert!(largest < 2 * COMPACT_MIN, "{largest}");
+    assert!(largest < 2 * COMPACT_BYTES_MIN, "{largest}");
     same(&open(&disk).1, &state);
 }
 

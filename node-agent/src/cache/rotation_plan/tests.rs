@@ -62,7 +62,7 @@ impl Scene {
                 RotationAction::Drop { entry, .. } => {
                     self.state.drop_svid(entry);
                 }
-                RotationAction::Notify => self.state.notified_until = now,
+                RotationAction::Notify => self.state.expiry_notified_until = now,
                 RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
                     self.progress.in_flight.insert(entry.clone());
                 }
@@ -120,7 +120,7 @@ fn failed_renewal(scene: &Scene, noted: i64, next: i64) -> IssueAttempt {
     IssueAttempt {
         failures: 1,
         is_renewal: true,
-        noted_at: at_second(noted),
+        failed_at: at_second(noted),
         retry_at: at_second(next),
         problem: String::new(),
         is_temporary: true,
@@ -191,9 +191,9 @@ fn what_was_heard_by_a_clock_that_was_ahead_is_overdue_when_it_is_right() {
 #[test]
 fn streams_look_again_when_the_clock_was_set_back() {
     let mut scene = with_svid();
-    scene.state.notified_until = at_second(4_200);
+    scene.state.expiry_notified_until = at_second(4_200);
     assert_eq!(says(&scene.plan(at_second(300))), ["notify"]);
-    scene.state.notified_until = at_second(300);
+    scene.state.expiry_notified_until = at_second(300);
     assert_eq!(says(&scene.plan(at_second(300))), Vec::<String>::new());
 }
 
@@ -300,7 +300,7 @@ fn an_ended_entry_loses_its_svid_and_streams_are_told_once() {
         says(&scene.plan(at_second(300))),
         ["drop a EntryEnded", "notify"]
     );
-    scene.state.notified_until = at_second(300);
+    scene.state.expiry_notified_until = at_second(300);
     assert_eq!(says(&scene.plan(at_second(300))), ["drop a EntryEnded"]);
 }
 
@@ -383,20 +383,21 @@ fn a_denied_agent_plans_nothing() {
 fn a_server_that_comes_back_before_the_expiry_is_asked_before_the_expiry() {
     // Found by killing a server again and again: after some failures the next attempt was at the very
     // end of the SVID, however early the server was back, and the workload was without for a moment.
-    for draw in [0, u64::MAX / 2, u64::MAX] {
+    for jitter_seed in [0, u64::MAX / 2, u64::MAX] {
         for failures in [1, 6, 20] {
-            let next = retry_at(at_second(0), failures, draw, Some(at_second(40)));
+            let next = retry_at(at_second(0), failures, jitter_seed, Some(at_second(40)));
             assert!(next <= at_second(10), "{failures} failures: {next}");
         }
         // The last second is for attempts as close as the first.
-        let last = retry_at(at_second(0), 20, draw, Some(at_second(1))).unix_millis();
+        let last = retry_at(at_second(0), 20, jitter_seed, Some(at_second(1))).unix_millis();
         assert!((250..500).contains(&last), "{last}");
     }
 }
 
 #[test]
 fn retries_grow_are_jittered_and_come_no_later_than_the_expiry() {
-    let wait = |failures, draw| retry_at(at_second(0), failures, draw, None).unix_millis();
+    let wait =
+        |failures, jitter_seed| retry_at(at_second(0), failures, jitter_seed, None).unix_millis();
     assert_eq!((wait(1, 0), wait(1, u64::MAX)), (250, 499));
     assert_eq!((wait(2, 0), wait(3, 0), wait(4, 0)), (500, 1_000, 2_000));
     assert_eq!((wait(20, 0), wait(u32::MAX, u64::MAX)), (30_000, 59_999));
@@ -446,7 +447,7 @@ prop_compose! {
             let id = id(number);
             let arrival = arrival(&id);
             let attempt = IssueAttempt {
-                failures: 1, is_renewal: number % 2 == 0, noted_at: at_second(0), retry_at: at_second(next), problem: String::new(), is_temporary: true, arrival,
+                failures: 1, is_renewal: number % 2 == 0, failed_at: at_second(0), retry_at: at_second(next), problem: String::new(), is_temporary: true, arrival,
             };
             (id, attempt)
         }).collect();

@@ -86,15 +86,16 @@ impl Log {
                 }
             }
         };
-        let judge = |_: &Address, status: &Status| match status.code() {
+        let classify_failure = |_: &Address, status: &Status| match status.code() {
             Code::Unavailable => CallFailure::Server,
             Code::PermissionDenied => CallFailure::Denial,
             Code::Unauthenticated => CallFailure::UnverifiedServer,
             _ => CallFailure::Request,
         };
-        let see = |server: &Address, seen| lock(&self.seen).push((name(server), seen));
+        let observe = |server: &Address, seen| lock(&self.seen).push((name(server), seen));
         let waits = ResponseTimes::default().delays(Arc::new(SeededEntropy::new(7)));
-        let answer = call_with_hedging(addresses.collect(), waits, ask, judge, see).await;
+        let answer =
+            call_with_hedging(addresses.collect(), waits, ask, classify_failure, observe).await;
         (answer, elapsed())
     }
 
@@ -111,7 +112,7 @@ impl Log {
         let seen = lock(&self.seen);
         let silent = seen
             .iter()
-            .filter(|(_, seen)| *seen == ServerObservation::Silent);
+            .filter(|(_, seen)| *seen == ServerObservation::Overtaken);
         silent.map(|(name, _)| *name).collect()
     }
 }

@@ -23,13 +23,13 @@ use mintmark_runtime::{
 };
 use tokio::time::Instant;
 
-use super::{PATIENCE, pods::Pods};
+use super::{CONTAINER_WAIT_TIMEOUT, pods::Pods};
 use crate::{code, workload::attestor::DependencyProblem};
 
 /// How long an answer is good enough for the next who asks.
-const FRESH: Duration = Duration::from_millis(500);
+const POD_LIST_CACHE_TTL: Duration = Duration::from_millis(500);
 /// After this long a request that nobody has waited for to the end is given up.
-const ABANDONED: Duration = Duration::from_secs(10);
+const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Client of the kubelet on this node.
 pub struct KubeletClient {
@@ -62,7 +62,7 @@ pub enum KubeletAnswer {
     NoAnswer {
         problem: DependencyProblem,
         /// Whether it may pass without anybody doing something.
-        may_pass: bool,
+        is_transient: bool,
         /// The last list before.
         before: Option<Arc<Pods>>,
     },
@@ -92,21 +92,29 @@ impl KubeletClient {
 
     /// Its pods as of a moment ago, and when there can be a newer answer.
     pub async fn pods(&self) -> (Instant, KubeletAnswer) {
-        let asked = self.asked(FRESH);
-        let next = asked.since.checked_add(FRESH).unwrap_or(asked.since);
+        let asked = self.asked(POD_LIST_CACHE_TTL);
+        let next = asked
+            .since
+            .checked_add(POD_LIST_CACHE_TTL)
+            .unwrap_or(asked.since);
         (next, asked.answer.await)
     }
 
     /// Its pods as of at most `age_max` ago, or a moment ago if that is longer.
-    pub async fn pods_of_age(&self, age_max: Duration) -> KubeletAnswer {
-        self.asked(age_max.max(FRESH)).answer.await
+    pub async fn pods_no_older_than(&self, age_max: Duration) -> KubeletAnswer {
+        self.asked(age_max.max(POD_LIST_CACHE_TTL)).answer.await
     }
 
     fn asked(&self, age_max: Duration) -> PendingRequest {
         let mut asked = lock(&self.pending_request);
         let current = asked.as_ref().filter(|asked| {
             let is_done = asked.answer.peek().is_some();
-            asked.since.elapsed() < if is_done { age_max } else { ABANDONED }
+            asked.since.elapsed()
+                < if is_done {
+                    age_max
+                } else {
+                    ABANDONED_REQUEST_TIMEOUT
+                }
         });
         if let Some(current) = current {
             return current.clone();
@@ -139,10 +147,11 @@ impl KubeletClient {
                         tracing::warn!(code = %code::CALLER_NOT_ATTESTED, problem, "new pods get no k8s selectors");
                     }
                     let since = last.fails_since.get_or_insert_with(Instant::now);
-                    let may_pass = may_pass(&error) && since.elapsed() < PATIENCE;
+                    let is_transient =
+                        is_transient(&error) && since.elapsed() < CONTAINER_WAIT_TIMEOUT;
                     KubeletAnswer::NoAnswer {
                         problem,
-                        may_pass,
+                        is_transient,
                         before: last.pods.clone(),
                     }
                 }
@@ -162,7 +171,7 @@ fn is_untrusted(error: &KubernetesError) -> bool {
 }
 
 /// Whether a kubelet that starts again would say so for a while.
-fn may_pass(error: &KubernetesError) -> bool {
+fn is_transient(error: &KubernetesError) -> bool {
     match error {
         KubernetesError::Http(_) => !is_untrusted(error),
         KubernetesError::Status { status, .. } => status.is_server_error(),

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::workload::{
     attestor::{ContainerName, PodKey, PodNotAttested, PodReference},
-    control_groups::{PodContainer, uid_digits},
+    control_groups::{PodContainer, strip_uid_separators},
 };
 
 /// What the selectors are about.
@@ -96,7 +96,7 @@ struct Container {
 
 /// Why a container that the kubelet lists has no selectors.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ContainerUnclear {
+pub enum ContainerLookupError {
     /// More than one pod has it.
     #[error("the kubelet lists container {0} more than once")]
     InSeveralPods(String),
@@ -113,7 +113,10 @@ impl Pods {
     ///
     /// # Errors
     /// [`Unclear`].
-    pub fn find(&self, place: &PodContainer) -> Result<Option<SelectorValues>, ContainerUnclear> {
+    pub fn find(
+        &self,
+        place: &PodContainer,
+    ) -> Result<Option<SelectorValues>, ContainerLookupError> {
         let (id, pods) = (&place.container, self.items.iter().flatten());
         let all = pods.flat_map(|pod| pod.status.containers().map(move |one| (pod, one)));
         let mut found = all.filter(|(_, (container, _))| container.has_id(id));
@@ -121,21 +124,21 @@ impl Pods {
             return Ok(None);
         };
         if found.next().is_some() {
-            return Err(ContainerUnclear::InSeveralPods(id.clone()));
+            return Err(ContainerLookupError::InSeveralPods(id.clone()));
         }
-        let uid = uid_digits(&pod.metadata.uid);
+        let uid = strip_uid_separators(&pod.metadata.uid);
         if place.pod.as_ref().is_some_and(|pod| *pod != uid) {
-            return Err(ContainerUnclear::OtherPod(id.clone()));
+            return Err(ContainerLookupError::OtherPod(id.clone()));
         }
         if is_ephemeral {
-            return Err(ContainerUnclear::Ephemeral(id.clone()));
+            return Err(ContainerLookupError::Ephemeral(id.clone()));
         }
         Ok(Some(pod.selectors(Some(container))))
     }
 
     /// The selectors of a container that somebody names. One that has no status yet has those of its pod; `None` if the
     /// pod is not in the list.
-    pub fn describe(&self, name: &ContainerName) -> Option<SelectorValues> {
+    pub fn selectors_by_container_name(&self, name: &ContainerName) -> Option<SelectorValues> {
         let mut pods = self.items.iter().flatten();
         let pod = pods.find(|pod| pod.metadata.has_key(&name.pod))?;
         let mut containers = pod.status.containers().map(|(container, _)| container);

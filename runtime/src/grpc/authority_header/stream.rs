@@ -24,7 +24,7 @@ pub(in crate::grpc) fn filter_authority(stream: BoxStream, header_list_size_max:
 
 /// A stream whose reading side goes through `filter`.
 pub(super) fn filter_stream(stream: BoxStream, filter: AuthorityFilter) -> BoxStream {
-    let reading = Filtered {
+    let reading = AuthorityReadFilter {
         filter,
         chunk: Box::new([0; CHUNK]),
         out: Vec::new(),
@@ -34,7 +34,7 @@ pub(super) fn filter_stream(stream: BoxStream, filter: AuthorityFilter) -> BoxSt
     Box::new(FilteredStream { stream, reading })
 }
 
-struct Filtered {
+struct AuthorityReadFilter {
     filter: AuthorityFilter,
     chunk: Box<[u8; CHUNK]>,
     /// What came out of the filter, and how much of it was read.
@@ -43,7 +43,7 @@ struct Filtered {
     error: Option<AuthorityFilterError>,
 }
 
-impl ReadFilter for Filtered {
+impl ReadFilter for AuthorityReadFilter {
     fn poll_read(
         &mut self,
         stream: &mut BoxStream,

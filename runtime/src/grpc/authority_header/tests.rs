@@ -26,7 +26,7 @@ const SETTINGS: u8 = 4;
 const END_STREAM: u8 = 0x1;
 
 const PLAIN: FieldEncoding = FieldEncoding {
-    representation: Representation::Without,
+    representation: Representation::WithoutIndexing,
     by_index: false,
     huffman: false,
     resize: None,
@@ -38,7 +38,7 @@ const INDEXED: FieldEncoding = FieldEncoding {
     resize: None,
 };
 const NEVER: FieldEncoding = FieldEncoding {
-    representation: Representation::Never,
+    representation: Representation::NeverIndexed,
     ..PLAIN
 };
 
@@ -181,7 +181,7 @@ fn an_authority_that_is_no_host_is_replaced_and_nothing_else() {
         for style in [PLAIN, INDEXED, NEVER] {
             let bytes = connection(&[headers(END_STREAM, 1, &block(authority, style))]);
             let frames = frames_of(&filter(&bytes).unwrap());
-            let never = style.representation == Representation::Never;
+            let never = style.representation == Representation::NeverIndexed;
             let expected: Fields = request(b"localhost", style)
                 .into_iter()
                 .map(|(name, value, _)| (name.to_vec(), value.to_vec(), never))

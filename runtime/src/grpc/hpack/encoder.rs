@@ -19,8 +19,8 @@ pub(crate) struct FieldEncoding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Representation {
     Incremental,
-    Without,
-    Never,
+    WithoutIndexing,
+    NeverIndexed,
 }
 
 /// The encoder of one direction of a connection.
@@ -60,14 +60,14 @@ impl Encoder {
         if let (Some(index), true, false) = (
             whole,
             style.by_index,
-            style.representation == Representation::Never,
+            style.representation == Representation::NeverIndexed,
         ) {
             return write_integer(block, 7, 0x80, index);
         }
         let (prefix, flags) = match style.representation {
             Representation::Incremental => (6, 0x40),
-            Representation::Without => (4, 0),
-            Representation::Never => (4, 0x10),
+            Representation::WithoutIndexing => (4, 0),
+            Representation::NeverIndexed => (4, 0x10),
         };
         let index = self
             .find(|field| field.0 == name)

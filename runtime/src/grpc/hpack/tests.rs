@@ -350,8 +350,8 @@ fn text() -> impl Strategy<Value = Vec<u8>> {
 pub(crate) fn style() -> impl Strategy<Value = FieldEncoding> {
     let representation = prop::sample::select(vec![
         Representation::Incremental,
-        Representation::Without,
-        Representation::Never,
+        Representation::WithoutIndexing,
+        Representation::NeverIndexed,
     ]);
     let resize = prop::option::weighted(0.1, 0..=DEFAULT_TABLE_SIZE);
     (representation, any::<bool>(), any::<bool>(), resize).prop_map(
@@ -383,7 +383,7 @@ proptest! {
             decoder.decode::<HpackError>(&block, |field| {
                 let (name, value, style) = expected.next().unwrap();
                 assert_eq!((field.name, field.value), (&name[..], &value[..]));
-                let never = style.representation == Representation::Never;
+                let never = style.representation == Representation::NeverIndexed;
                 assert_eq!(field.never_indexed, never);
                 field.encode_literal(&mut plain);
                 size += field.size();
@@ -397,7 +397,7 @@ proptest! {
             fresh.decode::<HpackError>(&plain, |field| {
                 let (name, value, style) = again.next().unwrap();
                 assert_eq!((field.name, field.value), (&name[..], &value[..]));
-                let never = style.representation == Representation::Never;
+                let never = style.representation == Representation::NeverIndexed;
                 assert_eq!(field.never_indexed, never);
                 Ok(())
             }).unwrap();

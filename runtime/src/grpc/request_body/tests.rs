@@ -32,7 +32,7 @@ fn take(bytes: &[u8], cut: usize, max: usize) -> Result<Vec<u8>, Status> {
         max_size: 1000,
         timeout: Duration::from_secs(1),
     };
-    let call = CallCharge::begin(&place, &HeaderMap::new(), limits, None)?;
+    let call = CallMemoryReservation::begin(&place, &HeaderMap::new(), limits, None)?;
     let parts: Vec<_> = bytes
         .chunks(cut)
         .map(|part| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(part))))
@@ -50,7 +50,7 @@ proptest::proptest! {
     ) {
         let bytes = messages(&lengths);
         let largest = lengths.iter().copied().max().unwrap_or(0);
-        let exact = CALL_BYTES + largest;
+        let exact = CALL_OVERHEAD_BYTES + largest;
         proptest::prop_assert_eq!(&take(&bytes, cut, exact).unwrap(), &bytes);
         let refused = take(&bytes, cut, exact - 1).unwrap_err();
         proptest::prop_assert_eq!(refused.code(), Code::ResourceExhausted);

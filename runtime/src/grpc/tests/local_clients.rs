@@ -248,7 +248,7 @@ async fn headers_a_little_beyond_the_limit_are_answered_with_a_status() {
     let running = local().await;
     let mut client = running.local_client().await;
     let plain = FieldEncoding {
-        representation: Representation::Without,
+        representation: Representation::WithoutIndexing,
         by_index: false,
         huffman: false,
         resize: None,

@@ -185,7 +185,7 @@ async fn a_slow_handshake_gives_way_only_when_others_wait() {
     let other = admission.admit(&at("192.0.2.2"), true).unwrap();
     let began_crowded = Instant::now();
     slow.wait_until_crowded_out().await;
-    assert_eq!(began_crowded.elapsed(), HANDSHAKE_PATIENCE);
+    assert_eq!(began_crowded.elapsed(), HANDSHAKE_GRACE);
     drop((slow, other));
     assert!(admission.admit(&at("192.0.2.1"), true).is_some());
     assert_eq!(began.elapsed(), Duration::from_secs(12));

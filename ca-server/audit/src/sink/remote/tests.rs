@@ -219,7 +219,7 @@ async fn many_refused_leaves_do_not_hold_up_what_a_receiver_takes() {
                 Ok(()) => next = 1_000.min(next + 256),
                 Err(_) => tokio::time::sleep(Duration::from_secs(30)).await,
             }
-            assert!(sink.undelivered().len() < REFUSED_MAX * 2);
+            assert!(sink.undelivered().len() < REJECTED_LEAVES_MAX * 2);
         }
         idle(&mut sink, Duration::from_hours(2)).await;
         assert!(sink.undelivered().is_empty());
@@ -243,7 +243,7 @@ async fn a_receiver_that_refuses_everything_is_asked_little_and_gets_all_of_it_l
             let before = picky.0.lock().unwrap().asked;
             let _ = sink.deliver(batch(next..next + 256)).await;
             let asked = picky.0.lock().unwrap().asked - before;
-            assert!(asked <= FRUITLESS_MAX + 1, "{asked}");
+            assert!(asked <= CONSECUTIVE_REJECTIONS_MAX + 1, "{asked}");
             tokio::time::sleep(Duration::from_secs(30)).await;
         }
         picky.0.lock().unwrap().refuses_all = false;
@@ -327,12 +327,12 @@ async fn the_cursor_belongs_to_the_log_and_tells_where_it_may_have_parted() {
     let last = leaf(4);
     let noted = LeafDocument::decode(4, &last).unwrap().to_last_leaf();
     sink.skip(noted.clone()).await.unwrap();
-    for (origin, is_earlier) in [(ORIGIN, false), ("example.org/audit/2-bb", true)] {
+    for (origin, is_from_earlier_log) in [(ORIGIN, false), ("example.org/audit/2-bb", true)] {
         let resumption = sink.resume(origin).await.unwrap();
         let expected = SinkPosition {
             next: 5,
             last: Some(noted.clone()),
-            is_earlier,
+            is_from_earlier_log,
         };
         assert_eq!(resumption, expected);
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mintmark_attestation::conformance::{answer, known_key};
+use mintmark_attestation::conformance::{answer, known_key_attestor};
 use mintmark_attestation::{NodeAttestor, UNCONFIRMED_RENEWAL_MAX};
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -66,7 +66,7 @@ impl NodeAttestor for Curious {
 impl Bed {
     async fn new() -> Self {
         let fixture = Box::pin(TestServer::issuing(false)).await;
-        let (attestor, key) = known_key();
+        let (attestor, key) = known_key_attestor();
         let attestors: Vec<Box<dyn NodeAttestor>> = vec![Box::new(attestor), Box::new(Curious)];
         let service = AgentService {
             attestors: attestors.into(),

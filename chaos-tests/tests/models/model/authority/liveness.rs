@@ -5,7 +5,7 @@
 //! Always holds: going on is deterministic and bounded.
 //! Not here: the instants (`mintmark_identity::rotation`), the rules (`rules`).
 
-use mintmark_identity::rotation::{DueAuthorityStep, SuccessorStatus, authority_due};
+use mintmark_identity::rotation::{DueAuthorityStep, SuccessorStatus, due_authority_step};
 
 use super::rules::{AUTHORITY_TICKS, ActivationReason, AuthorityPhase, SVID_TICKS};
 use super::{AuthorityLifecycleModel, ModelAction, State};
@@ -109,7 +109,7 @@ fn plan(state: &State) -> Option<ModelAction> {
     let now = super::rules::tick_to_timestamp(state.now);
     let step = match on_its_way.next() {
         None if state.lacks_active_authority() || tainted => Some(ModelAction::Prepare),
-        None => (authority_due(validity, None, now) == DueAuthorityStep::Prepare)
+        None => (due_authority_step(validity, None, now) == DueAuthorityStep::Prepare)
             .then_some(ModelAction::Prepare),
         Some((id, next)) if next.proven != super::rules::ALL_SERVERS => {
             Some(ModelAction::Prove(id))
@@ -126,7 +126,7 @@ fn plan(state: &State) -> Option<ModelAction> {
                 validity: next.validity(),
                 acknowledged,
             };
-            match authority_due(validity, Some(successor), now) {
+            match due_authority_step(validity, Some(successor), now) {
                 _ if tainted && acknowledged => {
                     Some(ModelAction::Activate(id, ActivationReason::Acknowledged))
                 }

@@ -18,8 +18,8 @@ fn entry(id: &str, name: &str, uid: u32) -> EntryDocument {
     }
 }
 
-fn described(entries: Vec<EntryDocument>) -> Vec<DescribedEntry> {
-    let place = |entry: EntryDocument| DescribedEntry {
+fn described(entries: Vec<EntryDocument>) -> Vec<DesiredEntry> {
+    let place = |entry: EntryDocument| DesiredEntry {
         place: "f".to_owned(),
         origin: EntryOrigin::from_path(Path::new("f")),
         revision: entry.revision,

@@ -12,7 +12,7 @@ use serde::de::{
 
 use super::EntryDocument;
 use crate::command::entry::syntax_errors;
-use crate::command::entry::yaml_slips::find_slip;
+use crate::command::entry::yaml_slips::find_yaml_mistake;
 use crate::failure::{Exit, Failure};
 
 /// What a file, or one of its documents, may hold.
@@ -20,14 +20,14 @@ struct Entries(Vec<EntryDocument>);
 
 impl<'de> Deserialize<'de> for Entries {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Shapes)
+        deserializer.deserialize_any(EntriesVisitor)
     }
 }
 
 /// Goes by the first key, so that an error says what is wrong with the entry and not that no shape fits.
-struct Shapes;
+struct EntriesVisitor;
 
-impl<'de> Visitor<'de> for Shapes {
+impl<'de> Visitor<'de> for EntriesVisitor {
     type Value = Entries;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -50,7 +50,7 @@ impl<'de> Visitor<'de> for Shapes {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Entries, A::Error> {
         let first: Option<String> = fields.next_key()?;
         if first.as_deref() != Some("entries") {
-            let entry = MapAccessDeserializer::new(Again { first, fields });
+            let entry = MapAccessDeserializer::new(PeekedMapAccess { first, fields });
             return Ok(Entries(vec![EntryDocument::deserialize(entry)?]));
         }
         let entries = fields.next_value()?;
@@ -66,12 +66,12 @@ impl<'de> Visitor<'de> for Shapes {
 }
 
 /// The fields of a map whose first key was read already.
-struct Again<A> {
+struct PeekedMapAccess<A> {
     first: Option<String>,
     fields: A,
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Again<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for PeekedMapAccess<A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -116,7 +116,8 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
     } else {
         let documents = serde_saphyr::from_multiple_with_options(text, for_length(text.len()));
         documents.map_err(|e| {
-            let why = find_slip(text).unwrap_or_else(|| syntax_errors::describe_yaml_error(&e));
+            let why =
+                find_yaml_mistake(text).unwrap_or_else(|| syntax_errors::describe_yaml_error(&e));
             wrong(why, e.location().map_or(0, |place| place.line()))
         })?
     };

@@ -57,14 +57,14 @@ impl SelectorDocument {
 
 impl<'de> Deserialize<'de> for SelectorDocument {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(OneSelector)
+        deserializer.deserialize_any(SelectorVisitor)
     }
 }
 
 /// Tells of the space that makes a text an object, which is easily overlooked.
-struct OneSelector;
+struct SelectorVisitor;
 
-impl<'de> Visitor<'de> for OneSelector {
+impl<'de> Visitor<'de> for SelectorVisitor {
     type Value = SelectorDocument;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -110,11 +110,11 @@ pub fn selectors<'de, D: Deserializer<'de>>(
         }
 
         fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Self::Value, E> {
-            OneSelector.visit_str(text).map(|one| vec![one])
+            SelectorVisitor.visit_str(text).map(|one| vec![one])
         }
 
         fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Self::Value, A::Error> {
-            OneSelector.visit_map(fields).map(|one| vec![one])
+            SelectorVisitor.visit_map(fields).map(|one| vec![one])
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {

@@ -3,7 +3,7 @@ use super::*;
 #[test]
 fn an_explanation_has_ten_lines_however_many_entries_there_are() {
     let id = |number: usize| format!("spiffe://example.org/{number}");
-    let near = |number: usize| NearEntry {
+    let near = |number: usize| NearMatchEntry {
         entry_id: number.to_string(),
         spiffe_id: id(number),
         missing: vec!["unix:path:/x".to_owned()],
@@ -86,7 +86,7 @@ fn selectors_without_a_machine_say_what_is_missing_or_who_serves_it() {
 fn all_selectors_that_a_process_misses_are_named() {
     let id = "spiffe://example.org/web";
     let missing = ["unix:path:/srv/web", "unix:user:web"].map(str::to_owned);
-    let near = NearEntry {
+    let near = NearMatchEntry {
         entry_id: "e".to_owned(),
         spiffe_id: id.to_owned(),
         missing: missing.to_vec(),
@@ -144,7 +144,7 @@ fn an_entry_that_expired_or_is_for_stores_is_given_to_nobody() {
             }],
             ..Default::default()
         };
-        explanation.take_agent(&local, Timestamp::from_unix_secs(now));
+        explanation.merge_agent_response(&local, Timestamp::from_unix_secs(now));
         let verdict = explanation.verdict();
         assert!(verdict.contains(expected), "{verdict}");
     }

@@ -92,13 +92,13 @@ fn sealed(is_page: bool, subject: &str) -> String {
         true => html::to_html(&report).unwrap(),
         false => report.to_json().unwrap(),
     };
-    let content = form.without_end(&document);
+    let content = form.strip_closing_text(&document);
     let record = leaf(1, "report.create", &leaf_subject("soc2", content));
     form.seal(content, &prove(&[sample, record])).unwrap() + "\n"
 }
 
 fn verified(text: &str) -> Result<VerifiedReport, String> {
-    check(&as_written(text), signer().verifier())
+    check(&normalize_saved_text(text), signer().verifier())
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_report_verifies_with_nothing_but_the_key_and_one_changed_character_fails() 
         assert_eq!((report.leaf, report.samples), (1, 1));
         assert!(is_report(text.as_bytes()));
         let other = NoteSigner::from_seed(ORIGIN, &[8; 32]).unwrap();
-        assert!(check(&as_written(&text), other.verifier()).is_err());
+        assert!(check(&normalize_saved_text(&text), other.verifier()).is_err());
         // Each character in turn takes long in a test build: every seventh, and all of the proof.
         let proof = text.rfind("proof").unwrap();
         let places = text

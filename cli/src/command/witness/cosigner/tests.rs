@@ -79,8 +79,15 @@ async fn what_was_cosigned_is_remembered_by_the_next_process() {
     let answer = desk.decide(&request(0, &[1]));
     assert_eq!((answer.status, answer.kind), (StatusCode::OK, TEXT));
     let mut note = checkpoint(&[1]);
-    assert!(key.add_answer(&mut note, &answer.body).is_ok());
-    assert!(post_quantum.add_answer(&mut note, &answer.body).is_ok());
+    assert!(
+        key.add_cosignature_from_answer(&mut note, &answer.body)
+            .is_ok()
+    );
+    assert!(
+        post_quantum
+            .add_cosignature_from_answer(&mut note, &answer.body)
+            .is_ok()
+    );
     drop(desk);
 
     let desk = open(folder.path()).unwrap();
@@ -94,7 +101,7 @@ async fn what_was_cosigned_is_remembered_by_the_next_process() {
     assert_eq!(desk.decide(&request(2, &[1, 2])).status, StatusCode::OK);
 
     let desk = Arc::new(desk);
-    let ask = |log: &str| last_checkpoint(State(Arc::clone(&desk)), Path(hash_of(log)));
+    let ask = |log: &str| last_checkpoint(State(Arc::clone(&desk)), Path(log_name_hash(log)));
     let shown = ask(LOG).await;
     let shown = SignedNote::parse(&shown.body).unwrap();
     let opened = Checkpoint::open(&shown.to_string(), log().verifier());

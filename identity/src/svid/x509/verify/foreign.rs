@@ -10,7 +10,9 @@ use std::cell::RefCell;
 use rustls_pki_types::CertificateDer;
 use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
 
-use super::path::{NATIVE, candidates, from_unix_time, unix_time};
+use super::path::{
+    NATIVE_SIGNATURE_ALGORITHMS, candidate_intermediates, from_unix_time, unix_time,
+};
 use super::{CHAIN_MAX, PathAnchor, PathRequirements, Usage, X509SvidError};
 use crate::clock::Timestamp;
 use crate::svid::x509::anchor::check_signing_certificate;
@@ -92,7 +94,7 @@ pub fn verify_foreign_certificate<'a>(
         .filter_map(|der| PathAnchor::parse(der, false))
         .filter(|anchor| anchor.validity().contains(now))
         .collect();
-    let intermediates = candidates(intermediates, &anchors)?;
+    let intermediates = candidate_intermediates(intermediates, &anchors)?;
     let trust_anchors: Vec<_> = anchors.iter().map(|a| a.trust_anchor.clone()).collect();
     let issuers = RefCell::new(Vec::new());
     let refusal = RefCell::new(None);
@@ -112,7 +114,7 @@ pub fn verify_foreign_certificate<'a>(
     };
     let end_entity = EndEntityCert::try_from(leaf).map_err(from_webpki)?;
     let verified = end_entity.verify_for_usage(
-        NATIVE,
+        NATIVE_SIGNATURE_ALGORITHMS,
         &trust_anchors,
         &intermediates,
         unix_time(now),
@@ -153,7 +155,9 @@ fn path_issuers(
         authorities: None,
     };
     anchor.check(issuers.len(), &requirements)?;
-    let twins = anchors.iter().filter(|other| other.is_twin_of(anchor));
+    let twins = anchors
+        .iter()
+        .filter(|other| other.has_same_name_and_key(anchor));
     issuers.extend(twins.map(|twin| twin.certificate.parts.der.to_vec()));
     Ok(issuers)
 }

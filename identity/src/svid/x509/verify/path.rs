@@ -29,7 +29,7 @@ use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
 /// How certificates may be signed.
-pub(super) static NATIVE: &[&dyn SignatureVerificationAlgorithm] = &[
+pub(super) static NATIVE_SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::ECDSA_P256_SHA256,
     algorithms::ECDSA_P256_SHA384,
     algorithms::ECDSA_P256_SHA512,
@@ -90,7 +90,7 @@ impl<'a> PathAnchor<'a> {
     }
 
     /// Whether the other has the same name and key, so that both verify the same certificates.
-    pub(super) fn is_twin_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_name_and_key(&self, other: &Self) -> bool {
         self.certificate.parts.tbs.subject == other.certificate.parts.tbs.subject
             && self.certificate.parts.tbs.spki == other.certificate.parts.tbs.spki
     }
@@ -98,13 +98,13 @@ impl<'a> PathAnchor<'a> {
     pub(super) fn check(
         &self,
         intermediates: usize,
-        demands: &PathRequirements<'_>,
+        requirements: &PathRequirements<'_>,
     ) -> Result<(), X509SvidError> {
         let content = &self.certificate.content;
-        if !content.validity.contains(demands.now) {
+        if !content.validity.contains(requirements.now) {
             return Err(X509SvidError::AnchorExpired { id: self.id() });
         }
-        if self.tainted && demands.refuse_tainted {
+        if self.tainted && requirements.refuse_tainted {
             return Err(X509SvidError::AnchorTainted { id: self.id() });
         }
         let limit = content
@@ -142,7 +142,7 @@ const SAME_NAME_MAX: usize = 2;
 
 /// The intermediates that may stand in a path. `webpki` tries them in every order, and reads them again each
 /// time: with many of one name, one chain of strangers costs seconds, before anything of it is verified.
-pub(super) fn candidates<'a>(
+pub(super) fn candidate_intermediates<'a>(
     intermediates: &'a [CertificateDer<'_>],
     anchors: &[PathAnchor<'_>],
 ) -> Result<Vec<CertificateDer<'a>>, X509SvidError> {
@@ -175,7 +175,7 @@ pub(crate) fn verify_chain(
     leaf: &Certificate<'_>,
     spiffe_id: SpiffeId,
     anchors: &[PathAnchor<'_>],
-    demands: PathRequirements<'_>,
+    requirements: PathRequirements<'_>,
 ) -> Result<VerifiedX509Svid, X509SvidError> {
     let (end_entity, intermediates) = chain.split_first().ok_or(X509SvidError::EmptyChain)?;
     // A leaf that stands in the bundle itself would be trusted without being signed by anybody.
@@ -186,7 +186,7 @@ pub(crate) fn verify_chain(
         return Err(X509SvidError::SigningCertificate);
     }
     let trust_domain = spiffe_id.trust_domain();
-    let intermediates = candidates(intermediates, anchors)?;
+    let intermediates = candidate_intermediates(intermediates, anchors)?;
     let foreign = |error| from_webpki(error, trust_domain);
     let end_entity = EndEntityCert::try_from(end_entity).map_err(foreign)?;
     let trust_anchors: Vec<_> = anchors.iter().map(|a| a.trust_anchor.clone()).collect();
@@ -202,7 +202,7 @@ pub(crate) fn verify_chain(
             anchors,
             leaf,
             trust_domain,
-            &demands,
+            &requirements,
         ) {
             Ok(outcome) => {
                 found.replace(Some(outcome));
@@ -215,11 +215,11 @@ pub(crate) fn verify_chain(
         }
     };
     let result = end_entity.verify_for_usage(
-        NATIVE,
+        NATIVE_SIGNATURE_ALGORITHMS,
         &trust_anchors,
         &intermediates,
-        unix_time(demands.now),
-        demands.usage,
+        unix_time(requirements.now),
+        requirements.usage,
         None,
         Some(&check),
     );
@@ -251,7 +251,7 @@ fn check_path(
     anchors: &[PathAnchor<'_>],
     leaf: &Certificate<'_>,
     trust_domain: &TrustDomain,
-    demands: &PathRequirements<'_>,
+    requirements: &PathRequirements<'_>,
 ) -> Result<PathToAnchor, X509SvidError> {
     let anchor = anchor.ok_or_else(|| X509SvidError::Path("anchor is unknown".to_owned()))?;
     let ders: Vec<_> = path
@@ -276,19 +276,21 @@ fn check_path(
             return Err(X509SvidError::ForeignIntermediate);
         }
     }
-    anchor.check(intermediates.len(), demands)?;
+    anchor.check(intermediates.len(), requirements)?;
     let issuer = intermediates.first().unwrap_or(&anchor.certificate);
     let authority_id = hex::encode(key_id_of(issuer));
     let hash = || certificate_hash(issuer.parts.der);
-    if demands
+    if requirements
         .authorities
         .is_some_and(|own| !own.contains(&hash()))
     {
         return Err(X509SvidError::ForeignAuthority { id: authority_id });
     }
-    let twins = anchors.iter().filter(|other| other.is_twin_of(anchor));
+    let twins = anchors
+        .iter()
+        .filter(|other| other.has_same_name_and_key(anchor));
     let spkis: Vec<&[u8]> = twins.filter_map(|twin| twin.alternative_spki).collect();
-    if demands.hybrid && spkis.is_empty() {
+    if requirements.hybrid && spkis.is_empty() {
         return Err(HybridError::AnchorWithoutKey.into());
     }
     let mut downwards: Vec<_> = intermediates.iter().rev().map(|cert| &cert.parts).collect();
