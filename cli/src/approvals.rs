@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use ca_server::api::IDEMPOTENCY_HEADER;
 use ca_server::code;
-use ca_server::request::approval::{EMERGENCY_HEADER, REASON_HEADER};
-use clap::Args;
 use mintmark_proto::google::rpc;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
@@ -31,36 +29,6 @@ use crate::output::print_note;
 pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many of them may fail in a row: a cluster that has lost its leader recovers sooner.
 const FAILURES_MAX: u32 = 60;
-
-/// What a command says to those who approve it.
-#[derive(Debug, Clone, Default, Args)]
-pub struct ApprovalArgs {
-    /// Reason that people are shown who have to approve the action. It is stored in clear.
-    #[arg(long, global = true, value_name = "TEXT", help_heading = "Approvals")]
-    pub reason: Option<String>,
-    /// Do the action at once, without approval, for this reason. Everybody is alerted, and somebody else has to confirm it
-    /// within a day.
-    #[arg(
-        long,
-        global = true,
-        value_name = "REASON",
-        conflicts_with = "reason",
-        help_heading = "Approvals"
-    )]
-    pub emergency: Option<String>,
-}
-
-impl ApprovalArgs {
-    fn add_to<Q>(&self, request: &mut Request<Q>) {
-        let metadata = request.metadata_mut();
-        if let Some(reason) = self.emergency.as_ref().or(self.reason.as_ref()) {
-            metadata.insert_bin(REASON_HEADER, MetadataValue::from_bytes(reason.as_bytes()));
-        }
-        if self.emergency.is_some() {
-            metadata.insert(EMERGENCY_HEADER, MetadataValue::from_static("yes"));
-        }
-    }
-}
 
 /// Sends a request that may need an approval, and waits for that.
 pub async fn send_with_approval<Q: Clone, A>(
@@ -192,8 +160,6 @@ fn invitation(request: &ActionRequest) -> String {
 
 #[cfg(test)]
 mod tests {
-    use base64::Engine as _;
-    use base64::engine::general_purpose::STANDARD_NO_PAD;
     use ca_server::request::error::ApiError;
     use mintmark_identity::clock::Timestamp;
 
@@ -222,19 +188,5 @@ mod tests {
             let said = invitation(&request);
             assert!(said.starts_with(who), "{said}");
         }
-    }
-
-    #[test]
-    fn reasons_reach_the_server_in_any_language() {
-        let mut request = Request::new(());
-        let args = ApprovalArgs {
-            reason: None,
-            emergency: Some("clé volée".to_owned()),
-        };
-        args.add_to(&mut request);
-        let headers = request.metadata().clone().into_headers();
-        let value = headers.get(REASON_HEADER).unwrap().as_bytes();
-        assert_eq!(value, STANDARD_NO_PAD.encode("clé volée").as_bytes());
-        assert!(headers.contains_key(EMERGENCY_HEADER));
     }
 }

@@ -12,7 +12,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use tonic::transport::Channel;
 
-use crate::approvals::ApprovalArgs;
+use crate::approval_args::ApprovalArgs;
 use crate::command::dev::endpoints::Endpoints;
 use crate::command::dev::presence::ExistingDevCluster;
 use crate::failure::{Exit, Failure};

@@ -21,7 +21,7 @@ use self::explain_pod::ExplainPodArgs;
 use self::installation::{ClusterInstallation, DaemonPod};
 use self::program::Kubectl;
 use self::tunnel::{AGENT_SOCKET, KubectlNetwork, SERVER_SOCKET};
-use crate::approvals::ApprovalArgs;
+use crate::approval_args::ApprovalArgs;
 use crate::args::Color;
 use crate::checklist::{self, Finding, Severity};
 use crate::command;

@@ -11,6 +11,7 @@
 
 mod agent_sightings;
 mod answer_time;
+mod approval_args;
 mod approvals;
 mod args;
 mod browser;

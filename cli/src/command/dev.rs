@@ -26,6 +26,7 @@ pub mod cluster_options;
 mod config;
 pub mod endpoints;
 pub mod exec;
+mod flags;
 pub mod interrupts;
 pub mod layout;
 mod ports;
@@ -36,11 +37,11 @@ mod setup;
 
 use banner::Banner;
 use bundle_file::BundleFile;
-use cluster_options::{ClusterOptions, PostQuantumMode};
+use cluster_options::PostQuantumMode;
 use endpoints::{Endpoints, ServerEndpoint};
 use interrupts::Interrupts;
-use layout::{DevClusterSpec, DevDirectory, PlannedServer};
-use running::{AGENT_NAME, RunningDaemons};
+use layout::{AGENT_NAME, DevClusterSpec, DevDirectory, PlannedServer};
+use running::RunningDaemons;
 
 /// How long the cluster may take to serve its first SVID before `dev` gives up.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,7 +95,7 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     let layout = DevDirectory::new(root)?;
     // Looked at once more when the directory is ours; here nothing is touched yet.
     let disk = &*context.host.disk;
-    let is_new = cluster_options::load_earlier_spec(&args, &layout, disk)?.is_none();
+    let is_new = flags::load_earlier_spec(&args, &layout, disk)?.is_none();
     if is_new
         && disk
             .list(layout.root())
@@ -327,7 +328,7 @@ async fn plan(
     layout: &DevDirectory,
     host: &Host,
 ) -> Result<DevClusterSpec, Failure> {
-    if let Some(plan) = cluster_options::load_earlier_spec(args, layout, &*host.disk)? {
+    if let Some(plan) = flags::load_earlier_spec(args, layout, &*host.disk)? {
         return Ok(plan);
     }
     let trust_domain = match &args.trust_domain {
@@ -337,7 +338,7 @@ async fn plan(
             hex::encode(draw_bytes::<3>(&*host.entropy))
         ),
     };
-    let count = cluster_options::server_count(args);
+    let count = flags::server_count(args);
     let mut ports = ports::pick_free_ports(host, count.saturating_mul(4))
         .await?
         .into_iter();
@@ -355,7 +356,7 @@ async fn plan(
         version: 1,
         trust_domain,
         servers,
-        shape: Some(ClusterOptions::from_args(args)),
+        shape: Some(flags::cluster_options(args)),
     };
     layout.write_spec(&*host.disk, &plan)?;
     Ok(plan)

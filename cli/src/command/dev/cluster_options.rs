@@ -1,23 +1,10 @@
-//! What a development cluster is made with: how many servers, which lifetimes, which signatures.
-//!
-//! Always: the first start on a directory decides it, because the cluster's log records it. A later
-//! start that asks for something else is refused before anything is changed.
-
-use std::time::Duration;
+//! What a development cluster is made with: which lifetimes and which signatures.
 
 use clap::ValueEnum;
-use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{TtlError, TtlPolicy, TtlRequest};
-use mintmark_runtime::disk::Disk;
 use serde::{Deserialize, Serialize};
 
-use super::DevArgs;
-use super::layout::{DevClusterSpec, DevDirectory};
 use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-
-/// Lifetime of X.509-SVIDs where nothing else is asked for: short, so that one can watch them rotate.
-const X509_TTL: Seconds = Seconds(120);
 
 /// Post-quantum mode of the trust domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, Serialize, Deserialize)]
@@ -52,205 +39,15 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// What is asked for, and the defaults.
-    pub fn from_args(args: &DevArgs) -> Self {
-        Self {
-            pq: args.pq.unwrap_or_default(),
-            x509_ttl: args.x509_ttl.unwrap_or(X509_TTL),
-            ca_ttl: args.ca_ttl,
-        }
-    }
-
-    fn lifetimes(self) -> Result<TtlPolicy, TtlError> {
+    /// All lifetimes, with the servers' defaults.
+    ///
+    /// # Errors
+    /// When they do not fit into each other.
+    pub fn lifetimes(self) -> Result<TtlPolicy, TtlError> {
         TtlPolicy::resolve(TtlRequest {
             ca: self.ca_ttl.map(Seconds::duration),
             x509_svid: Some(self.x509_ttl.duration()),
             ..TtlRequest::default()
         })
-    }
-}
-
-/// How many servers a new cluster has.
-pub fn server_count(args: &DevArgs) -> usize {
-    usize::from(args.servers.unwrap_or(1))
-}
-
-/// The plan of an earlier start on the directory, if there was one. Reads, and changes nothing.
-///
-/// # Errors
-/// When its cluster is not what is asked for now; when there is none, and the lifetimes that are asked for
-/// do not fit into each other.
-pub fn load_earlier_spec(
-    args: &DevArgs,
-    layout: &DevDirectory,
-    disk: &dyn Disk,
-) -> Result<Option<DevClusterSpec>, Failure> {
-    let Some(plan) = layout.read_spec(disk)? else {
-        // A server would say the same, later.
-        ClusterOptions::from_args(args).lifetimes().map_err(|e| {
-            let what = "the lifetimes do not fit together";
-            Failure::new("MM-3106", Exit::Usage, what).with_cause(&e)
-        })?;
-        return Ok(None);
-    };
-    let asked = args.trust_domain.as_ref().map(TrustDomain::as_str);
-    if let Some(asked) = asked.filter(|asked| *asked != plan.trust_domain) {
-        let what = "the directory holds another trust domain";
-        return Err(Failure::new("MM-3105", Exit::Conflict, what)
-            .why(format!("{} is not {asked}", plan.trust_domain))
-            .next("omit --trust-domain, or choose another directory"));
-    }
-    let differences = differences(args, &plan);
-    if differences.is_empty() {
-        return Ok(Some(plan));
-    }
-    let what = format!(
-        "{} holds a cluster that was made with other flags",
-        layout.root().display()
-    );
-    Err(Failure::new("MM-3107", Exit::Conflict, what)
-        .why(differences.join("\n"))
-        .next(
-            "nothing was changed: omit these flags to start it as it is, or make another cluster with \
-             another --dir",
-        ))
-}
-
-/// Each flag that asks for something else than what is there.
-fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
-    let mut differences = Vec::new();
-    let mut compare = |flag: &str, asked: Option<String>, made: Option<String>| {
-        let Some(asked) = asked else { return };
-        if made.as_ref() != Some(&asked) {
-            let made = made.unwrap_or_else(|| "an unknown value".to_owned());
-            differences.push(format!("--{flag} {asked}: it was made with {made}"));
-        }
-    };
-    compare(
-        "servers",
-        args.servers.map(|count| count.to_string()),
-        Some(plan.servers.len().to_string()),
-    );
-    let shape = plan.shape;
-    compare(
-        "pq",
-        args.pq.map(|pq| pq.as_str().to_owned()),
-        shape.map(|shape| shape.pq.as_str().to_owned()),
-    );
-    compare(
-        "x509-ttl",
-        args.x509_ttl.map(|ttl| ttl.to_string()),
-        shape.map(|shape| shape.x509_ttl.to_string()),
-    );
-    let seconds = |ttl: Duration| format!("{}s", ttl.as_secs());
-    compare(
-        "ca-ttl",
-        args.ca_ttl.map(|ttl| ttl.to_string()),
-        // Without the flag the servers chose, and it may be asked for by its value.
-        shape
-            .and_then(|shape| shape.lifetimes().ok())
-            .map(|ttl| seconds(ttl.ca)),
-    );
-    differences
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser as _;
-
-    use super::super::layout::PlannedServer;
-    use super::*;
-    use crate::args::{Cli, Command};
-
-    fn args(flags: &[&str]) -> DevArgs {
-        let line = ["mintmark", "dev"].iter().chain(flags);
-        match Cli::try_parse_from(line).unwrap().command {
-            Command::Dev(args) => args,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    fn plan(flags: &[&str]) -> DevClusterSpec {
-        let args = args(flags);
-        let server = PlannedServer {
-            name: "server".to_owned(),
-            api: String::new(),
-            peer: String::new(),
-            http: String::new(),
-            bundle_endpoint: String::new(),
-        };
-        DevClusterSpec {
-            version: 1,
-            trust_domain: "example.org".to_owned(),
-            servers: vec![server; server_count(&args)],
-            shape: Some(ClusterOptions::from_args(&args)),
-        }
-    }
-
-    #[test]
-    fn what_is_the_same_or_not_asked_for_is_no_difference() {
-        let made = [
-            "--servers",
-            "3",
-            "--pq",
-            "hybrid",
-            "--x509-ttl",
-            "30s",
-            "--ca-ttl",
-            "10m",
-        ];
-        let plan = plan(&made);
-        assert!(differences(&args(&[]), &plan).is_empty());
-        assert!(differences(&args(&made), &plan).is_empty());
-        let same = ["--x509-ttl", "30s", "--ca-ttl", "600s"];
-        assert!(differences(&args(&same), &plan).is_empty());
-    }
-
-    #[test]
-    fn defaults_may_be_asked_for_by_their_values() {
-        let values = [
-            "--servers",
-            "1",
-            "--pq",
-            "off",
-            "--x509-ttl",
-            "2m",
-            "--ca-ttl",
-            "24h",
-        ];
-        assert!(differences(&args(&values), &plan(&[])).is_empty());
-    }
-
-    #[test]
-    fn each_flag_that_differs_is_named_with_what_is_there() {
-        let asked = [
-            "--servers",
-            "2",
-            "--pq",
-            "hybrid",
-            "--x509-ttl",
-            "1m",
-            "--ca-ttl",
-            "1h",
-        ];
-        let found = differences(&args(&asked), &plan(&[]));
-        let expected = [
-            "--servers 2: it was made with 1",
-            "--pq hybrid: it was made with off",
-            "--x509-ttl 60s: it was made with 120s",
-            "--ca-ttl 3600s: it was made with 86400s",
-        ];
-        assert_eq!(found, expected);
-    }
-
-    #[test]
-    fn a_directory_from_before_the_shape_was_noted_starts_without_flags() {
-        let older: DevClusterSpec = serde_json::from_str(
-            r#"{"version":1,"trust_domain":"example.org",
-                "servers":[{"name":"server-1","api":"a","peer":"b","http":"c"}]}"#,
-        )
-        .unwrap();
-        assert!(differences(&args(&[]), &older).is_empty());
-        assert_eq!(differences(&args(&["--pq", "off"]), &older).len(), 1);
     }
 }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::cluster_options::ClusterOptions;
 use crate::failure::{Exit, Failure};
 
+/// Name of the agent; everything else is a server.
+pub const AGENT_NAME: &str = "agent";
 /// Name of the directory of logs.
 pub const LOGS_DIRECTORY: &str = "log";
 /// Longest path of a Unix socket on Linux, without the closing zero.

@@ -8,8 +8,7 @@ use std::time::Duration;
 use mintmark_runtime::host::Host;
 use tokio::time::Instant;
 
-use super::layout::{DevClusterSpec, DevDirectory};
-use super::running::AGENT_NAME;
+use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory};
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 use crate::shell::quote_path;

@@ -16,13 +16,11 @@ use tokio::time::Instant;
 
 use super::DevWorkload;
 use super::children::DaemonProcess;
-use super::layout::DevDirectory;
+use super::layout::{AGENT_NAME, DevDirectory};
 use crate::exit_message::read_exit_message;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Name of the agent; everything else is a server.
-pub const AGENT_NAME: &str = "agent";
 /// How often a daemon is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What an agent exits with that was banned or evicted (`docs/errors.md`).

@@ -28,10 +28,10 @@ use tonic::transport::Channel;
 
 use super::bundle_file::BundleFile;
 use super::children::DaemonProcess;
-use super::cluster_options::ClusterOptions;
 use super::config::{self, JoinConfig};
-use super::layout::{DevClusterSpec, DevDirectory, LOGS_DIRECTORY, PlannedServer};
-use super::running::{AGENT_NAME, RunningDaemons};
+use super::flags::cluster_options;
+use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory, LOGS_DIRECTORY, PlannedServer};
+use super::running::RunningDaemons;
 use super::{DevArgs, DevWorkload};
 use crate::command::entry::document::{EntryDocument, SelectorDocument, spiffe_id_to_wire};
 use crate::connect::send_request;
@@ -168,7 +168,7 @@ impl StartedCluster<'_> {
         config::server_config(
             self.plan
                 .shape
-                .unwrap_or_else(|| ClusterOptions::from_args(self.args)),
+                .unwrap_or_else(|| cluster_options(self.args)),
             self.layout,
             &self.plan.trust_domain,
             server,

@@ -1,0 +1,63 @@
+//! The flags `--reason` and `--emergency`, which every command has.
+//!
+//! Not here: waiting for an approval (`approvals`).
+
+use ca_server::request::approval::{EMERGENCY_HEADER, REASON_HEADER};
+use clap::Args;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
+
+/// What a command says to those who approve it.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ApprovalArgs {
+    /// Reason that people are shown who have to approve the action. It is stored in clear.
+    #[arg(long, global = true, value_name = "TEXT", help_heading = "Approvals")]
+    pub reason: Option<String>,
+    /// Do the action at once, without approval, for this reason. Everybody is alerted, and somebody else has to confirm it
+    /// within a day.
+    #[arg(
+        long,
+        global = true,
+        value_name = "REASON",
+        conflicts_with = "reason",
+        help_heading = "Approvals"
+    )]
+    pub emergency: Option<String>,
+}
+
+impl ApprovalArgs {
+    /// Puts the flags into the headers of a request.
+    pub fn add_to<Q>(&self, request: &mut Request<Q>) {
+        let metadata = request.metadata_mut();
+        if let Some(reason) = self.emergency.as_ref().or(self.reason.as_ref()) {
+            metadata.insert_bin(REASON_HEADER, MetadataValue::from_bytes(reason.as_bytes()));
+        }
+        if self.emergency.is_some() {
+            metadata.insert(EMERGENCY_HEADER, MetadataValue::from_static("yes"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD_NO_PAD;
+
+    use super::*;
+
+    #[test]
+    fn reasons_reach_the_server_in_any_language() {
+        let mut request = Request::new(());
+        let args = ApprovalArgs {
+            reason: None,
+            emergency: Some("clé volée".to_owned()),
+        };
+        args.add_to(&mut request);
+        let headers = request.metadata().clone().into_headers();
+        let value = headers.get(REASON_HEADER).unwrap().as_bytes();
+        assert_eq!(value, STANDARD_NO_PAD.encode("clé volée").as_bytes());
+        assert!(headers.contains_key(EMERGENCY_HEADER));
+    }
+}
