@@ -107,7 +107,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Too few witnesses cosign the audit log of {{ $labels.job }}"
-          description: "`mintmark cluster witnesses` says who is missing, and why. If the cluster is strict, nobody new gets an identity meanwhile."
+          description: "`mintmark cluster witnesses` says who is missing, and why. If the cluster is strict, new identities are refused meanwhile."
 
       - alert: MintmarkFinding
         expr: |

@@ -152,7 +152,7 @@ tests:
           - exp_labels: {severity: critical, job: a}
             exp_annotations:
               summary: Too few witnesses cosign the audit log of a
-              description: "`mintmark cluster witnesses` says who is missing, and why. If the cluster is strict, nobody new gets an identity meanwhile."
+              description: "`mintmark cluster witnesses` says who is missing, and why. If the cluster is strict, new identities are refused meanwhile."
 
   - name: agents count as connected wherever they are connected
     interval: 1m

@@ -173,7 +173,7 @@ pub struct GrpcServer {
     pub routes: Routes,
     /// For clients that speak HTTP/1.1, which are turned away without it. With TLS, all speak HTTP/2.
     pub http1: Option<axum::Router>,
-    /// Bounds.
+    /// How many connections, calls and bytes callers may use.
     pub limits: GrpcLimits,
     /// TLS; without it, plain text (Unix sockets).
     pub tls: Option<ServerConfigSource>,

@@ -1,4 +1,4 @@
-//! Attestation: how a node without an identity shows which node it is, and an [`operator`] who he is.
+//! Attestation: how a node without an identity shows which node it is, and an [`operator`] who they are.
 //!
 //! Always: what an attestor concludes comes from bytes it verified, as [`Verified`], which nothing else can make;
 //! nothing that a node only says of itself decides who it is. Evidence that may be used once is consumed by `apply()`.

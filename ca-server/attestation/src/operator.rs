@@ -17,7 +17,7 @@ use thiserror::Error;
 
 use self::provider::ProviderError;
 
-/// Why somebody has not shown who he is.
+/// Why somebody has not shown who they are.
 #[derive(Debug, Error)]
 pub enum SignInError {
     /// The cluster has no identity provider.

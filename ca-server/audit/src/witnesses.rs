@@ -180,7 +180,7 @@ impl CosigningJob {
         match (was_late, is_late, witness_snapshot.mode) {
             (false, true, WitnessMode::Strict) => tracing::error!(
                 minutes,
-                "too few witnesses cosign the audit log, so nobody new gets an identity; `mintmark cluster witnesses` shows \
+                "too few witnesses cosign the audit log, so new identities are refused; `mintmark cluster witnesses` shows \
                  who is missing"
             ),
             (false, true, _) => tracing::warn!(

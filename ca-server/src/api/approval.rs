@@ -1,6 +1,6 @@
 //! `mintmark.approval.v1`: critical actions that others approve.
 //!
-//! Always: an approval comes from the caller's own session, and `apply()` verifies it; who may not see all requests sees his
+//! Always: an approval comes from the caller's own session, and `apply()` verifies it; who may not see all requests sees their
 //! own.
 //!
 //! Not here: how a call becomes a request (`request::approval`), and whether an approval counts (`state::approvals`).
@@ -334,7 +334,7 @@ fn page_address(state: &State) -> String {
     page.map(|page| page.to_string()).unwrap_or_default()
 }
 
-/// Who oversees the cluster sees all requests, and everybody his own.
+/// Who oversees the cluster sees all requests, and everybody their own.
 fn can_see(permit: &Permit, state: &State, request: &ActionRequest) -> bool {
     let oversees = permit.permitted_scopes(state, Permission::ReadGlobal);
     oversees.is_everywhere() || request.requester == permit.actor().spiffe_id

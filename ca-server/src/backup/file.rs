@@ -25,7 +25,7 @@ pub struct NewBackupFile {
 }
 
 impl NewBackupFile {
-    /// Begins.
+    /// Starts a backup that is encrypted for the recipients.
     ///
     /// # Errors
     /// `AlreadyExists` when there is a file of this name, which may be the only backup.
@@ -48,7 +48,7 @@ impl NewBackupFile {
         })
     }
 
-    /// Appends.
+    /// Adds bytes to the end of the backup.
     ///
     /// # Errors
     /// What the disk says.

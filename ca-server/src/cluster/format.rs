@@ -2,7 +2,7 @@
 //!
 //! Always: the format rises only to what every server of the cluster has just said that it understands; by
 //! itself a day after the last one was upgraded, so that an operator can go back to the build before, or
-//! when one says that he will not.
+//! when one says that they will not.
 //!
 //! Not here: what a format adds (`state::format`), and who understands what (`mintmark_consensus::formats`).
 

@@ -2,7 +2,7 @@
 //!
 //! Always: a caller has one such question looked up at a time, and the others wait without holding anything; after each,
 //! the caller rests for a multiple of the time for which commands may have waited. So nobody can keep the state from
-//! changing, however often he asks and however much there is, and whoever asks now and then notices nothing.
+//! changing, however often they ask and however much there is, and whoever asks now and then notices nothing.
 //!
 //! Not here: how often a caller may ask at all (`RequestGuard::report`).
 
@@ -135,7 +135,7 @@ mod tests {
             .map(|caller| turn(&turns, &caller.to_string()))
             .collect();
         let kept = || turns.0.lock().unwrap().by_caller.len();
-        assert_eq!(kept(), all.len(), "nobody loses his place");
+        assert_eq!(kept(), all.len(), "nobody loses their place");
         drop(all);
         for caller in 1_000..10_000 {
             drop(turn(&turns, &caller.to_string()));

@@ -2,7 +2,7 @@
 //!
 //! Always: the first refusal of a kind is written at once, and how many more there were once a minute, so
 //! that nobody fills the log by being refused; it is written by a task, so that refusing costs the caller's
-//! time and not the log's. What a stranger sent stands nowhere: it may be a secret that he mistyped.
+//! time and not the log's. What a stranger sent stands nowhere: it may be a secret that they mistyped.
 //!
 //! Not here: refusals of intents and commands, whose leaves `apply()` writes.
 
@@ -158,7 +158,7 @@ impl DenialRecorder {
     }
 
     /// Notes that the state refuses what somebody without an identity wants. `action` is what the leaf of
-    /// the command would be called, `subject` something that is known to be none of his secrets.
+    /// the command would be called, `subject` something that is known to be none of their secrets.
     pub fn record_unidentified(
         &self,
         caller: &Caller,

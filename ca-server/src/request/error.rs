@@ -118,7 +118,7 @@ pub enum ApiError {
     /// The node has not shown which it is.
     #[error(transparent)]
     Attestation(#[from] AttestationError),
-    /// An operator has not shown who he is.
+    /// An operator has not shown who they are.
     #[error(transparent)]
     SignIn(#[from] SignInError),
     /// Somebody else's token cannot be exchanged.

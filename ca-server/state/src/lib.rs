@@ -77,7 +77,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal}
 use mintmark_proto::mintmark::state::v1::{
     AttestedNode, Authority, AuthorityKind, Checkpoint, JoinToken, Replacement,
 };
-use mintmark_tlog::{Frontier, Hash};
+use mintmark_tlog::Hash;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
@@ -584,12 +584,6 @@ impl State {
     #[must_use]
     pub fn audit_root(&self) -> Hash {
         self.audit.frontier.root()
-    }
-
-    /// The right edge of the audit log's tree.
-    #[must_use]
-    pub fn audit_frontier(&self) -> &Frontier {
-        &self.audit.frontier
     }
 
     /// The last checkpoint that was accepted.

@@ -360,7 +360,7 @@ impl State {
     }
 
     /// Refuses to change an entry that has a secret which these roles do not reach: whoever chooses the selectors could
-    /// choose a process of his own.
+    /// choose a process of their own.
     pub(super) fn check_no_out_of_scope_secret(
         &self,
         roles: &ScopedRoles,

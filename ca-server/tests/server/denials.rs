@@ -202,7 +202,7 @@ async fn what_was_no_request_or_came_too_often_changes_nothing_and_is_not_in_the
     let path = attest(anonymous.clone(), "../../server", &Key::new()).await;
     says(&path.unwrap_err(), "MM-1201");
 
-    // Whoever asks on and on is told to wait, before anything that he sends is looked at.
+    // Whoever asks on and on is told to wait, before anything that they send is looked at.
     let many = (0..300).map(|_| attest_nothing(anonymous.clone()));
     let answers = futures_util::future::join_all(many).await;
     let limited = |status: &Status| status.code() == Code::ResourceExhausted;

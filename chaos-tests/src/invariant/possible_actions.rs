@@ -94,7 +94,7 @@ pub fn first_gain(before: &PossibleActions, after: &PossibleActions) -> Option<&
     after.find_map(|(name, needed)| is_gain(name, *needed).then_some(*name))
 }
 
-/// `None` if neither this actor can do it nor others can let him.
+/// `None` if neither this actor can do it nor others can let them.
 fn approvals_needed(state: &State, actor: &Actor, action: Body, at: Timestamp) -> Option<u32> {
     if try_command(&mut state.clone(), actor.clone(), action.clone(), at) {
         return Some(0);

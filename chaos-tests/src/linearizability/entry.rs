@@ -3,7 +3,7 @@
 //! Responsible for: create, update, delete and read of one entry id, with revisions and idempotency
 //! keys.
 //! Always holds: a revision rises by one at each update, and a new life of the id begins above every
-//! revision of the lives before it; who expects another revision is told that his is stale; a
+//! revision of the lives before it; who expects another revision is told that theirs is stale; a
 //! repeated idempotency key gets its first answer and changes nothing.
 //! Not here: whether two ids say the same (that touches two keys: give each id a content of its own),
 //! expiry of entries, and keys older than the 24 h for which they are remembered.

@@ -93,7 +93,7 @@ pub const BUGS: [Bug; 34] = [
         &[IN_ROLES], 3),
     bug("suspension-ignored", "An operator is suspended in the log and nowhere else.",
         &[IN_ROLES, "suspended operators hear nothing", "who is suspended is out within a second"], 3),
-    bug("own-request-approved", "Somebody approves what he asked for.",
+    bug("own-request-approved", "Somebody approves what they asked for.",
         &["critical actions are approved"], 1),
     bug("approval-not-asked", "Critical actions are carried out without asking anybody.",
         &["critical actions are approved"], 1),

@@ -184,7 +184,7 @@ fn witnesses(status: &Status) -> Finding {
             false => Severity::Warning,
         };
         let why = match is_strict {
-            true => "nobody new gets an identity until they do",
+            true => "new identities are refused until they do",
             false => "nobody else can tell whether the log was changed since",
         };
         let what = format!("too few witnesses have cosigned the audit log for {missing}: {absent}");
@@ -204,7 +204,7 @@ fn witnesses(status: &Status) -> Finding {
         let (severity, why) = match is_strict {
             true => (
                 Severity::Critical,
-                "when the time that the cluster allows is over, nobody new gets an identity",
+                "when the time that the cluster allows is over, new identities are refused",
             ),
             false => (
                 Severity::Warning,

@@ -1,6 +1,6 @@
 //! The private sockets of daemons in pods, through `kubectl exec`.
 //!
-//! Always: the user's own kubectl makes every connection, so his rights in the cluster count, however he signs in there.
+//! Always: the user's own kubectl makes every connection, so their rights in the cluster count, however they sign in there.
 
 use std::io;
 use std::path::Path;

@@ -333,7 +333,7 @@ fn remove_folder(
     failure.map_or(Ok(found), Err)
 }
 
-/// The name of the file that somebody was writing when he was killed: `svid.key` of `.svid.key.4711.0.tmp`.
+/// The name of the file that a process was writing when it was killed: `svid.key` of `.svid.key.4711.0.tmp`.
 fn unfinished(name: &str) -> Option<&str> {
     let name = name.strip_prefix('.')?.strip_suffix(".tmp")?;
     let (name, _count) = name.rsplit_once('.')?;

@@ -180,7 +180,7 @@ impl SignInSession {
         if end.since(now) > RENEW_BEFORE || now < end && !session.is_to_be_renewed(end, now) {
             return Ok(Some(identity));
         }
-        // Nobody waits for another command, or hears of a provider that is down, while what he has is good.
+        // Nobody waits for another command, or hears of a provider that is down, while what they have is good.
         let waits = if now < end { 0 } else { LOCK_POLL_ATTEMPTS };
         match renewed(remote, cluster, waits, host).await {
             Ok(session) => session.identity(cluster).map(Some),

@@ -54,7 +54,7 @@ pub struct RawX509Pop {
 /// The same, checked: where the certificate comes from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum X509PopSettings {
-    /// Files.
+    /// Files in PEM, which are read again for each attestation.
     Files {
         /// The node's certificate.
         certificate: PathBuf,

@@ -46,9 +46,9 @@ enum PeerIdentity {
 /// What a connection is counted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum QuotaHolder {
-    /// Everybody.
+    /// All open connections.
     All,
-    /// Newcomers.
+    /// Connections whose handshake is not over.
     Handshakes,
     /// Newcomers from one address.
     HandshakesFrom(IpAddr),

@@ -246,7 +246,7 @@ impl OidcProvider {
             let found: String = document.issuer.chars().take(200).collect();
             return Err(nonsense(format!("it says that it is {found:?}")));
         }
-        // A provider elsewhere must not lead anybody to what is on his own machine.
+        // A provider elsewhere must not lead anybody to what is on their own machine.
         let checked = |name: &str, address: &str| match address.parse::<WebAddress>() {
             Ok(address) if address.is_secure() || !place.is_secure() => Ok(address),
             Ok(_) => Err(nonsense(format!("its {name} is not encrypted"))),

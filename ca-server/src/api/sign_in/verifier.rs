@@ -38,7 +38,7 @@ use crate::state::State;
 /// How long an API key is good for before it has to be shown again.
 const API_KEY_SESSION_TTL: Duration = Duration::from_secs(3600);
 
-/// Somebody who has shown who he is.
+/// Somebody who has shown who they are.
 #[derive(Debug)]
 pub struct VerifiedSignIn {
     operator: Operator,

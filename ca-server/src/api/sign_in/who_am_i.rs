@@ -10,7 +10,7 @@ use super::operator_names::operator_name;
 use crate::policy::{Caller, CallerIdentity, CallerRole};
 use crate::request::RequestGuard;
 
-/// Who the caller is, and what he may do.
+/// Who the caller is, and what they may do.
 pub fn describe_caller(
     guard: &RequestGuard,
     keyring: &Keyring,

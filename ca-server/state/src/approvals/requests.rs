@@ -149,7 +149,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether somebody may ask for an action. `true`: for a role that only admins can give him.
+    /// Whether somebody may ask for an action. `true`: for a role that only admins can give them.
     pub(super) fn check_requester(
         &self,
         actor: &Actor,

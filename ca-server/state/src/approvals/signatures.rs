@@ -1,7 +1,7 @@
 //! Approving what somebody else asked for.
 //!
 //! Responsible for: who may approve, and whether an approval counts.
-//! Always holds: nobody approves what he asked for; an approval is by a person who had the right before the request was
+//! Always holds: nobody approves what they asked for; an approval is by a person who had the right before the request was
 //! made, and has it still; it is signed for this request alone, by the key of a sign-in a moment ago or by an authenticator
 //! that asked who was there.
 //! Not here: whose authenticators count (`authenticators`), and what follows from the last approval (`performing`).

@@ -70,7 +70,7 @@ impl Simulation<'_> {
         Some((name, id))
     }
 
-    /// Has an operator do it; returns when he was told that it is done.
+    /// Has an operator do it; returns when they were told that it is done.
     pub(super) fn run_order(
         &mut self,
         order: OperatorOrder,

@@ -138,7 +138,7 @@ pub fn parse_serial(text: &str) -> Option<Vec<u8>> {
 pub enum SearchStart {
     /// So long before now.
     Ago(std::time::Duration),
-    /// Then.
+    /// At this moment.
     At(Timestamp),
 }
 

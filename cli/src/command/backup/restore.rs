@@ -81,7 +81,7 @@ pub fn api_key_ids(state: &State) -> Vec<String> {
 }
 
 /// Refuses a backup unless something that did not come with it shows whose it is: whoever knows the public key of the
-/// backups can make one of a cluster of his own.
+/// backups can make one of a cluster of their own.
 fn check_origin(
     verified: &VerifiedBackup,
     config: &Config,

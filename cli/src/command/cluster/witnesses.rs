@@ -44,7 +44,7 @@ enum Mode {
     Off,
     /// Operators are told: by an alert, the log and `mintmark doctor`.
     Observe,
-    /// The same, and nobody new gets an identity.
+    /// The same, and new identities are refused.
     Strict,
 }
 
@@ -140,7 +140,7 @@ impl WitnessesDocument {
         let (limit, grace) = (duration(self.limit), duration(self.grace));
         match self.mode {
             "strict" => format!(
-                "strict: without a quorum for {limit}, nobody new gets an identity; {grace} later, nobody at all"
+                "strict: without a quorum for {limit}, new identities are refused; {grace} later, renewals too"
             ),
             "observe" => format!("observe: operators are told when there is no quorum for {limit}"),
             _ => "off: no witness is asked".to_owned(),

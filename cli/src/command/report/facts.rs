@@ -22,7 +22,7 @@ use crate::connect::{ANSWER_BYTES_MAX, send_request};
 use crate::consistency::Consistency;
 use crate::failure::Failure;
 
-/// Who asks, and what he sees.
+/// Who asks, and what they see.
 #[derive(Debug)]
 pub struct ClusterFacts {
     /// A SPIFFE ID, or `local`.

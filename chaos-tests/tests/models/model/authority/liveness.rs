@@ -49,7 +49,7 @@ pub fn rotates_without_acknowledgements(model: AuthorityLifecycleModel, state: &
     true
 }
 
-/// Everybody holds an SVID that his own bundle verifies.
+/// Everybody holds an SVID that their own bundle verifies.
 fn agents_are_served(state: &State) -> bool {
     let mut agents = state.agents.iter();
     agents.all(|agent| {
