@@ -25,7 +25,7 @@ pub struct NewBackupFile {
 }
 
 impl NewBackupFile {
-    /// Starts a backup that is encrypted for the recipients.
+    /// Starts the file under a temporary name.
     ///
     /// # Errors
     /// `AlreadyExists` when there is a file of this name, which may be the only backup.
