@@ -193,7 +193,11 @@ async fn propose_denial(
         Ok(_) => Ok(DenialOutcome::Applied),
         // The denial is still needed, so it must not be dropped silently.
         Err(ApiError::Refused {
-            refusal: Refusal::ApprovalNeeded | Refusal::OutOfRole | Refusal::NotAuthorized,
+            refusal:
+                Refusal::ApprovalNeeded
+                | Refusal::OutOfRole
+                | Refusal::NotAuthorized
+                | Refusal::LastAdmin,
             ..
         }) => Ok(DenialOutcome::LeftToOperator),
         Err(ApiError::Refused { .. }) => Ok(DenialOutcome::NotNeeded),

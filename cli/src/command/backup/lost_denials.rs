@@ -297,10 +297,54 @@ pub fn manual_steps(denials: &[LostDenial]) -> Vec<String> {
             "server.remove" => format!(
                 "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
             ),
-            _ => "somebody outside may have the trust-domain key, which was replaced after the copy: follow \
+            "approvals.change" => "the rule for approvals was changed after the copy: check \
+                 `mintmark governance approvals`".to_owned(),
+            "policy.change" => "the policy was changed after the copy: check `mintmark policy show`".to_owned(),
+            "issuer.update" => format!(
+                "changed after the copy, and removed until you add them again with `mintmark issuer add`: {named}"
+            ),
+            "secret.rotate" => format!(
+                "given a new value after the copy, and deleted until you store them again with `mintmark secret put`: {named}"
+            ),
+            "operator.withhold" => format!(
+                "kept out by a detection rule, and let in again: {named}. Use `mintmark operator suspend` to keep them out"
+            ),
+            "server.compromise" | "trust-domain-key.prepare" => {
+                "somebody outside may have the trust-domain key, which was replaced after the copy: follow \
                  docs/runbooks/compromise.md"
-                .to_owned(),
+                    .to_owned()
+            }
+            _ => format!("{action} could not be repeated for {named}; do it again on a server"),
         }
     };
     by_action.into_iter().map(advice).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lost_change_of_the_trust_domain_key_is_called_a_compromise() {
+        let cases = [
+            ("server.compromise", "compromise.md"),
+            ("trust-domain-key.prepare", "compromise.md"),
+            ("approvals.change", "`mintmark governance approvals`"),
+            ("policy.change", "`mintmark policy show`"),
+            ("issuer.update", "`mintmark issuer add`: it"),
+            ("secret.rotate", "`mintmark secret put`: it"),
+            ("operator.withhold", "`mintmark operator suspend`"),
+            ("grant.end", "grant.end could not be repeated for it"),
+        ];
+        for (action, advice) in cases {
+            let denial = LostDenial {
+                action: action.to_owned(),
+                subject: "it".to_owned(),
+                ..LostDenial::default()
+            };
+            let steps = manual_steps(&[denial]).concat();
+            assert!(steps.contains(advice), "{steps}");
+            assert_eq!(steps.contains("compromise"), advice.contains("compromise"));
+        }
+    }
 }
