@@ -356,7 +356,7 @@ pub fn socket_channel(host: &Host, socket: &Path) -> Channel {
     create_channel(host.network.clone(), target, channel_options())
 }
 
-/// A channel waits longer than a command does: only [`request`] ends a call that is not answered, so that it always ends
+/// A channel waits longer than a command does: only [`send_request`] ends a call that is not answered, so that it always ends
 /// in the same way.
 pub fn channel_options() -> ChannelOptions {
     ChannelOptions {

@@ -44,7 +44,7 @@ impl Consistency {
     /// Runs one request that has to be answered so freshly.
     ///
     /// # Errors
-    /// As [`request`]; where no quorum confirms the answer, with what to do.
+    /// As [`crate::connect::send_request`]; where no quorum confirms the answer, with what to do.
     pub async fn send_request<Q, A, F>(
         self,
         operation: &str,

@@ -145,7 +145,7 @@ impl std::fmt::Debug for RunningAgent {
 
 impl Agent {
     /// Starts an agent: reads what it had, listens, and runs until it is stopped. Workloads are
-    /// served at once from what was on disk; see `RunningAgent::ready` for the rest.
+    /// served at once from what was on disk; see `RunningAgent::wait_until_ready` for the rest.
     ///
     /// # Errors
     /// See [`StartError`]; nothing runs then.

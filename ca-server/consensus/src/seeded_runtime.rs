@@ -2,7 +2,7 @@
 //!
 //! Responsible for: giving the consensus library its election draws from a seed that
 //! comes out of `Host.entropy`, so that a simulated cluster replays. Always holds: what
-//! runs inside [`SeededRuntime::scope`] draws only from the seed, and every task that it
+//! runs inside [`SeededRuntime::run_seeded`] draws only from the seed, and every task that it
 //! spawns gets a fork of it. Not here: anything secret; these draws only space elections.
 
 use std::cell::RefCell;

@@ -76,7 +76,7 @@ pub async fn create_api_key(
 /// Makes another secret of a key.
 ///
 /// # Errors
-/// As [`create`], and when two secrets are good already.
+/// As [`create_api_key`], and when two secrets are good already.
 pub async fn rotate_api_key(
     guard: &RequestGuard,
     permit: &Permit,

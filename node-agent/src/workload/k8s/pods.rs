@@ -112,7 +112,7 @@ impl Pods {
     /// The selectors of a container; `None` if it is not in the list.
     ///
     /// # Errors
-    /// [`Unclear`].
+    /// [`ContainerLookupError`].
     pub fn find(
         &self,
         place: &PodContainer,
