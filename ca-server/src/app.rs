@@ -228,7 +228,7 @@ impl RunningServer {
     }
 }
 
-/// Runs a server until `drain` begins or it cannot go on. `started` learns where to look whether it is ready.
+/// Runs a server until `drain` begins or it cannot go on. `on_started` learns where to look whether it is ready.
 ///
 /// # Errors
 /// Why it did not start, or ended.
@@ -236,11 +236,11 @@ pub async fn run(
     host: Host,
     config: Config,
     drain: DrainWatch,
-    started: impl FnOnce(&Readiness),
+    on_started: impl FnOnce(&Readiness),
 ) -> Result<(), RunError> {
     let pod = ServerPod::new(&host, &config);
     let mut server = Server::start(host, config).await?;
-    started(&server.readiness);
+    on_started(&server.readiness);
     tracing::info!(
         api = server.api_address(),
         peer = server.peer_address(),

@@ -18,7 +18,7 @@ use http::StatusCode;
 use mintmark_identity::approval::{RequestId, short_action_code};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::{ApprovalPage, registration_challenge, to_fixed_signature};
+use mintmark_identity::webauthn::{ApprovalPageOrigin, registration_challenge, to_fixed_signature};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, Assertion};
 use mintmark_proto::mintmark::raft::v1::ApproveAction;
@@ -116,7 +116,7 @@ fn missing(what: &str) -> ApiError {
 
 impl ApprovalPages {
     /// Counts a question of somebody without an identity.
-    fn admit(&self, info: &ConnectionInfo) -> Result<(Caller, ApprovalPage), ApiError> {
+    fn admit(&self, info: &ConnectionInfo) -> Result<(Caller, ApprovalPageOrigin), ApiError> {
         let source = match &info.peer {
             ConnectionPeer::Tcp(address) => address.ip().to_string(),
             ConnectionPeer::Unix(_) => "local".to_owned(),
@@ -137,7 +137,7 @@ impl ApprovalPages {
 }
 
 /// The beginning of a page, up to the attributes of its main element.
-fn begin(title: &'static str, page: &ApprovalPage, challenge: &[u8; 32]) -> HtmlWriter {
+fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -> HtmlWriter {
     let mut html = HtmlWriter::default();
     html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
         .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>")

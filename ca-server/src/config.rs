@@ -19,7 +19,7 @@ use mintmark_runtime::disk::Disk;
 use serde::Deserialize;
 use thiserror::Error;
 
-use self::checked::ReadVariable;
+use self::checked::EnvLookup;
 use self::openid::RawOpenId;
 use crate::federation::settings::RawFederation;
 use crate::kubernetes::settings::RawKubernetes;
@@ -44,11 +44,7 @@ pub enum LoadError {
 ///
 /// # Errors
 /// [`LoadError`], with every fault that there is.
-pub fn load(
-    disk: &dyn Disk,
-    path: &Path,
-    environment: ReadVariable<'_>,
-) -> Result<Config, LoadError> {
+pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::load(disk, path)?;
     Ok(raw.check(environment)?)
 }
@@ -57,11 +53,7 @@ pub fn load(
 ///
 /// # Errors
 /// As [`load`].
-pub fn parse(
-    content: &[u8],
-    path: &Path,
-    environment: ReadVariable<'_>,
-) -> Result<Config, LoadError> {
+pub fn parse(content: &[u8], path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::parse_file_content(content, path)?;
     Ok(raw.check(environment)?)
 }

@@ -102,9 +102,9 @@ impl PushStreams {
         hub
     }
 
-    /// Registers a stream of `agent` on the machine `host`, unless it has too many.
+    /// Registers a stream of `agent` on the machine `host_name`, unless it has too many.
     #[must_use]
-    pub fn subscribe(&self, agent: &SpiffeId, host: String) -> Option<StreamSubscription> {
+    pub fn subscribe(&self, agent: &SpiffeId, host_name: String) -> Option<StreamSubscription> {
         let mut streams = self.lock();
         let number = streams.next;
         streams.next = streams.next.wrapping_add(1);
@@ -114,7 +114,7 @@ impl PushStreams {
         if of_agent.wakes.len() >= STREAMS_MAX {
             return None;
         }
-        of_agent.host = host;
+        of_agent.host = host_name;
         of_agent.wakes.insert(number, wake.clone());
         Some(StreamSubscription {
             push_streams: self.clone(),

@@ -40,7 +40,7 @@ use self::prepared::{IssuingAuthority, PreparedJwt, PreparedSvid, PreparedX509};
 use self::release::{
     QuorumStatus, ReleaseError, SignedJwt, SignedX509, check_still_allowed, sign_jwt, sign_x509,
 };
-use self::subject::{POD_SVID_LIFE_MIN, ResolvedSubject, SvidForm, SvidSubject};
+use self::subject::{POD_SVID_TTL_MIN, ResolvedSubject, SvidForm, SvidSubject};
 use crate::policy::Permit;
 use crate::state::{ISSUANCE_CLOCK_SKEW_MAX, PodOnNode, State, authority_kind_name};
 
@@ -56,19 +56,19 @@ pub enum IssueError {
     /// Kubernetes takes no certificate that lives for so short a time.
     #[error(
         "the certificates of entry {id} live for {}, and Kubernetes accepts none below {}; give the entry a longer \
-         `x509_svid_ttl`, or let the pod use the Workload API", DurationText(*.life), DurationText(POD_SVID_LIFE_MIN)
+         `x509_svid_ttl`, or let the pod use the Workload API", DurationText(*.ttl), DurationText(POD_SVID_TTL_MIN)
     )]
-    PodLifeTooShort {
+    PodTtlTooShort {
         id: EntryId,
         /// What the entry gives.
-        life: Duration,
+        ttl: Duration,
     },
     /// What a token was exchanged for is gone.
     #[error("the entry for this token was deleted or changed a moment ago: get a new token")]
-    NoExchange,
+    ExchangeEntryGone,
     /// The caller has seen a newer revision than this server.
     #[error("this server is behind the caller")]
-    Behind,
+    ServerBehindCaller,
     /// The cluster does not exist yet.
     #[error("the cluster is not initialised")]
     NotReady,
@@ -164,28 +164,28 @@ impl SvidIssuer {
     pub async fn issue_x509(
         &self,
         permit: Permit,
-        asks: &[X509Request],
+        requests: &[X509Request],
     ) -> Vec<Result<SignedX509, IssueError>> {
         let actor = command_actor(&permit);
         let prepare = |index: usize| {
-            let ask = asks.get(index).ok_or(IssueError::NotReady)?;
+            let ask = requests.get(index).ok_or(IssueError::NotReady)?;
             self.prepare_x509(ask)
         };
-        self.issue(asks.len(), actor, prepare, sign_x509).await
+        self.issue(requests.len(), actor, prepare, sign_x509).await
     }
 
     /// Issues JWT-SVIDs, one outcome for each ask, in order.
     pub async fn issue_jwt(
         &self,
         permit: Permit,
-        asks: &[JwtRequest],
+        requests: &[JwtRequest],
     ) -> Vec<Result<SignedJwt, IssueError>> {
         let actor = command_actor(&permit);
         let prepare = |index: usize| {
-            let ask = asks.get(index).ok_or(IssueError::NotReady)?;
+            let ask = requests.get(index).ok_or(IssueError::NotReady)?;
             self.prepare_jwt(ask)
         };
-        self.issue(asks.len(), actor, prepare, sign_jwt).await
+        self.issue(requests.len(), actor, prepare, sign_jwt).await
     }
 
     /// Issues one X.509-SVID.
@@ -195,9 +195,9 @@ impl SvidIssuer {
     pub async fn issue_one_x509(
         &self,
         permit: Permit,
-        ask: X509Request,
+        request: X509Request,
     ) -> Result<SignedX509, IssueError> {
-        let mut outcomes = self.issue_x509(permit, &[ask]).await;
+        let mut outcomes = self.issue_x509(permit, &[request]).await;
         outcomes.pop().unwrap_or(Err(IssueError::NotReady))
     }
 
@@ -254,10 +254,10 @@ impl SvidIssuer {
     pub async fn issue_pod_svid(
         &self,
         pod: PodOnNode,
-        life_max: Duration,
+        ttl_max: Duration,
         csr: VerifiedCsr,
     ) -> Result<SignedX509, IssueError> {
-        let subject = SvidSubject::Pod { pod, life_max };
+        let subject = SvidSubject::Pod { pod, ttl_max };
         let ask = X509Request { subject, csr };
         let prepare = |_| self.prepare_x509(&ask);
         let mut outcomes = self.issue(1, None, prepare, sign_x509).await;
@@ -356,7 +356,7 @@ impl SvidIssuer {
         let jti = resolved
             .include_jti
             .then(|| draw_uuid(self.host.entropy.as_ref()));
-        let validity = resolved.validity.ending_by(active.not_after);
+        let validity = resolved.validity.capped_at(active.not_after);
         let (subject, actor) = resolved.token_subject_and_actor();
         // A token has no backdate: `iat` is when it is made.
         let claims = JwtClaims {

@@ -53,8 +53,8 @@ struct NoticedProblems {
 }
 
 impl JobFailures {
-    pub fn record_failure(&self, job: ServerJob, why: impl Into<String>) {
-        self.lock().failures.insert(job, why.into());
+    pub fn record_failure(&self, job: ServerJob, reason: impl Into<String>) {
+        self.lock().failures.insert(job, reason.into());
     }
 
     /// The job succeeded, or is no longer this server's business.
@@ -90,8 +90,8 @@ impl JobFailures {
     }
 
     /// Notes which servers run in another epoch. Returns those that it knew before.
-    pub fn set_servers_in_other_epochs(&self, parts: Vec<OtherPart>) -> Vec<OtherPart> {
-        std::mem::replace(&mut self.lock().servers_in_other_epochs, parts)
+    pub fn set_servers_in_other_epochs(&self, servers: Vec<OtherPart>) -> Vec<OtherPart> {
+        std::mem::replace(&mut self.lock().servers_in_other_epochs, servers)
     }
 
     fn lock(&self) -> MutexGuard<'_, NoticedProblems> {

@@ -98,7 +98,7 @@ pub struct Metrics {
     clock_good: Gauge,
     cluster_time_ahead: Gauge<f64, AtomicU64>,
     differing_members: Gauge,
-    split_servers: Gauge,
+    servers_in_other_epochs: Gauge,
     audit_leaves: Gauge<u64, AtomicU64>,
     audit_checkpoint: Gauge,
     audit_bytes: Gauge<u64, AtomicU64>,
@@ -224,7 +224,7 @@ pub struct GaugeReadings {
     /// Members whose state differs from this one's.
     pub differing_members: usize,
     /// Servers of this cluster that run in another epoch.
-    pub split_servers: usize,
+    pub servers_in_other_epochs: usize,
 }
 
 impl Default for Metrics {
@@ -264,7 +264,7 @@ impl Metrics {
             clock_good: Gauge::default(),
             cluster_time_ahead: Gauge::default(),
             differing_members: Gauge::default(),
-            split_servers: Gauge::default(),
+            servers_in_other_epochs: Gauge::default(),
             audit_leaves: Gauge::default(),
             audit_checkpoint: Gauge::default(),
             audit_bytes: Gauge::default(),
@@ -435,7 +435,7 @@ impl Metrics {
             let help = "Members whose replicated state differs from this server's";
             registry.register("differing_members", help, self.differing_members.clone());
             let help = "Servers that run as another cluster with the same identities";
-            registry.register("split_servers", help, self.split_servers.clone());
+            registry.register("split_servers", help, self.servers_in_other_epochs.clone());
         });
     }
 
@@ -446,11 +446,11 @@ impl Metrics {
     }
 
     /// Counts a signature that was asked for.
-    pub fn count_issued(&self, kind: &'static str, released: bool) {
-        let result = if released { "ok" } else { "error" };
+    pub fn count_issued(&self, kind: &'static str, was_signed: bool) {
+        let result = if was_signed { "ok" } else { "error" };
         let labels = SigningLabels { kind, result };
         self.signing_requests.get_or_create(&labels).inc();
-        if released {
+        if was_signed {
             self.issued_svids.get_or_create(&labels).inc();
         }
     }
@@ -473,8 +473,8 @@ impl Metrics {
     }
 
     /// Notes whether a quorum answers.
-    pub fn set_quorum_reachable(&self, answers: bool) {
-        self.quorum_answers.set(i64::from(answers));
+    pub fn set_quorum_reachable(&self, is_reachable: bool) {
+        self.quorum_answers.set(i64::from(is_reachable));
     }
 
     /// Notes the end of this server's own SVID.
@@ -540,7 +540,8 @@ impl Metrics {
         self.cluster_time_ahead.set(ahead);
         self.differing_members
             .set(number(readings.differing_members));
-        self.split_servers.set(number(readings.split_servers));
+        self.servers_in_other_epochs
+            .set(number(readings.servers_in_other_epochs));
         let before = self.last_leader.swap(readings.leader, Ordering::Relaxed);
         if readings.leader != 0 && readings.leader != before {
             self.raft_leader_changes.inc();
@@ -571,7 +572,7 @@ mod tests {
             space: DiskSpace { free: 5, size: 9 },
             clock: ClockState::Skewed(ClockOffset(-7_250)),
             differing_members: 1,
-            split_servers: 2,
+            servers_in_other_epochs: 2,
             incident_deadlines: vec![(3, "gdpr", 1_800_000_001)],
             secret_rotation_due: 1_800_000_002,
             ..GaugeReadings::default()

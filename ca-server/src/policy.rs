@@ -38,7 +38,7 @@ pub enum AccessDenied {
         "{caller} may not call {}: it needs role {}, which an admin gives with `mintmark grant create`",
         .action.name(), .action.allowed_operator_roles()
     )]
-    OutOfRole { action: Action, caller: SpiffeId },
+    MissingRole { action: Action, caller: SpiffeId },
     /// The method is for operators, and this one is not accepted.
     #[error("operator {operator} is not accepted")]
     Operator {
@@ -77,7 +77,7 @@ impl AccessDenied {
             Self::Forbidden { .. } => refusal_code(Refusal::NotAuthorized),
             Self::ExpiredSvid { .. } => "svid_lapsed",
             Self::UntrustedSvid { .. } => "foreign_authority",
-            Self::OutOfRole { .. } => refusal_code(Refusal::OutOfRole),
+            Self::MissingRole { .. } => refusal_code(Refusal::OutOfRole),
             Self::Operator { source, .. } => match source {
                 OperatorDenial::Unknown | OperatorDenial::SignedOut => "signed_out",
                 OperatorDenial::Suspended => refusal_code(Refusal::Suspended),
@@ -107,7 +107,7 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
     }
     // What is for the private socket otherwise, admins can ask for once others approve such things.
     if action.can_run_by_approval()
-        && caller.can_request_actions()
+        && caller.can_request_approval()
         && let Some(holder) = caller.role_holder(Permission::GrantPower)
     {
         return Ok(Permit::grant_by_role(action, holder));
@@ -136,7 +136,7 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
         },
         CallerIdentity::Svid {
             id,
-            powers: Some(Err(denial)),
+            scoped_roles: Some(Err(denial)),
             ..
         } => AccessDenied::Operator {
             operator: id.clone(),
@@ -144,9 +144,9 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
         },
         CallerIdentity::Svid {
             id,
-            powers: Some(Ok(_)),
+            scoped_roles: Some(Ok(_)),
             ..
-        } if action.permission().is_some() => AccessDenied::OutOfRole {
+        } if action.permission().is_some() => AccessDenied::MissingRole {
             action,
             caller: id.clone(),
         },

@@ -51,11 +51,11 @@ pub struct BundlePublication {
 }
 
 impl RawPublication {
-    /// Checks every value, and tells `fault` the key and the problem of each that cannot be used.
-    pub fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> BundlePublication {
+    /// Checks every value, and tells `report_problem` the key and the problem of each that cannot be used.
+    pub fn check(&self, report_problem: &mut dyn FnMut(&'static str, String)) -> BundlePublication {
         let config_map = self.config_map.as_ref();
         BundlePublication {
-            config_map: config_map.map(|raw| raw.check(fault)),
+            config_map: config_map.map(|raw| raw.check(report_problem)),
         }
     }
 }

@@ -203,10 +203,13 @@ impl RequestGuard {
     pub fn rate_limit_anonymous_attempt(
         &self,
         caller: &Caller,
-        known: Option<&str>,
+        known_subject: Option<&str>,
     ) -> Result<(), ApiError> {
         let source = caller.rate_limit_address();
-        let key = known.map_or_else(|| source.clone(), |known| format!("{source} {known}"));
+        let key = known_subject.map_or_else(
+            || source.clone(),
+            |known_subject| format!("{source} {known_subject}"),
+        );
         take(&self.attempts, &key)
     }
 
@@ -232,9 +235,14 @@ impl RequestGuard {
     }
 
     /// Looks at the state for an answer that grows with it, when it is the caller's turn.
-    pub async fn read_in_turn<R>(&self, caller: &Caller, look: impl FnOnce(&State) -> R) -> R {
+    pub async fn read_in_turn<R>(
+        &self,
+        caller: &Caller,
+        read_state: impl FnOnce(&State) -> R,
+    ) -> R {
         let mut turn = self.wait_for_turn(caller).await;
-        self.consensus.read(|state| turn.measure(|| look(state)))
+        self.consensus
+            .read(|state| turn.measure(|| read_state(state)))
     }
 
     /// Notes that what somebody showed of himself as an agent is not accepted.
@@ -306,7 +314,7 @@ impl RequestGuard {
         if self.consensus.read(foreseen).is_err() {
             // What was made a moment ago, on another server, may not have arrived here yet.
             let read = self.consensus.read_index().await;
-            read.map_err(|_| ApiError::Stale)?;
+            read.map_err(|_| ApiError::StaleState)?;
             let (refused, subject) = self
                 .consensus
                 .read(|state| (foreseen(state), subject(state)));
@@ -331,14 +339,14 @@ impl RequestGuard {
         }
         self.rate_limit_expensive_query(caller)?;
         let read = self.consensus.read_index().await;
-        read.map_err(|_| ApiError::Stale)
+        read.map_err(|_| ApiError::StaleState)
     }
 
     /// Whether agents and the public may see what this server knows. Not if it may be out of date: agents then keep
     /// what they have, and ask another server.
     ///
     /// # Errors
-    /// [`ApiError::Stale`] when no quorum was heard for [`STALE_AFTER`].
+    /// [`ApiError::StaleState`] when no quorum was heard for [`STALE_AFTER`].
     pub fn check_fresh(&self) -> Result<(), ApiError> {
         self.fresh_within(STALE_AFTER)
     }
@@ -346,9 +354,9 @@ impl RequestGuard {
     /// Whether this server is up to date enough to know if the role behind a permit has ended.
     ///
     /// # Errors
-    /// [`ApiError::Stale`] when no quorum was heard for a second.
+    /// [`ApiError::StaleState`] when no quorum was heard for a second.
     pub fn check_roles_fresh(&self, permit: &Permit) -> Result<(), ApiError> {
-        match permit.is_by_role() {
+        match permit.is_granted_by_role() {
             true => self.fresh_within(ROLES_STALE_AFTER),
             false => Ok(()),
         }
@@ -357,7 +365,7 @@ impl RequestGuard {
     fn fresh_within(&self, longest: Duration) -> Result<(), ApiError> {
         match self.consensus.quorum_age() {
             Some(age) if age <= longest => Ok(()),
-            _ => Err(ApiError::Stale),
+            _ => Err(ApiError::StaleState),
         }
     }
 
@@ -394,14 +402,14 @@ impl RequestGuard {
     ///
     /// # Errors
     /// [`ApiError::Refused`], with what to do.
-    pub fn check_format(&self, least: u32) -> Result<(), ApiError> {
+    pub fn check_format(&self, min_format: u32) -> Result<(), ApiError> {
         let present = self.consensus.read(State::format_version);
-        if present >= least {
+        if present >= min_format {
             return Ok(());
         }
         Err(ApiError::Refused {
             refusal: Refusal::Format,
-            detail: newer_format_needed_message(present, least),
+            detail: newer_format_needed_message(present, min_format),
         })
     }
 

@@ -44,7 +44,7 @@ pub enum RestoreError {
     Backup(#[from] BackupContentError),
     /// It is of another trust domain.
     #[error("the backup is of trust domain {found}, and the configuration names {expected}")]
-    OtherTrustDomain {
+    TrustDomainMismatch {
         /// Whose it is.
         found: String,
         /// Whose it should be.
@@ -61,7 +61,7 @@ pub enum RestoreError {
     DataDirectory(#[from] StartError),
     /// The data of the server that is left cannot be used.
     #[error("the server's data cannot be used")]
-    Data(#[from] OpenError),
+    OpenData(#[from] OpenError),
     /// The new data cannot be written.
     #[error("the new data cannot be written")]
     Store(#[from] StoreError),
@@ -70,7 +70,7 @@ pub enum RestoreError {
     Vault(#[from] VaultError),
     /// A step was refused, or a key could not be made.
     #[error("the new epoch cannot begin: {0}")]
-    Epoch(String),
+    BeginEpoch(String),
 }
 
 /// The data of the server that is left of a cluster.
@@ -144,7 +144,7 @@ const COMPARED_LEAVES: usize = 1_000;
 /// What is wrong with it.
 pub async fn examine_backup(
     input: &mut impl Read,
-    pinned: Option<&TrustDomainKeyPin>,
+    expected_pin: Option<&TrustDomainKeyPin>,
 ) -> Result<ExaminedBackup, BackupContentError> {
     let mut last = VecDeque::new();
     let take = async |_, leaves: Vec<Vec<u8>>| {
@@ -152,7 +152,7 @@ pub async fn examine_backup(
         last.drain(..last.len().saturating_sub(COMPARED_LEAVES));
         Ok::<_, BackupContentError>(())
     };
-    let verified = content::read_backup(input, pinned, take).await?;
+    let verified = content::read_backup(input, expected_pin, take).await?;
     let last = last.iter().filter_map(|leaf| KnownLeaf::decode(leaf));
     Ok(ExaminedBackup {
         verified,
@@ -161,7 +161,7 @@ pub async fn examine_backup(
 }
 
 /// Makes this machine the first server of the cluster that a backup holds. `open` gives the decrypted content,
-/// again each time; `lost` is what was denied after it was made.
+/// again each time; `lost_denials` is what was denied after it was made.
 ///
 /// # Errors
 /// Why not; then no server starts from what was written.
@@ -170,7 +170,7 @@ pub async fn restore_from_backup<R: Read>(
     config: &Config,
     mut open: impl FnMut() -> Result<R, BackupContentError>,
     verified: VerifiedBackup,
-    lost: &[LostDenial],
+    lost_denials: &[LostDenial],
 ) -> Result<RestoreReport, RestoreError> {
     check_trust_domain(&verified, config)?;
     let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
@@ -178,7 +178,7 @@ pub async fn restore_from_backup<R: Read>(
         return Err(RestoreError::HasCluster(config.data_dir.clone()));
     }
     let head = &verified.head;
-    let reborn = NewEpoch::begin(host, config, &place, verified.state, lost)?
+    let reborn = NewEpoch::begin(host, config, &place, verified.state, lost_denials)?
         .with_backup_data_keys(
             head.data_keys
                 .iter()
@@ -195,21 +195,21 @@ pub async fn restore_from_backup<R: Read>(
         .await
 }
 
-/// Makes a server that is left the only one of its cluster. `lost` is what was denied after its last command.
+/// Makes a server that is left the only one of its cluster. `lost_denials` is what was denied after its last command.
 ///
 /// # Errors
 /// Why not. The server is then unchanged.
 pub async fn restore_from_survivor(
     host: &Host,
     config: &Config,
-    lost: &[LostDenial],
+    lost_denials: &[LostDenial],
 ) -> Result<RestoreReport, RestoreError> {
     let place = own_place(host, config)?;
     let salvaged = salvage::read_survivor(host, &place).await?;
     let pin = new_epoch::trust_domain_pin_of(&salvaged.state)?;
     let old = salvaged.node_id;
     let wrapped: Vec<_> = salvaged.state.wrapped_data_keys(old).cloned().collect();
-    let reborn = NewEpoch::begin(host, config, &place, salvaged.state, lost)?;
+    let reborn = NewEpoch::begin(host, config, &place, salvaged.state, lost_denials)?;
     let reborn = reborn.with_vault_data_keys(&wrapped)?;
     let paths = fresh(host, &place, reborn.node_id())?;
     let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves())?;
@@ -222,12 +222,12 @@ pub async fn restore_from_survivor(
 /// Refuses a backup of another trust domain than the one in the configuration.
 ///
 /// # Errors
-/// [`RestoreError::OtherTrustDomain`], which names both.
+/// [`RestoreError::TrustDomainMismatch`], which names both.
 pub fn check_trust_domain(verified: &VerifiedBackup, config: &Config) -> Result<(), RestoreError> {
     if verified.head.trust_domain == config.trust_domain.as_str() {
         return Ok(());
     }
-    Err(RestoreError::OtherTrustDomain {
+    Err(RestoreError::TrustDomainMismatch {
         found: verified.head.trust_domain.clone(),
         expected: config.trust_domain.to_string(),
     })

@@ -30,7 +30,7 @@ use crate::federation::refresh::BundleRefresher;
 use crate::federation::settings::FetchSettings;
 use crate::issuance::SvidIssuer;
 use crate::issuance::batch::IntentBatcher;
-use crate::issuance::svid_requests::SvidRequests;
+use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::job_failures::JobFailures;
 use crate::metrics::Metrics;
 use crate::own_svid::OwnSvid;
@@ -50,7 +50,7 @@ pub struct ServerContext {
     pub server_pods: Option<ServerPodVerifier>,
     pub issuer: Arc<SvidIssuer>,
     /// Where callers ask for them.
-    pub svid_requests: SvidRequests,
+    pub svid_requests: SvidRequestHandler,
     pub keyring: Arc<Keyring>,
     pub push_streams: PushStreams,
     pub audit: AuditLog,
@@ -94,8 +94,8 @@ pub struct ServerResources<'a> {
 }
 
 impl ServerContext {
-    /// Starts what the API works with. `tasks` owns the jobs, `serving` the streams, which end first.
-    pub fn start(resources: ServerResources<'_>, tasks: &Tasks, serving: &Tasks) -> Self {
+    /// Starts what the API works with. `tasks` owns the jobs, `serving_tasks` the streams, which end first.
+    pub fn start(resources: ServerResources<'_>, tasks: &Tasks, serving_tasks: &Tasks) -> Self {
         let ServerResources {
             host,
             consensus,
@@ -142,7 +142,7 @@ impl ServerContext {
                 Arc::new(ReplicatedTrust(consensus.clone())),
             ),
             server_pods,
-            svid_requests: SvidRequests::new(Arc::clone(&issuer), metrics.clone()),
+            svid_requests: SvidRequestHandler::new(Arc::clone(&issuer), metrics.clone()),
             issuer,
             push_streams: PushStreams::start(consensus.clone(), Arc::clone(&host.clock), tasks),
             metrics,
@@ -160,7 +160,7 @@ impl ServerContext {
             keyring,
             audit,
             rotation,
-            tasks: serving.clone(),
+            tasks: serving_tasks.clone(),
         }
     }
 }

@@ -18,8 +18,8 @@ use prost::Message as _;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::answer_time::time;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::answer_time::format_unix_millis;
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
@@ -86,7 +86,7 @@ fn needed_approval(status: &Status) -> Option<String> {
 /// The service, at the server that the flags name.
 pub async fn connect_approvals(context: &Context) -> Result<ApprovalsClient<Channel>, Failure> {
     let channel = context.args.connect_server(&context.host).await?;
-    Ok(ApprovalsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(ApprovalsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// A request, with what its hash is made of besides.
@@ -125,7 +125,7 @@ pub async fn wait_for_approval(id: &str, context: &Context) -> Result<ActionRequ
                     "see `mintmark request show {id}`, and repeat the command only if it is not `done`"
                 );
                 return Err(Failure::new("MM-3700", Exit::Unavailable, what)
-                    .why(failure.reason())
+                    .with_reason(failure.reason())
                     .next(next));
             }
             Err(_) => failures += 1,
@@ -144,11 +144,11 @@ fn invitation(request: &ActionRequest) -> String {
         (false, count) => format!("{count} other people have to approve this"),
     };
     let until = match request.due_at_ms {
-        0 => format!("{who} before {}", time(request.expires_at_ms)),
+        0 => format!("{who} before {}", format_unix_millis(request.expires_at_ms)),
         due => format!(
             "This is done at {}, unless somebody stops it with `mintmark request deny {id}`. To do it sooner, somebody \
              else approves it",
-            time(due)
+            format_unix_millis(due)
         ),
     };
     format!(
@@ -173,7 +173,7 @@ mod tests {
             due: None,
         };
         assert_eq!(needed_approval(&needed.into()), Some(id));
-        assert_eq!(needed_approval(&ApiError::Stale.into()), None);
+        assert_eq!(needed_approval(&ApiError::StaleState.into()), None);
         assert_eq!(needed_approval(&Status::internal("no details")), None);
     }
 

@@ -37,7 +37,7 @@ Every error has a code. `mintmark help MM-1203` explains it."
 pub struct Cli {
     /// Flags that every command takes.
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -87,7 +87,7 @@ fn with_whole_paragraphs(help: &str) -> String {
 
 /// Flags of every command.
 #[derive(Debug, Clone, Args)]
-pub struct Global {
+pub struct GlobalArgs {
     /// Format of the output.
     #[arg(
         short,

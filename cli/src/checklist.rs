@@ -66,7 +66,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Info => "info",
@@ -112,7 +112,7 @@ impl Finding {
         }
     }
 
-    fn why(self, why: &'static str) -> Self {
+    fn with_reason(self, why: &'static str) -> Self {
         Self { why, ..self }
     }
 
@@ -152,7 +152,7 @@ impl Finding {
 
     /// As people read it.
     pub fn text(&self) -> String {
-        let (severity, id) = (self.severity.word(), self.id);
+        let (severity, id) = (self.severity.name(), self.id);
         let mut text = format!("  {severity:<8}  {id:<13}  {}: {}", self.about, self.what);
         for (title, words) in [("why", self.why), ("fix", &self.fix)] {
             if !words.is_empty() {
@@ -222,16 +222,16 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     findings
 }
 
-/// What a server says of itself and its cluster. If it runs on this machine, `here` is its configuration, and where its
+/// What a server says of itself and its cluster. If it runs on this machine, `local_config_and_kek_hint` is its configuration, and where its
 /// key-encryption key belongs.
 pub async fn check_cluster(
     channel: Channel,
-    here: Option<(&Path, &str)>,
+    local_config_and_kek_hint: Option<(&Path, &str)>,
     context: &Context,
 ) -> Vec<Finding> {
     let now = context.now();
-    let (path, key) = here.unwrap_or((Path::new(""), KEK_LOCATION_HINT));
-    let restart = match here {
+    let (path, key) = local_config_and_kek_hint.unwrap_or((Path::new(""), KEK_LOCATION_HINT));
+    let restart = match local_config_and_kek_hint {
         Some(_) => DaemonRole::Server.restart_command(path),
         None => "restart the server".to_owned(),
     };
@@ -260,7 +260,7 @@ pub async fn check_cluster(
         &status,
         &DaemonRole::Server.stop_command(path),
     );
-    if here.is_some() {
+    if local_config_and_kek_hint.is_some() {
         return findings;
     }
     let mut members = status.members.iter();
@@ -315,30 +315,30 @@ fn secrets(config: &Config) -> Vec<std::path::PathBuf> {
 fn unusable(path: &Path, error: &dyn std::error::Error) -> Finding {
     let first = mintmark_runtime::error_text::describe_with_causes(error);
     Finding::new("configuration", Severity::Critical, first)
-        .why("the daemon does not start with it")
+        .with_reason("the daemon does not start with it")
         .fix(format!("mintmark config check {}", quote_path(path)))
 }
 
 fn down(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
     if error.kind() == std::io::ErrorKind::PermissionDenied {
-        let what = format!("the {} was not asked: its socket is private", role.word());
+        let what = format!("the {} was not asked: its socket is private", role.name());
         return Finding::new("running", Severity::Warning, what).fix("sudo mintmark doctor");
     }
-    let what = format!("the {} does not run", role.word());
+    let what = format!("the {} does not run", role.name());
     Finding::new("running", Severity::Critical, what)
-        .why("it is configured, but nobody answers at its private socket")
+        .with_reason("it is configured, but nobody answers at its private socket")
         .fix(role.start_command(path))
 }
 
 /// Whether a daemon runs the release that is installed.
 fn release(role: DaemonRole, running: &str, restart: &str) -> Finding {
-    let (daemon, own) = (role.word(), env!("CARGO_PKG_VERSION"));
+    let (daemon, own) = (role.name(), env!("CARGO_PKG_VERSION"));
     if running == own {
         return Finding::ok("release", format!("the {daemon} runs this release, {own}"));
     }
     let what = format!("the {daemon} runs {running}, but {own} is installed");
     Finding::new("release", Severity::Warning, what)
-        .why("an upgrade takes effect when the daemon starts again")
+        .with_reason("an upgrade takes effect when the daemon starts again")
         .fix(restart)
 }
 

@@ -34,7 +34,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Deadline of one request of the command line.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest answer: as much as a request may have, and what the server says besides.
-pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Flags and variables that say where the daemons are.
 #[derive(Debug, Clone, Default, Args)]
@@ -173,7 +173,7 @@ impl ConnectArgs {
             Some(id) => {
                 let what = format!("--identity {id} has no effect on this machine's server");
                 Err(Failure::new("MM-3004", Exit::Usage, what)
-                    .why("it says who you are to a cluster elsewhere")
+                    .with_reason("it says who you are to a cluster elsewhere")
                     .next("to find something by its SPIFFE ID, use --spiffe-id"))
             }
         }
@@ -254,7 +254,7 @@ impl ConnectArgs {
                 .map(|one| one.display().to_string())
                 .collect();
             return Err(failure
-                .why(format!("nothing runs at {}", places.join(" or ")))
+                .with_reason(format!("nothing runs at {}", places.join(" or ")))
                 .next(format!(
                     "if it should run on this machine, `mintmark doctor` says why it does not; or name its socket with {flag}; if \
                      `mintmark dev` runs, paste the `export` line that it printed into this terminal; if you have no cluster \
@@ -264,7 +264,7 @@ impl ConnectArgs {
         let advice = unreachable_advice(flag, last.as_ref().map(|(_, e)| e.kind()));
         Err(match last {
             None => failure,
-            Some((socket, e)) => failure.why(match stray_line_end(socket) {
+            Some((socket, e)) => failure.with_reason(match stray_line_end(socket) {
                 Some(why) => why.to_owned(),
                 None => format!("{}: {e}", socket.display()),
             }),
@@ -307,7 +307,7 @@ fn not_described(
     let failure = match stray_line_end(directory) {
         Some(why) => {
             return failed(what)
-                .why(why)
+                .with_reason(why)
                 .next("save that file with Unix line ends");
         }
         None => failed(what).with_cause(cause),
@@ -331,11 +331,11 @@ pub fn address(flag: &str, text: &str, port: u16) -> Result<Address, Failure> {
 }
 
 /// A flag whose value cannot be used.
-pub fn invalid_flag_error(flag: &str, given: &str, error: &dyn std::error::Error) -> Failure {
+pub fn invalid_flag_error(flag: &str, value: &str, error: &dyn std::error::Error) -> Failure {
     Failure::new(
         "MM-3516",
         Exit::Usage,
-        format!("{flag} cannot be {given:?}"),
+        format!("{flag} cannot be {value:?}"),
     )
     .with_cause(error)
 }

@@ -106,7 +106,7 @@ impl Failure {
         if causes.is_empty() {
             return failure;
         }
-        failure.why(causes.join(": "))
+        failure.with_reason(causes.join(": "))
     }
 
     /// The same about something that stands in a file.
@@ -125,7 +125,7 @@ impl Failure {
 
     /// Adds the cause as text.
     #[must_use]
-    pub fn why(mut self, why: impl Into<String>) -> Self {
+    pub fn with_reason(mut self, why: impl Into<String>) -> Self {
         self.with_reason = Some(why.into());
         self
     }
@@ -166,7 +166,7 @@ impl Failure {
     }
 
     /// What happened.
-    pub fn what(&self) -> &str {
+    pub fn message(&self) -> &str {
         &self.what
     }
 
@@ -228,8 +228,11 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// An answer of a server that lacks something, or has it in a form that cannot be read.
-pub fn invalid_response_error(what: impl Into<String>) -> Failure {
-    Failure::from_status("read the server's answer", &tonic::Status::internal(what))
+pub fn invalid_response_error(message: impl Into<String>) -> Failure {
+    Failure::from_status(
+        "read the server's answer",
+        &tonic::Status::internal(message),
+    )
 }
 
 /// A file that cannot be written or removed.
@@ -271,10 +274,10 @@ mod tests {
         let of = |failure: Failure| failure.to_string().lines().last().unwrap().to_owned();
         let plain = || Failure::new("MM-3003", Exit::Usage, "it broke");
         assert_eq!(of(plain()), "  next: Check its path and permissions.");
-        let daemons = of(plain().why("MM-1303: sealed"));
+        let daemons = of(plain().with_reason("MM-1303: sealed"));
         assert!(daemons.contains("key-encryption key"), "{daemons}");
         assert_eq!(
-            of(plain().why("MM-1303: sealed").next("do that")),
+            of(plain().with_reason("MM-1303: sealed").next("do that")),
             "  next: do that"
         );
     }

@@ -15,8 +15,8 @@ const CANCEL_KEYS: [u8; 2] = [3, 4];
 const BACKSPACE: [u8; 2] = [8, 127];
 
 /// Asks for a line of at most so many bytes.
-pub fn prompt_hidden(what: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
-    print_note(&format!("{what}, which is not shown:"));
+pub fn prompt_hidden(label: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
+    print_note(&format!("{label}, which is not shown:"));
     HiddenInput::begin()?.line(length_max)
 }
 

@@ -118,7 +118,7 @@ fn explained() -> Option<String> {
 #[must_use]
 pub fn main() -> ExitCode {
     if let Some(text) = explained() {
-        return match Output::new(OutputFormat::Table).raw(&text) {
+        return match Output::new(OutputFormat::Table).print_raw(&text) {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => ExitCode::from(failure.exit() as u8),
         };

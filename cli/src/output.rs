@@ -93,7 +93,7 @@ impl Output {
     }
 
     /// Prints a list. An empty one says so on stderr when a person reads.
-    pub fn list<T: TableRow>(self, items: &[T], what: &str) -> Result<(), Failure> {
+    pub fn list<T: TableRow>(self, items: &[T], item_kind: &str) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Json => self.json_pretty(&items),
             OutputFormat::Yaml => self.yaml(&items),
@@ -109,7 +109,7 @@ impl Output {
             }
             OutputFormat::Table | OutputFormat::Wide => {
                 if items.is_empty() {
-                    print_note(&format!("no {what}"));
+                    print_note(&format!("no {item_kind}"));
                     return Ok(());
                 }
                 let wide = self.format == OutputFormat::Wide;
@@ -150,7 +150,7 @@ impl Output {
     }
 
     /// Text for people, in which a terminal gets the end of long identifiers only.
-    pub fn short(self, text: &str) -> Cow<'_, str> {
+    pub fn abbreviate_ids(self, text: &str) -> Cow<'_, str> {
         match self.format == OutputFormat::Table && terminal_width().is_some() {
             true => Cow::Owned(shorten_ids(text)),
             false => Cow::Borrowed(text),
@@ -158,7 +158,11 @@ impl Output {
     }
 
     /// Prints one item: as a table of names and values for people.
-    pub fn item<T: Serialize>(self, item: &T, fields: &[(&str, String)]) -> Result<(), Failure> {
+    pub fn print_item<T: Serialize>(
+        self,
+        item: &T,
+        fields: &[(&str, String)],
+    ) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Json => self.json_pretty(item),
             OutputFormat::Yaml => self.yaml(item),
@@ -204,7 +208,7 @@ impl Output {
     }
 
     /// Prints a value that has no table of its own, as JSON or YAML.
-    pub fn structured<T: Serialize>(self, value: &T) -> Result<(), Failure> {
+    pub fn print_structured<T: Serialize>(self, value: &T) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Yaml => self.yaml(value),
             _ => self.json_pretty(value),
@@ -214,7 +218,7 @@ impl Output {
     /// Prints lines that people read, for programs the same as a list.
     pub fn diff<T: Serialize>(self, items: &[T], text: &str) -> Result<(), Failure> {
         match self.format {
-            OutputFormat::Json | OutputFormat::Yaml => self.structured(&items),
+            OutputFormat::Json | OutputFormat::Yaml => self.print_structured(&items),
             _ if text.is_empty() => Ok(()),
             _ => self.lines(text),
         }
@@ -226,7 +230,7 @@ impl Output {
     }
 
     /// Prints text that is data in itself (PEM, a token, a bundle document).
-    pub fn raw(self, text: &str) -> Result<(), Failure> {
+    pub fn print_raw(self, text: &str) -> Result<(), Failure> {
         print(text.trim_end_matches('\n'))
     }
 
@@ -281,8 +285,8 @@ pub struct RetryWarnings(String);
 
 impl RetryWarnings {
     /// Says what failed, and what happens then.
-    pub fn warn_once(&mut self, failure: &Failure, then: &str) {
-        let complaint = format!("{failure}\n{then}");
+    pub fn warn_once(&mut self, failure: &Failure, next_action: &str) {
+        let complaint = format!("{failure}\n{next_action}");
         if complaint != self.0 {
             print_note(&complaint);
             self.0 = complaint;

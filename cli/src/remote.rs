@@ -150,7 +150,7 @@ impl RemoteCluster {
     /// A channel to a named cluster, with this identity or none.
     pub async fn connect_as(
         &self,
-        own: Option<&ClientIdentity>,
+        client_identity: Option<&ClientIdentity>,
         host: &Host,
     ) -> Result<Channel, Failure> {
         let named = self.cluster.as_ref().ok_or_else(no_context_error)?;
@@ -158,7 +158,10 @@ impl RemoteCluster {
         loop {
             let known = trust::load_or_fetch_trust(named, &self.servers, force_refresh, host);
             let known = known.await?;
-            match self.connect_trusted(own, &known.trust, host).await {
+            match self
+                .connect_trusted(client_identity, &known.trust, host)
+                .await
+            {
                 // Authorities may have turned since that was remembered.
                 Err(unreached) if unreached.is_unverified && !known.is_fresh => {
                     force_refresh = true
@@ -171,7 +174,7 @@ impl RemoteCluster {
     /// The first server that is trusted and that takes work; if none does, one that answers.
     pub async fn connect_trusted(
         &self,
-        own: Option<&ClientIdentity>,
+        client_identity: Option<&ClientIdentity>,
         trust: &Arc<ClusterTrust>,
         host: &Host,
     ) -> Result<Channel, NoServerReached> {
@@ -180,8 +183,10 @@ impl RemoteCluster {
             authorizer: Authorizer::exactly(SpiffeId::server_id(&trust.bundle().trust_domain)),
         };
         let clock = Arc::clone(&host.clock);
-        let tls = match own {
-            Some(own) => mtls_client_config(clock, Arc::new(Arc::clone(&own.svid)), servers),
+        let tls = match client_identity {
+            Some(client_identity) => {
+                mtls_client_config(clock, Arc::new(Arc::clone(&client_identity.svid)), servers)
+            }
             None => tls_client_config(clock, servers),
         };
         let tls = tls.map_err(|e| {
@@ -207,7 +212,7 @@ impl RemoteCluster {
                 }),
             }
         }
-        idle.ok_or_else(|| unreached(&problems, own))
+        idle.ok_or_else(|| unreached(&problems, client_identity))
     }
 }
 
@@ -270,8 +275,8 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
         .find(|one| is_server_unverified(&one.status));
     if let Some(ServerFailure { server, status, .. }) = unverified {
         let what = format!("{server} does not show that it is a server of this trust domain");
-        let failure =
-            Failure::new("MM-3623", Exit::Unhealthy, what).why(describe_with_causes(status));
+        let failure = Failure::new("MM-3623", Exit::Unhealthy, what)
+            .with_reason(describe_with_causes(status));
         return NoServerReached {
             failure,
             is_unverified: true,
@@ -282,7 +287,7 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
         let (id, source) = (own.svid.spiffe_id(), &own.source);
         let what = format!("{server} does not accept {id} from {source}");
         return Failure::new("MM-3625", Exit::Denied, what)
-            .why(describe_with_causes(status))
+            .with_reason(describe_with_causes(status))
             .into();
     }
     let silent = problems.iter();
@@ -298,5 +303,5 @@ fn no_answer(servers: &[(&Address, String)]) -> Failure {
         .map(|(server, why)| format!("{server}: {why}"))
         .collect();
     let failure = Failure::new("MM-3624", Exit::Unavailable, "no server can be reached");
-    failure.why(lines.join("\n"))
+    failure.with_reason(lines.join("\n"))
 }

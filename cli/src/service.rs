@@ -101,7 +101,7 @@ pub enum DaemonRole {
 
 impl DaemonRole {
     /// The word for it, in commands and sentences.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
             Self::Agent => "agent",
@@ -109,7 +109,7 @@ impl DaemonRole {
     }
 
     /// Name of its systemd unit.
-    pub fn unit(self) -> &'static str {
+    pub fn systemd_unit(self) -> &'static str {
         match self {
             Self::Server => "mintmark-server.service",
             Self::Agent => "mintmark-agent.service",
@@ -126,17 +126,22 @@ impl DaemonRole {
     /// The command that starts it.
     pub fn start_command(self, config: &Path) -> String {
         if is_systemd_service(config) {
-            format!("systemctl restart {}", self.unit())
+            format!("systemctl restart {}", self.systemd_unit())
         } else {
             let config = quote_path(config);
-            format!("mintmark {} run --config {config}", self.word())
+            format!("mintmark {} run --config {config}", self.name())
         }
     }
 
     /// What the last run of its unit exited with.
     pub fn last_exit_code(self) -> Option<i32> {
         let asked = Command::new("systemctl")
-            .args(["show", "--value", "--property=ExecMainStatus", self.unit()])
+            .args([
+                "show",
+                "--value",
+                "--property=ExecMainStatus",
+                self.systemd_unit(),
+            ])
             .output();
         String::from_utf8_lossy(&asked.ok()?.stdout)
             .trim()
@@ -147,21 +152,21 @@ impl DaemonRole {
     /// How one starts others like it, on their own machines.
     pub fn remote_start_hint(self, config: &Path) -> String {
         if is_systemd_service(config) {
-            let unit = self.unit();
+            let unit = self.systemd_unit();
             return format!(
                 "run `systemctl restart {unit}` there; if that does not help, `mintmark doctor`"
             );
         }
-        let word = self.word();
+        let word = self.name();
         format!("`mintmark doctor` there prints the command, and says why the {word} has ended")
     }
 
     /// The command that stops it, or what to do.
     pub fn stop_command(self, config: &Path) -> String {
         if is_systemd_service(config) {
-            format!("systemctl stop {}", self.unit())
+            format!("systemctl stop {}", self.systemd_unit())
         } else {
-            format!("stop the {}", self.word())
+            format!("stop the {}", self.name())
         }
     }
 
@@ -171,7 +176,7 @@ impl DaemonRole {
         if is_systemd_service(config) {
             start
         } else {
-            format!("stop the {}, then: {start}", self.word())
+            format!("stop the {}, then: {start}", self.name())
         }
     }
 }
@@ -185,7 +190,7 @@ pub fn is_systemd_service(config: &Path) -> bool {
 pub fn writable_folders() -> Vec<PathBuf> {
     let asked = Command::new("systemctl")
         .args(["show", "--value", "--property=ReadWritePaths"])
-        .arg(DaemonRole::Server.unit())
+        .arg(DaemonRole::Server.systemd_unit())
         .output();
     let said = asked.map(|output| output.stdout).unwrap_or_default();
     let said = String::from_utf8_lossy(&said);
@@ -216,7 +221,7 @@ pub fn print_start_instructions(
         ("start it", written.start.clone()),
         ("then", "mintmark doctor".to_owned()),
     ];
-    context.output.item(&written, &fields)
+    context.output.print_item(&written, &fields)
 }
 
 /// A daemon that is being started.
@@ -268,7 +273,7 @@ impl<'a> DaemonStart<'a> {
     /// Installs the unit, if no package did, and starts it now and at every boot.
     fn enable(&self, start: bool) -> Result<(), Failure> {
         check_program()?;
-        let (disk, unit) = (&*self.context.host.disk, self.role.unit());
+        let (disk, unit) = (&*self.context.host.disk, self.role.systemd_unit());
         let mut folders = PACKAGED_UNITS.iter().map(Path::new);
         if !folders.any(|folder| disk.exists(&folder.join(unit)).unwrap_or(false)) {
             let own = Path::new(ADMIN_UNIT_DIR).join(unit);
@@ -284,7 +289,7 @@ impl<'a> DaemonStart<'a> {
 
     fn spawn(&self) -> Result<Child, Failure> {
         let failed = |error: &std::io::Error| {
-            let what = format!("cannot start the {}", self.role.word());
+            let what = format!("cannot start the {}", self.role.name());
             Failure::new("MM-3110", Exit::Failure, what).with_cause(error)
         };
         let log = std::fs::OpenOptions::new()
@@ -293,7 +298,7 @@ impl<'a> DaemonStart<'a> {
             .open(self.paths.log())
             .map_err(|e| failed(&e))?;
         Command::new(std::env::current_exe().map_err(|e| failed(&e))?)
-            .args([self.role.word(), "run", "--config"])
+            .args([self.role.name(), "run", "--config"])
             .arg(&self.paths.config)
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(|e| failed(&e))?)
@@ -313,14 +318,17 @@ impl<'a> DaemonStart<'a> {
     }
 
     /// Waits until it takes work.
-    pub async fn wait_until_ready(&mut self, limit: Seconds) -> Result<(), Failure> {
+    pub async fn wait_until_ready(&mut self, ready_timeout: Seconds) -> Result<(), Failure> {
         let began = Instant::now();
         while !is_ready(&self.context.host, &self.paths.admin_socket).await {
             self.check()?;
-            if began.elapsed() > limit.duration() {
-                let what = format!("the {} is not ready after {limit}", self.role.word());
+            if began.elapsed() > ready_timeout.duration() {
+                let what = format!(
+                    "the {} is not ready after {ready_timeout}",
+                    self.role.name()
+                );
                 return Err(Failure::new("MM-3512", Exit::Timeout, what)
-                    .why("it goes on trying")
+                    .with_reason("it goes on trying")
                     .next(format!("see what it waits for: {}", self.log_line())));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -331,18 +339,20 @@ impl<'a> DaemonStart<'a> {
     /// Fails when it ended.
     fn check(&mut self) -> Result<(), Failure> {
         let failed = |how: &str| {
-            let what = format!("the {} ended{how}", self.role.word());
+            let what = format!("the {} ended{how}", self.role.name());
             Failure::new("MM-3511", Exit::Failure, what)
         };
         match &mut self.runner {
-            Runner::Systemd if systemctl(&["is-failed", "--quiet", self.role.unit()]).is_ok() => {
+            Runner::Systemd
+                if systemctl(&["is-failed", "--quiet", self.role.systemd_unit()]).is_ok() =>
+            {
                 Err(failed("").next(format!("see why: {}", self.log_line())))
             }
             Runner::Process(child) => match child.try_wait() {
                 Ok(Some(status)) => {
                     let log = read_exit_message(&self.paths.log(), &*self.context.host.disk);
                     let next = "fix that, then repeat the command: it continues where it stopped";
-                    Err(failed(&format!(": {status}")).why(log).next(next))
+                    Err(failed(&format!(": {status}")).with_reason(log).next(next))
                 }
                 _ => Ok(()),
             },
@@ -352,7 +362,7 @@ impl<'a> DaemonStart<'a> {
 
     fn log_line(&self) -> String {
         match &self.runner {
-            Runner::Systemd => format!("journalctl -u {} -n 20", self.role.unit()),
+            Runner::Systemd => format!("journalctl -u {} -n 20", self.role.systemd_unit()),
             _ => format!("tail {}", self.paths.log().display()),
         }
     }
@@ -393,7 +403,7 @@ fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(Failure::new("MM-3513", Exit::Failure, what()).why(said.trim().to_owned()))
+    Err(Failure::new("MM-3513", Exit::Failure, what()).with_reason(said.trim().to_owned()))
 }
 
 #[cfg(test)]

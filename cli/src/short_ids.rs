@@ -42,34 +42,34 @@ fn is_digit(byte: u8) -> bool {
 }
 
 /// Whether this may be a part of an identifier, so that it is worth while to look for the whole.
-pub fn is_partial_id(given: &str) -> bool {
-    if given.contains(ELLIPSIS) {
-        return given.chars().any(|c| c != ELLIPSIS);
+pub fn is_partial_id(input: &str) -> bool {
+    if input.contains(ELLIPSIS) {
+        return input.chars().any(|c| c != ELLIPSIS);
     }
-    let digits = given.strip_prefix(FILE_ENTRY_PREFIX).unwrap_or(given);
+    let digits = input.strip_prefix(FILE_ENTRY_PREFIX).unwrap_or(input);
     let count = digits.bytes().filter(|byte| *byte != b'-').count();
     digits.bytes().all(is_digit) && (PARTIAL_ID_MIN_DIGITS..LONG_ID_DIGITS).contains(&count)
 }
 
 /// Whether an identifier is one of which this is the end or the beginning. The beginning of an agent's is that of its name.
-pub fn matches_partial_id(id: &str, part: &str) -> bool {
-    if let Some((start, end)) = part.split_once(ELLIPSIS) {
+pub fn matches_partial_id(id: &str, partial_id: &str) -> bool {
+    if let Some((start, end)) = partial_id.split_once(ELLIPSIS) {
         return id.len() >= start.len() + end.len() && id.starts_with(start) && id.ends_with(end);
     }
     let name = id.rsplit('/').next().unwrap_or(id);
-    id == part || is_long(id) && (id.ends_with(part) || name.starts_with(part))
+    id == partial_id || is_long(id) && (id.ends_with(partial_id) || name.starts_with(partial_id))
 }
 
 /// The only one of these identifiers. Without any, what was given is left to the server to refuse.
-pub fn resolve_unique_id(given: &str, found: &[&str]) -> Result<String, Failure> {
-    match found {
-        [] => Ok(given.to_owned()),
+pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Failure> {
+    match candidates {
+        [] => Ok(input.to_owned()),
         [one] => Ok((*one).to_owned()),
-        several if several.contains(&given) => Ok(given.to_owned()),
+        several if several.contains(&input) => Ok(input.to_owned()),
         several => {
-            let what = format!("`{given}` can mean {} identifiers", several.len());
+            let what = format!("`{input}` can mean {} identifiers", several.len());
             Err(Failure::new("MM-3210", Exit::Usage, what)
-                .why(several.join("\n"))
+                .with_reason(several.join("\n"))
                 .next("give the whole identifier of the one that you mean"))
         }
     }

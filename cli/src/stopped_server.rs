@@ -95,7 +95,7 @@ impl Credential {
     /// The first that is there, in the order of systemd.
     fn find(name: &str, context: &Context) -> Result<Self, Failure> {
         let unit = Command::new("systemctl")
-            .args(["cat", DaemonRole::Server.unit()])
+            .args(["cat", DaemonRole::Server.systemd_unit()])
             .output();
         let unit = unit.map(|output| output.stdout).unwrap_or_default();
         let places = Self::places(name, &String::from_utf8_lossy(&unit));
@@ -107,7 +107,7 @@ impl Credential {
         let looked: Vec<String> = places.iter().map(ToString::to_string).collect();
         let what = format!("the credential {name}, which holds the key-encryption key, is missing");
         Err(Failure::new("MM-3650", Exit::Failure, what)
-            .why(format!("none of these files exists: {}", looked.join(", ")))
+            .with_reason(format!("none of these files exists: {}", looked.join(", ")))
             .next(format!(
                 "put back the key that this server had. A server that is restored from a backup may have a new one: \
                  mkdir -p -m 700 /etc/credstore && (umask 077; head -c 32 /dev/urandom >/etc/credstore/{name})"
@@ -164,7 +164,7 @@ impl Credential {
             // Whatever needs the file reports what is wrong with it.
             return Ok(());
         };
-        let Err(error @ KekError::Wrong { .. }) = sealed.open(disk, &config.kek) else {
+        let Err(error @ KekError::WrongKey { .. }) = sealed.open(disk, &config.kek) else {
             return Ok(());
         };
         let file = self.file.display();

@@ -10,9 +10,9 @@ pub enum UpgradeProgress {
     /// All servers run the same release and the cluster uses its format.
     Finished,
     /// The cluster can change to this format.
-    Ready(u32),
+    ReadyForFormat(u32),
     /// These servers run an older release, or have not said which one they run.
-    Waiting(Vec<String>),
+    WaitingForServers(Vec<String>),
 }
 
 impl UpgradeProgress {
@@ -25,11 +25,11 @@ impl UpgradeProgress {
             return Self::Finished;
         }
         if status.understood_format >= newest {
-            return Self::Ready(newest);
+            return Self::ReadyForFormat(newest);
         }
         let old = status.members.iter();
         let old = old.filter(|member| member.understood_format < newest);
-        Self::Waiting(old.map(|member| member.name.clone()).collect())
+        Self::WaitingForServers(old.map(|member| member.name.clone()).collect())
     }
 }
 
@@ -54,11 +54,11 @@ mod tests {
                 ..Status::default()
             })
         };
-        let waiting = |name: &str| UpgradeProgress::Waiting(vec![name.to_owned()]);
+        let waiting = |name: &str| UpgradeProgress::WaitingForServers(vec![name.to_owned()]);
         assert_eq!(upgrade(4, &[4, 4, 4]), UpgradeProgress::Finished);
         assert_eq!(upgrade(4, &[5, 5, 4]), waiting("ca3"));
         assert_eq!(upgrade(4, &[5, 0, 5]), waiting("ca2"), "it is down");
-        assert_eq!(upgrade(4, &[5, 5, 5]), UpgradeProgress::Ready(5));
+        assert_eq!(upgrade(4, &[5, 5, 5]), UpgradeProgress::ReadyForFormat(5));
         assert_eq!(upgrade(5, &[5, 5, 5]), UpgradeProgress::Finished);
         assert_eq!(
             upgrade(5, &[5, 0, 5]),

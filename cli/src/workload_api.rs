@@ -47,7 +47,7 @@ impl IdentityChoice {
         let given: Vec<String> = given.collect();
         let what = format!("the agent does not give this process {wanted}");
         Failure::new("MM-3430", Exit::NotFound, what)
-            .why(format!("it gives {}", given.join(", ")))
+            .with_reason(format!("it gives {}", given.join(", ")))
             .next("choose one of these, or see the entries with `mintmark entry list`")
     }
 }

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use mintmark_attestation::join_token;
 use mintmark_attestation::k8s_psat::settings::{ClusterSettings, RawPsat};
-use mintmark_attestation::k8s_psat::verify::ApiAnswers;
+use mintmark_attestation::k8s_psat::verify::KubernetesResponses;
 use mintmark_attestation::x509pop::NodeAuthorities;
 use mintmark_attestation::x509pop::settings::{RawX509Pop, X509PopSettings};
 use mintmark_identity::clock::Timestamp;
@@ -85,11 +85,11 @@ pub fn node_evidence(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
-    let Ok(answers) = parse::<ApiAnswers>(text, ConfigFormat::Yaml, Path::new("")) else {
+    let Ok(answers) = parse::<KubernetesResponses>(text, ConfigFormat::Yaml, Path::new("")) else {
         return;
     };
     for cluster in SETTINGS.iter() {
-        let Ok(shown) = cluster.verify_answers(&domain, "token", &answers) else {
+        let Ok(shown) = cluster.verify_responses(&domain, "token", &answers) else {
             continue;
         };
         let uid = &answers.node.metadata.uid;

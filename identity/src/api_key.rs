@@ -54,13 +54,13 @@ pub struct HashedSecret {
 pub enum ApiKeyError {
     /// The label is too long, or not text.
     #[error("label must be text of 1 to {LABEL_MAX} bytes")]
-    Label,
+    InvalidLabel,
     /// A secret ends too late, or has ended already.
     #[error("key must end after now, and within 90 days")]
-    Life,
+    InvalidLifetime,
     /// Both secrets are good still.
     #[error("two secrets of this key are good; the older one ends at {until}")]
-    Overlap {
+    RotationInProgress {
         /// When there is room for another.
         until: Timestamp,
     },
@@ -70,12 +70,12 @@ impl HashedSecret {
     /// Checks that a new secret has an end, and a near one.
     ///
     /// # Errors
-    /// [`ApiKeyError::Life`].
+    /// [`ApiKeyError::InvalidLifetime`].
     pub fn validate(&self) -> Result<(), ApiKeyError> {
         let latest = self.created_at.saturating_add(SECRET_LIFETIME_MAX);
         match self.until > self.created_at && self.until <= latest {
             true => Ok(()),
-            false => Err(ApiKeyError::Life),
+            false => Err(ApiKeyError::InvalidLifetime),
         }
     }
 }
@@ -88,7 +88,7 @@ impl ApiKey {
     pub fn validate(&self) -> Result<(), ApiKeyError> {
         let is_text = !self.label.contains(char::is_control) && !self.label.trim().is_empty();
         if !is_text || self.label.len() > LABEL_MAX {
-            return Err(ApiKeyError::Label);
+            return Err(ApiKeyError::InvalidLabel);
         }
         self.secrets.iter().try_for_each(HashedSecret::validate)
     }
@@ -104,28 +104,28 @@ impl ApiKey {
         self.valid_secrets(now).map(|secret| secret.until).max()
     }
 
-    /// Adds a secret. Those before it end at `old_until` at the latest.
+    /// Adds a secret. Those before it end at `old_secret_expires_at` at the latest.
     ///
     /// # Errors
     /// When there is no room for it, or it breaks a rule.
     pub fn rotate(
         &mut self,
-        next: HashedSecret,
-        old_until: Timestamp,
+        new_secret: HashedSecret,
+        old_secret_expires_at: Timestamp,
         now: Timestamp,
     ) -> Result<(), ApiKeyError> {
-        next.validate()?;
+        new_secret.validate()?;
         let mut kept: Vec<HashedSecret> = self.valid_secrets(now).copied().collect();
         if kept.len() >= SECRETS_MAX {
             let ends = kept.iter().map(|secret| secret.until).min();
             let until = ends.unwrap_or(now);
-            return Err(ApiKeyError::Overlap { until });
+            return Err(ApiKeyError::RotationInProgress { until });
         }
         for old in &mut kept {
-            old.until = old.until.min(old_until);
+            old.until = old.until.min(old_secret_expires_at);
         }
         kept.retain(|old| now < old.until);
-        kept.push(next);
+        kept.push(new_secret);
         self.secrets = kept;
         Ok(())
     }
@@ -240,12 +240,12 @@ mod tests {
         for until in [0, 91 * DAY] {
             let secrets = vec![secret(0, until)];
             let wrong = ApiKey { secrets, ..key() };
-            assert_eq!(wrong.validate(), Err(ApiKeyError::Life));
+            assert_eq!(wrong.validate(), Err(ApiKeyError::InvalidLifetime));
         }
         let label = " ".to_owned();
         assert_eq!(
             ApiKey { label, ..key() }.validate(),
-            Err(ApiKeyError::Label)
+            Err(ApiKeyError::InvalidLabel)
         );
     }
 
@@ -257,7 +257,10 @@ mod tests {
             .unwrap();
         assert_eq!(key.valid_secrets(at(DAY)).count(), 2);
         let refused = key.rotate(secret(DAY, 61 * DAY), at(2 * DAY), at(DAY));
-        assert_eq!(refused, Err(ApiKeyError::Overlap { until: at(2 * DAY) }));
+        assert_eq!(
+            refused,
+            Err(ApiKeyError::RotationInProgress { until: at(2 * DAY) })
+        );
         // The old secret has ended, so there is room for another.
         let now = at(2 * DAY);
         assert_eq!(key.valid_secrets(now).count(), 1);

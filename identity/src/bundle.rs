@@ -101,13 +101,13 @@ pub struct JwtAuthority {
 pub enum JwtAuthorityError {
     /// The key id, by which tokens must name the key, is empty or too long.
     #[error("kid is missing, empty or longer than 1024 bytes")]
-    Kid,
+    InvalidKid,
     /// The key itself is unknown or malformed.
     #[error("public key cannot be used")]
     PublicKey(#[source] JwkError),
     /// JWT-SVID section 2.1 has no signature algorithm for this kind of key.
     #[error("public key is of a kind that does not sign tokens")]
-    KeyKind,
+    UnsupportedKeyType,
 }
 
 impl JwtAuthority {
@@ -117,11 +117,11 @@ impl JwtAuthority {
     /// The rule that one of them breaks.
     pub fn parse(kid: &str, spki: &[u8]) -> Result<Self, JwtAuthorityError> {
         if !(1..=KID_MAX).contains(&kid.len()) {
-            return Err(JwtAuthorityError::Kid);
+            return Err(JwtAuthorityError::InvalidKid);
         }
         let public_key = Jwk::from_spki(spki).map_err(JwtAuthorityError::PublicKey)?;
         if JwsAlgorithm::for_key(&public_key).is_none() {
-            return Err(JwtAuthorityError::KeyKind);
+            return Err(JwtAuthorityError::UnsupportedKeyType);
         }
         let (kid, spki) = (kid.to_owned(), spki.to_vec());
         Ok(Self {

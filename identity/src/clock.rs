@@ -50,14 +50,14 @@ impl Timestamp {
 
     /// This instant moved into the future, stopping at the end of time.
     #[must_use]
-    pub fn saturating_add(self, by: Duration) -> Self {
-        Self(self.0.saturating_add(millis(by)))
+    pub fn saturating_add(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(millis(duration)))
     }
 
     /// This instant moved into the past, stopping at the beginning of time.
     #[must_use]
-    pub fn saturating_sub(self, by: Duration) -> Self {
-        Self(self.0.saturating_sub(millis(by)))
+    pub fn saturating_sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(millis(duration)))
     }
 
     /// How long after `earlier` this is; zero when it is not after.
@@ -124,7 +124,7 @@ pub trait Clock: Send + Sync + fmt::Debug {
 
     /// For how long the machine has slept (been suspended) since it was started. Wall time goes on
     /// meanwhile, monotonic time and timers stand still.
-    fn slept(&self) -> Duration {
+    fn time_suspended(&self) -> Duration {
         Duration::ZERO
     }
 }
@@ -170,8 +170,8 @@ impl ManualClock {
     }
 
     /// Moves the clock forward.
-    pub fn advance(&self, by: Duration) {
-        self.set(self.now().saturating_add(by));
+    pub fn advance(&self, duration: Duration) {
+        self.set(self.now().saturating_add(duration));
     }
 
     /// Lets the machine sleep.
@@ -186,7 +186,7 @@ impl Clock for ManualClock {
         Timestamp(self.now.load(Ordering::SeqCst))
     }
 
-    fn slept(&self) -> Duration {
+    fn time_suspended(&self) -> Duration {
         let millis = self.slept_ms.load(Ordering::SeqCst);
         Duration::from_millis(u64::try_from(millis).unwrap_or(0))
     }
@@ -292,10 +292,10 @@ mod tests {
         assert_eq!(clock.now().unix_millis(), 11_500);
         clock.set(Timestamp::UNIX_EPOCH);
         assert_eq!(clock.now(), Timestamp::UNIX_EPOCH);
-        assert_eq!(clock.slept(), Duration::ZERO);
+        assert_eq!(clock.time_suspended(), Duration::ZERO);
         clock.sleep(Duration::from_secs(3));
         assert_eq!(clock.now().unix_secs(), 3);
-        assert_eq!(clock.slept(), Duration::from_secs(3));
+        assert_eq!(clock.time_suspended(), Duration::from_secs(3));
     }
 
     #[test]

@@ -129,7 +129,7 @@ impl ClusterTrust {
     ///
     /// # Errors
     /// Why servers will not accept it.
-    pub fn verify_own(
+    pub fn verify_own_svid(
         &self,
         chain: &[CertificateDer<'_>],
         now: Timestamp,

@@ -174,18 +174,18 @@ pub enum EntryError {
     #[error("selectors of an entry with store_svid must all be of one kind")]
     MixedStoreSelectors,
     /// A list is longer than 256.
-    #[error("entry has {count} {what}; at most 256 are allowed")]
-    TooMany {
+    #[error("entry has {count} {list_name}; at most 256 are allowed")]
+    TooManyItems {
         /// The list in words, for the message.
-        what: &'static str,
+        list_name: &'static str,
         /// Number of items in the list.
         count: usize,
     },
     /// A TTL is not a whole number of seconds from 1 to 2147483647.
-    #[error("{which} must be a whole number of seconds, at least 1 and at most 2147483647")]
-    Ttl {
+    #[error("{field_name} must be a whole number of seconds, at least 1 and at most 2147483647")]
+    InvalidTtl {
         /// Name of the field.
-        which: &'static str,
+        field_name: &'static str,
     },
     /// The entry federates with its own trust domain.
     #[error("entry federates with its own trust domain {trust_domain}")]
@@ -195,7 +195,7 @@ pub enum EntryError {
     },
     /// A DNS name is malformed.
     #[error("{name:?} is not a DNS name")]
-    DnsName {
+    InvalidDnsName {
         /// The name that was refused.
         name: String,
     },
@@ -253,13 +253,13 @@ impl RegistrationEntry {
     }
 
     fn validate_lists(&self, trust_domain: &TrustDomain) -> Result<(), EntryError> {
-        for (what, count) in [
+        for (list_name, count) in [
             ("selectors", self.selectors.len()),
             ("DNS names", self.dns_names.len()),
             ("federated trust domains", self.federates_with.len()),
         ] {
             if count > ENTRY_LIST_MAX {
-                return Err(EntryError::TooMany { what, count });
+                return Err(EntryError::TooManyItems { list_name, count });
             }
         }
         let first = self.selectors.first().ok_or(EntryError::NoSelector)?;
@@ -277,7 +277,7 @@ impl RegistrationEntry {
             });
         }
         match self.dns_names.iter().find(|name| !is_dns_name(name)) {
-            Some(name) => Err(EntryError::DnsName { name: name.clone() }),
+            Some(name) => Err(EntryError::InvalidDnsName { name: name.clone() }),
             None => Ok(()),
         }
     }
@@ -297,7 +297,7 @@ impl RegistrationEntry {
 
     /// The entry's selectors that `have` lacks: why a workload did not match.
     #[must_use]
-    pub fn missing(&self, workload_selectors: &Selectors) -> Vec<Selector> {
+    pub fn missing_selectors(&self, workload_selectors: &Selectors) -> Vec<Selector> {
         self.selectors
             .difference(workload_selectors)
             .cloned()
@@ -305,13 +305,13 @@ impl RegistrationEntry {
     }
 }
 
-fn validate_ttl(which: &'static str, ttl: Option<Duration>) -> Result<(), EntryError> {
+fn validate_ttl(field_name: &'static str, ttl: Option<Duration>) -> Result<(), EntryError> {
     let Some(ttl) = ttl else { return Ok(()) };
     let whole = ttl.subsec_nanos() == 0;
     if whole && (Duration::from_secs(1)..=ENTRY_TTL_MAX).contains(&ttl) {
         return Ok(());
     }
-    Err(EntryError::Ttl { which })
+    Err(EntryError::InvalidTtl { field_name })
 }
 
 /// Whether `name` may stand in a certificate as a DNS name: labels of letters, digits, hyphens
@@ -450,8 +450,8 @@ mod tests {
         assert_eq!(many(256), Ok(()));
         assert_eq!(
             many(257),
-            Err(EntryError::TooMany {
-                what: "selectors",
+            Err(EntryError::TooManyItems {
+                list_name: "selectors",
                 count: 257
             })
         );
@@ -521,7 +521,7 @@ mod tests {
         let named = fault(|e| e.dns_names = vec!["ok".into(), "not ok".into()]);
         assert_eq!(
             named,
-            Err(EntryError::DnsName {
+            Err(EntryError::InvalidDnsName {
                 name: "not ok".into()
             })
         );
@@ -547,7 +547,7 @@ mod tests {
         assert!(entry.matches(&[uid.clone(), gid.clone()].into()));
         entry.selectors.insert(gid.clone());
         assert!(!entry.matches(&[uid.clone()].into()));
-        assert_eq!(entry.missing(&[uid].into()), [gid]);
+        assert_eq!(entry.missing_selectors(&[uid].into()), [gid]);
         entry.selectors.clear();
         assert!(!entry.matches(&Selectors::new()));
     }
@@ -562,7 +562,7 @@ mod tests {
             let mut entry = entry();
             entry.selectors = selectors(want);
             let workload_selectors = selectors(workload_selectors);
-            prop_assert_eq!(entry.matches(&workload_selectors), entry.missing(&workload_selectors).is_empty());
+            prop_assert_eq!(entry.matches(&workload_selectors), entry.missing_selectors(&workload_selectors).is_empty());
         }
     }
 }

@@ -36,16 +36,16 @@ pub enum EndpointUrlError {
     TooLong,
     /// Not `https`.
     #[error("does not begin with https://")]
-    Scheme,
+    NotHttps,
     /// Credentials, which nobody asks for.
     #[error("contains a user name, which a bundle endpoint never needs")]
-    UserInfo,
+    HasUserInfo,
     /// No host that could be called.
     #[error("has no host name or address, or no valid port, behind https://")]
-    Authority,
+    InvalidHostOrPort,
     /// A character that has to be encoded.
     #[error("contains a space or another character that a URL cannot have")]
-    Character,
+    InvalidCharacter,
 }
 
 impl EndpointUrl {
@@ -57,22 +57,22 @@ impl EndpointUrl {
         if text.len() > ENDPOINT_URL_MAX {
             return Err(EndpointUrlError::TooLong);
         }
-        let (scheme, rest) = text.split_once("://").ok_or(EndpointUrlError::Scheme)?;
+        let (scheme, rest) = text.split_once("://").ok_or(EndpointUrlError::NotHttps)?;
         if !scheme.eq_ignore_ascii_case("https") {
-            return Err(EndpointUrlError::Scheme);
+            return Err(EndpointUrlError::NotHttps);
         }
         let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
         if !rest.bytes().all(is_allowed) {
-            return Err(EndpointUrlError::Character);
+            return Err(EndpointUrlError::InvalidCharacter);
         }
         let rest = rest.split('#').next().unwrap_or_default();
         let end = rest.find(['/', '?']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at_checked(end).unwrap_or((rest, ""));
         if authority.contains('@') {
-            return Err(EndpointUrlError::UserInfo);
+            return Err(EndpointUrlError::HasUserInfo);
         }
         if !is_authority(authority) {
-            return Err(EndpointUrlError::Authority);
+            return Err(EndpointUrlError::InvalidHostOrPort);
         }
         let slash = if path.starts_with('/') { "" } else { "/" };
         Ok(Self(format!("https://{authority}{slash}{path}")))
@@ -82,7 +82,7 @@ impl EndpointUrl {
     ///
     /// # Errors
     /// When that is no URL of a bundle endpoint.
-    pub fn redirected(&self, location: &str) -> Result<Self, EndpointUrlError> {
+    pub fn resolve_redirect(&self, location: &str) -> Result<Self, EndpointUrlError> {
         if location.starts_with('/') && !location.starts_with("//") {
             return Self::parse(&format!("https://{}{location}", self.authority()));
         }
@@ -174,7 +174,7 @@ impl EndpointProfile {
                 let id = SpiffeId::parse(id)?;
                 match id.has_path() {
                     true => Ok(Self::HttpsSpiffe(id)),
-                    false => Err(EndpointProfileError::NoPath),
+                    false => Err(EndpointProfileError::IdWithoutPath),
                 }
             }
             ("https_spiffe", None) => Err(EndpointProfileError::MissingId),
@@ -198,10 +198,10 @@ pub enum EndpointProfileError {
     UnexpectedId,
     /// The ID is malformed.
     #[error("the SPIFFE ID of the endpoint is malformed")]
-    Id(#[from] SpiffeIdError),
+    InvalidId(#[from] SpiffeIdError),
     /// No SVID has the ID of a trust domain.
     #[error("the SPIFFE ID of the endpoint has no path, so it is nobody's")]
-    NoPath,
+    IdWithoutPath,
 }
 
 /// Where a trust domain offers its bundle.
@@ -230,16 +230,16 @@ impl BundleFreshness {
     /// Compares the bundle that was fetched now. Only sequence numbers can make it an older one (federation specification
     /// section 4.2).
     #[must_use]
-    pub fn compare(known: Option<&Bundle>, fetched: &Bundle) -> Self {
-        let Some(known) = known else {
+    pub fn compare(stored: Option<&Bundle>, fetched: &Bundle) -> Self {
+        let Some(stored) = stored else {
             return Self::Newer;
         };
-        if known == fetched {
+        if stored == fetched {
             return Self::Same;
         }
-        match (known.sequence, fetched.sequence) {
-            (Some(known), Some(fetched)) if fetched < known => Self::Older,
-            (Some(known), Some(fetched)) if fetched == known => Self::NewerUnnumbered,
+        match (stored.sequence, fetched.sequence) {
+            (Some(stored), Some(fetched)) if fetched < stored => Self::Older,
+            (Some(stored), Some(fetched)) if fetched == stored => Self::NewerUnnumbered,
             _ => Self::Newer,
         }
     }
@@ -248,8 +248,8 @@ impl BundleFreshness {
 /// How long to wait before an endpoint is asked again, after so many failures in a row. `draw` spreads the servers of many
 /// trust domains. A success is followed by the next fetch when the bundle asks for it, a failure never before that.
 #[must_use]
-pub fn next_fetch_delay(known: Option<&Bundle>, failures: u32, jitter_seed: u64) -> Duration {
-    let period = known.map_or(DEFAULT_REFRESH_PERIOD, Bundle::refresh_period);
+pub fn next_fetch_delay(stored: Option<&Bundle>, failures: u32, jitter_seed: u64) -> Duration {
+    let period = stored.map_or(DEFAULT_REFRESH_PERIOD, Bundle::refresh_period);
     let period = period.clamp(FETCH_PERIOD_MIN, FETCH_PERIOD_MAX);
     let spread = part(period / JITTER_DIVISOR, jitter_seed);
     match failures {
@@ -301,20 +301,23 @@ mod tests {
             assert_eq!(read(text).as_deref(), Ok(shown));
         }
         for (text, fault) in [
-            ("p.test/bundle", EndpointUrlError::Scheme),
-            ("http://p.test/", EndpointUrlError::Scheme),
-            ("ftp://p.test/", EndpointUrlError::Scheme),
-            ("file:///etc/passwd", EndpointUrlError::Scheme),
-            ("https://u:p@p.test/", EndpointUrlError::UserInfo),
-            ("https://u@p.test/", EndpointUrlError::UserInfo),
-            ("https://@p.test/", EndpointUrlError::UserInfo),
-            ("https://", EndpointUrlError::Authority),
-            ("https:///bundle", EndpointUrlError::Authority),
-            ("https://p.test:/", EndpointUrlError::Authority),
-            ("https://p.test:99999/", EndpointUrlError::Authority),
-            ("https://[::1/", EndpointUrlError::Authority),
-            ("https://p.test/a b", EndpointUrlError::Character),
-            ("https://p.test\\@evil.test/", EndpointUrlError::Character),
+            ("p.test/bundle", EndpointUrlError::NotHttps),
+            ("http://p.test/", EndpointUrlError::NotHttps),
+            ("ftp://p.test/", EndpointUrlError::NotHttps),
+            ("file:///etc/passwd", EndpointUrlError::NotHttps),
+            ("https://u:p@p.test/", EndpointUrlError::HasUserInfo),
+            ("https://u@p.test/", EndpointUrlError::HasUserInfo),
+            ("https://@p.test/", EndpointUrlError::HasUserInfo),
+            ("https://", EndpointUrlError::InvalidHostOrPort),
+            ("https:///bundle", EndpointUrlError::InvalidHostOrPort),
+            ("https://p.test:/", EndpointUrlError::InvalidHostOrPort),
+            ("https://p.test:99999/", EndpointUrlError::InvalidHostOrPort),
+            ("https://[::1/", EndpointUrlError::InvalidHostOrPort),
+            ("https://p.test/a b", EndpointUrlError::InvalidCharacter),
+            (
+                "https://p.test\\@evil.test/",
+                EndpointUrlError::InvalidCharacter,
+            ),
         ] {
             assert_eq!(read(text), Err(fault), "{text}");
         }
@@ -325,7 +328,7 @@ mod tests {
     #[test]
     fn fed_24_44_a_redirect_leads_to_the_url_of_another_endpoint() {
         let from = EndpointUrl::parse("https://p.test:8443/old?x").unwrap();
-        let to = |location: &str| from.redirected(location).map(|url| url.to_string());
+        let to = |location: &str| from.resolve_redirect(location).map(|url| url.to_string());
         assert_eq!(to("/new").as_deref(), Ok("https://p.test:8443/new"));
         assert_eq!(
             to("https://q.test/new").as_deref(),

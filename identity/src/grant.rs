@@ -65,19 +65,19 @@ pub enum GrantError {
     #[error(
         "selector {selector} must be spiffe:id: with the SPIFFE ID of a workload or an operator"
     )]
-    SpiffeSelector {
+    InvalidSpiffeSelector {
         /// What was given instead.
         selector: Selector,
     },
     /// The role sees or takes from everybody, so a part of the trust domain cannot hold it.
     #[error("role {role} applies everywhere; its scope must be /")]
-    Scope {
+    RoleRequiresRootScope {
         /// The role that applies everywhere.
         role: OperatorRole,
     },
     /// The basis is too long, or not text.
     #[error("basis must be text of at most {GRANT_BASIS_MAX} bytes")]
-    Basis,
+    InvalidBasis,
 }
 
 impl Grant {
@@ -99,13 +99,13 @@ impl Grant {
         };
         if let Some(selector) = self.who.iter().find(is_wrong) {
             let selector = selector.clone();
-            return Err(GrantError::SpiffeSelector { selector });
+            return Err(GrantError::InvalidSpiffeSelector { selector });
         }
         if !self.role.takes_scope() && !self.scope.is_whole_trust_domain() {
-            return Err(GrantError::Scope { role: self.role });
+            return Err(GrantError::RoleRequiresRootScope { role: self.role });
         }
         if self.basis.len() > GRANT_BASIS_MAX || self.basis.contains(char::is_control) {
-            return Err(GrantError::Basis);
+            return Err(GrantError::InvalidBasis);
         }
         Ok(())
     }
@@ -199,7 +199,7 @@ mod tests {
         ] {
             let found = grant(&[wrong], OperatorRole::Tenant, "/acme").validate();
             assert!(
-                matches!(found, Err(GrantError::SpiffeSelector { .. })),
+                matches!(found, Err(GrantError::InvalidSpiffeSelector { .. })),
                 "{wrong}"
             );
         }

@@ -86,7 +86,7 @@ impl AlternativeAlgorithm {
         encode_sequence(&[self.id().as_ref()])
     }
 
-    pub(crate) fn verification(self) -> &'static dyn SignatureVerificationAlgorithm {
+    pub(crate) fn verification_algorithm(self) -> &'static dyn SignatureVerificationAlgorithm {
         match self {
             Self::MlDsa44 => webpki::aws_lc_rs::ML_DSA_44,
             Self::MlDsa65 => webpki::aws_lc_rs::ML_DSA_65,
@@ -95,7 +95,7 @@ impl AlternativeAlgorithm {
     }
 
     fn id(self) -> AlgorithmIdentifier {
-        self.verification().signature_alg_id()
+        self.verification_algorithm().signature_alg_id()
     }
 }
 

@@ -96,7 +96,7 @@ impl ProviderKey {
             return None;
         };
         let is_for_signatures = matches!(object.text("use"), None | Some("sig"));
-        if object.duplicate().is_some() || !is_for_signatures {
+        if object.duplicate_member_name().is_some() || !is_for_signatures {
             return None;
         }
         let algorithm = match object.text("alg") {
@@ -149,13 +149,13 @@ pub enum IdTokenError {
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// `alg` is `none`, one with a shared secret, or unknown.
     #[error("ID token is signed with {found:?}, not with one of RS, ES or PS with 256, 384 or 512")]
-    Algorithm {
+    UnsupportedAlgorithm {
         /// Algorithm that the token names.
         found: String,
     },
     /// The token is of another kind, or demands an extension.
     #[error("token is not an ID token: its header says {found}")]
-    Kind {
+    WrongTokenType {
         /// What is wrong with it.
         found: String,
     },
@@ -167,16 +167,16 @@ pub enum IdTokenError {
     },
     /// The signature is not the provider's.
     #[error("ID token's signature does not verify, so it was altered or forged")]
-    Signature,
+    InvalidSignature,
     /// A claim that must be there is missing, or of the wrong type.
     #[error("claim {claim:?} of the ID token is missing or malformed")]
-    Claim {
+    InvalidClaim {
         /// Name of the claim, such as `aud`.
         claim: &'static str,
     },
     /// Another provider made it.
     #[error("ID token is from the issuer {found:?}, not from {expected:?}")]
-    Issuer {
+    IssuerMismatch {
         /// The issuer that it names.
         found: String,
         /// Issuer that the token should name.
@@ -184,13 +184,13 @@ pub enum IdTokenError {
     },
     /// It was made for another client.
     #[error("ID token is for another client than {expected:?}")]
-    Client {
+    ClientIdMismatch {
         /// The client that it should be for.
         expected: String,
     },
     /// It was made for another service.
     #[error("ID token is for {found}, not for the audience {expected:?} alone")]
-    Audience {
+    AudienceMismatch {
         /// The audiences that it names.
         found: String,
         /// The only one that it should name.
@@ -206,7 +206,7 @@ pub enum IdTokenError {
     },
     /// Its time has not come.
     #[error("ID token was issued at {at}, and it is only {now} here: one of the clocks is wrong")]
-    Early {
+    NotYetValid {
         /// When it was made.
         at: Timestamp,
         /// Time on this machine.
@@ -231,7 +231,7 @@ impl IdToken {
     ///
     /// # Errors
     /// The first rule that it breaks; newer keys may help against [`IdTokenError::UnknownKey`], and against
-    /// [`IdTokenError::Signature`] if the provider gave another key the same name.
+    /// [`IdTokenError::InvalidSignature`] if the provider gave another key the same name.
     pub fn verify(
         token: &str,
         keys: &ProviderKeys,
@@ -260,7 +260,7 @@ impl IdToken {
                 return Ok(());
             }
             let found: Vec<_> = found.into_iter().take(4).map(shown).collect();
-            Err(IdTokenError::Audience {
+            Err(IdTokenError::AudienceMismatch {
                 found: format!("{found:?}"),
                 expected: audience.to_owned(),
             })
@@ -287,13 +287,13 @@ impl IdToken {
         }
         let verifies = |key: &ProviderKey| header.algorithm.verify(&key.spki, message, &signature);
         if !candidates.any(|key| verifies(key).is_ok()) {
-            return Err(IdTokenError::Signature);
+            return Err(IdTokenError::InvalidSignature);
         }
         let payload = jws.payload()?;
         check_parties(&payload)?;
         let (issued_at, expires_at) = check_dates(&payload, now)?;
         let subject = payload.text("sub").filter(|subject| !subject.is_empty());
-        let subject = subject.ok_or(IdTokenError::Claim { claim: "sub" })?;
+        let subject = subject.ok_or(IdTokenError::InvalidClaim { claim: "sub" })?;
         Ok(Self {
             subject: subject.to_owned(),
             nonce: payload.text("nonce").map(str::to_owned),
@@ -373,7 +373,7 @@ impl Header {
     fn read(header: &JsonObject) -> Result<Self, IdTokenError> {
         let name = header.text("alg").unwrap_or_default();
         let algorithm = JwsAlgorithm::from_name(name)
-            .ok_or_else(|| IdTokenError::Algorithm { found: shown(name) })?;
+            .ok_or_else(|| IdTokenError::UnsupportedAlgorithm { found: shown(name) })?;
         let found = match (header.get("typ"), header.get("crit")) {
             (_, Some(_)) => "crit".to_owned(),
             (None, None) => return Ok(Self::new(algorithm, header)),
@@ -383,7 +383,7 @@ impl Header {
             (Some(JsonNode::String(typ)), None) => format!("typ {:?}", shown(typ)),
             (Some(_), None) => "a typ that is no text".to_owned(),
         };
-        Err(IdTokenError::Kind { found })
+        Err(IdTokenError::WrongTokenType { found })
     }
 
     fn new(algorithm: JwsAlgorithm, header: &JsonObject) -> Self {
@@ -411,17 +411,17 @@ fn check_parties(payload: &JsonObject, expected: ExpectedToken<'_>) -> Result<()
     if is_for_us && is_by_us {
         return Ok(());
     }
-    Err(IdTokenError::Client {
+    Err(IdTokenError::ClientIdMismatch {
         expected: expected.client_id.to_owned(),
     })
 }
 
 fn check_issuer(payload: &JsonObject, expected: &str) -> Result<(), IdTokenError> {
     let issuer = payload.text("iss");
-    let issuer = issuer.ok_or(IdTokenError::Claim { claim: "iss" })?;
+    let issuer = issuer.ok_or(IdTokenError::InvalidClaim { claim: "iss" })?;
     match issuer == expected {
         true => Ok(()),
-        false => Err(IdTokenError::Issuer {
+        false => Err(IdTokenError::IssuerMismatch {
             found: shown(issuer),
             expected: expected.to_owned(),
         }),
@@ -435,7 +435,7 @@ fn audiences(payload: &JsonObject) -> Result<Vec<&str>, IdTokenError> {
         Some(JsonNode::Array(several)) => several.iter().map(JsonNode::text).collect(),
         _ => None,
     };
-    audiences.ok_or(IdTokenError::Claim { claim: "aud" })
+    audiences.ok_or(IdTokenError::InvalidClaim { claim: "aud" })
 }
 
 /// Returns when the token was made, and when it ends.
@@ -445,7 +445,7 @@ fn check_dates(
 ) -> Result<(Timestamp, Timestamp), IdTokenError> {
     let needed = |claim| match parse_numeric_date(payload, claim) {
         Ok(Some(at)) => Ok(at),
-        _ => Err(IdTokenError::Claim { claim }),
+        _ => Err(IdTokenError::InvalidClaim { claim }),
     };
     let (issued_at, expires_at) = (needed("iat")?, needed("exp")?);
     if now >= expires_at.saturating_add(ID_TOKEN_LEEWAY) {
@@ -454,11 +454,11 @@ fn check_dates(
             now,
         });
     }
-    let not_before =
-        parse_numeric_date(payload, "nbf").map_err(|_| IdTokenError::Claim { claim: "nbf" })?;
+    let not_before = parse_numeric_date(payload, "nbf")
+        .map_err(|_| IdTokenError::InvalidClaim { claim: "nbf" })?;
     let begins = not_before.map_or(issued_at, |at| at.max(issued_at));
     if now.saturating_add(ID_TOKEN_LEEWAY) < begins {
-        return Err(IdTokenError::Early { at: begins, now });
+        return Err(IdTokenError::NotYetValid { at: begins, now });
     }
     Ok((issued_at, expires_at))
 }

@@ -52,7 +52,7 @@ pub enum JwsError {
     },
     /// The signature is not the key's over this message.
     #[error("signature does not verify")]
-    Signature,
+    InvalidSignature,
 }
 
 impl JwsAlgorithm {
@@ -133,7 +133,7 @@ impl JwsAlgorithm {
     ///
     /// # Errors
     /// [`JwsError::KeyMismatch`] when the key is of another kind than the algorithm's,
-    /// [`JwsError::Signature`] when the signature is not good.
+    /// [`JwsError::InvalidSignature`] when the signature is not good.
     pub fn verify(self, spki: &[u8], message: &[u8], signature: &[u8]) -> Result<(), JwsError> {
         let mismatch = JwsError::KeyMismatch { algorithm: self };
         let key = Jwk::from_spki(spki).map_err(|_| mismatch)?;
@@ -146,7 +146,7 @@ impl JwsAlgorithm {
         }
         UnparsedPublicKey::new(self.verifier(), spki)
             .verify(message, signature)
-            .map_err(|_| JwsError::Signature)
+            .map_err(|_| JwsError::InvalidSignature)
     }
 }
 
@@ -154,7 +154,7 @@ impl JwsAlgorithm {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CompactJwsError {
     #[error("not three base64url parts joined by dots")]
-    Shape,
+    NotThreeParts,
     #[error("{part} is not base64url without padding")]
     Encoding { part: &'static str },
     #[error("{part} is not a JSON object without duplicate names")]
@@ -176,16 +176,18 @@ pub(crate) struct CompactJws<'a> {
 
 impl<'a> CompactJws<'a> {
     pub(crate) fn parse(text: &'a str) -> Result<Self, CompactJwsError> {
-        let (signing_input, signature) = text.rsplit_once('.').ok_or(CompactJwsError::Shape)?;
+        let (signing_input, signature) = text
+            .rsplit_once('.')
+            .ok_or(CompactJwsError::NotThreeParts)?;
         let (header, payload) = signing_input
             .split_once('.')
-            .ok_or(CompactJwsError::Shape)?;
+            .ok_or(CompactJwsError::NotThreeParts)?;
         let parts = [header, payload, signature];
         if parts
             .iter()
             .any(|part| part.is_empty() || part.contains('.'))
         {
-            return Err(CompactJwsError::Shape);
+            return Err(CompactJwsError::NotThreeParts);
         }
         Ok(Self {
             signing_input,

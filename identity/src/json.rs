@@ -39,7 +39,7 @@ pub(crate) enum JsonError {
     #[error("not well-formed JSON")]
     Syntax(#[source] serde_json::Error),
     #[error("member {name:?} occurs twice")]
-    Duplicate { name: String },
+    DuplicateMember { name: String },
     #[error("not a JSON object")]
     NotAnObject,
 }
@@ -52,7 +52,7 @@ impl JsonObject {
             JsonNode::Object(Self {
                 duplicate_name: Some(name),
                 ..
-            }) => Err(JsonError::Duplicate { name }),
+            }) => Err(JsonError::DuplicateMember { name }),
             JsonNode::Object(object) => Ok(object),
             _ => Err(JsonError::NotAnObject),
         }
@@ -67,14 +67,14 @@ impl JsonObject {
         self.get(name).and_then(JsonNode::text)
     }
 
-    pub(crate) fn duplicate(&self) -> Option<&str> {
+    pub(crate) fn duplicate_member_name(&self) -> Option<&str> {
         self.duplicate_name.as_deref()
     }
 
     /// The same as a plain map, provided that no object at any level has a duplicate.
     pub(crate) fn into_map(self) -> Result<Map<String, Value>, JsonError> {
         if let Some(name) = self.duplicate_name {
-            return Err(JsonError::Duplicate { name });
+            return Err(JsonError::DuplicateMember { name });
         }
         self.members
             .into_iter()
@@ -209,7 +209,7 @@ mod tests {
             r#"{"a":1,"\u0061":2}"#,
         ] {
             assert!(
-                matches!(map(text), Err(JsonError::Duplicate { .. })),
+                matches!(map(text), Err(JsonError::DuplicateMember { .. })),
                 "{text}"
             );
         }

@@ -49,7 +49,7 @@ impl KeyAlgorithm {
 
     /// How signatures of this kind are made and verified.
     #[must_use]
-    pub fn verification(self) -> &'static dyn SignatureVerificationAlgorithm {
+    pub fn verification_algorithm(self) -> &'static dyn SignatureVerificationAlgorithm {
         match self {
             Self::EcP256 => webpki::aws_lc_rs::ECDSA_P256_SHA256,
             Self::EcP384 => webpki::aws_lc_rs::ECDSA_P384_SHA384,
@@ -65,7 +65,7 @@ impl KeyAlgorithm {
         let parts = PublicKeyParts::parse(spki).ok()?;
         Self::ALL
             .into_iter()
-            .find(|kind| parts.has_algorithm(&kind.verification().public_key_alg_id()))
+            .find(|kind| parts.has_algorithm(&kind.verification_algorithm().public_key_alg_id()))
     }
 }
 
@@ -93,7 +93,7 @@ pub enum KeyError {
 pub enum SignatureError {
     /// The public key is malformed or not of a kind that we make.
     #[error("public key is malformed or of an unknown kind")]
-    PublicKey,
+    InvalidPublicKey,
     /// The key did not make this signature over this message.
     #[error("signature does not match")]
     Mismatch,
@@ -108,9 +108,9 @@ pub fn verify_signature(
     message: &[u8],
     signature: &[u8],
 ) -> Result<(), SignatureError> {
-    let kind = KeyAlgorithm::from_spki(spki).ok_or(SignatureError::PublicKey)?;
-    let key = PublicKeyParts::parse(spki).map_err(|_| SignatureError::PublicKey)?;
-    kind.verification()
+    let kind = KeyAlgorithm::from_spki(spki).ok_or(SignatureError::InvalidPublicKey)?;
+    let key = PublicKeyParts::parse(spki).map_err(|_| SignatureError::InvalidPublicKey)?;
+    kind.verification_algorithm()
         .verify_signature(key.key, message, signature)
         .map_err(|_| SignatureError::Mismatch)
 }
@@ -161,7 +161,7 @@ mod tests {
             );
             assert_eq!(
                 verify_signature(&key.spki_der()[1..], b"message", &signature),
-                Err(SignatureError::PublicKey)
+                Err(SignatureError::InvalidPublicKey)
             );
         }
     }

@@ -23,19 +23,19 @@ pub const KEYS_PATH: &str = "/keys";
 pub enum IssuerError {
     /// It is no address that is encrypted.
     #[error("does not begin with https://")]
-    Plain,
+    NotHttps,
     /// The part behind `https://` is not a host.
     #[error("has no DNS name of a host in lower-case letters behind https://")]
-    Host,
+    InvalidHost,
     /// It names a port.
     #[error("names a port; AWS accepts none")]
-    Port,
+    HasPort,
     /// It has more than a path.
     #[error("contains a space, a user name, a query or a fragment")]
-    Extra,
+    ForbiddenUrlComponent,
     /// There is a slash at the end.
     #[error("ends with a slash, which some services drop and others do not")]
-    FinalSlash,
+    TrailingSlash,
 }
 
 /// Checks an issuer by the strictest rules of the services that trust one.
@@ -43,23 +43,25 @@ pub enum IssuerError {
 /// # Errors
 /// The first rule that it breaks.
 pub fn check_issuer(issuer: &str) -> Result<(), IssuerError> {
-    let rest = issuer.strip_prefix("https://").ok_or(IssuerError::Plain)?;
+    let rest = issuer
+        .strip_prefix("https://")
+        .ok_or(IssuerError::NotHttps)?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, "."));
     let is_extra = |c: char| matches!(c, '?' | '#' | '@') || c.is_whitespace() || c.is_control();
     if rest.contains(is_extra) {
-        return Err(IssuerError::Extra);
+        return Err(IssuerError::ForbiddenUrlComponent);
     }
     if host.contains(':') {
-        return Err(IssuerError::Port);
+        return Err(IssuerError::HasPort);
     }
     if !is_dns_name(host)
         || host.starts_with('*')
         || host.contains(|c: char| c.is_ascii_uppercase())
     {
-        return Err(IssuerError::Host);
+        return Err(IssuerError::InvalidHost);
     }
     if path.is_empty() || path.ends_with('/') {
-        return Err(IssuerError::FinalSlash);
+        return Err(IssuerError::TrailingSlash);
     }
     Ok(())
 }
@@ -208,17 +210,26 @@ mod tests {
             assert_eq!(check_issuer(good), Ok(()), "{good}");
         }
         for (bad, error) in [
-            ("", IssuerError::Plain),
-            ("http://id.example.org", IssuerError::Plain),
-            ("https://", IssuerError::Host),
-            ("https:///a", IssuerError::Host),
-            ("https://ID.example.org", IssuerError::Host),
-            ("https://id.example.org:8444", IssuerError::Port),
-            ("https://id.example.org/", IssuerError::FinalSlash),
-            ("https://id.example.org/a/", IssuerError::FinalSlash),
-            ("https://id.example.org?a", IssuerError::Extra),
-            ("https://me@id.example.org", IssuerError::Extra),
-            ("https://id.example.org/a b", IssuerError::Extra),
+            ("", IssuerError::NotHttps),
+            ("http://id.example.org", IssuerError::NotHttps),
+            ("https://", IssuerError::InvalidHost),
+            ("https:///a", IssuerError::InvalidHost),
+            ("https://ID.example.org", IssuerError::InvalidHost),
+            ("https://id.example.org:8444", IssuerError::HasPort),
+            ("https://id.example.org/", IssuerError::TrailingSlash),
+            ("https://id.example.org/a/", IssuerError::TrailingSlash),
+            (
+                "https://id.example.org?a",
+                IssuerError::ForbiddenUrlComponent,
+            ),
+            (
+                "https://me@id.example.org",
+                IssuerError::ForbiddenUrlComponent,
+            ),
+            (
+                "https://id.example.org/a b",
+                IssuerError::ForbiddenUrlComponent,
+            ),
         ] {
             assert_eq!(check_issuer(bad), Err(error), "{bad}");
         }

@@ -60,7 +60,7 @@ pub enum OperatorError {
     },
     /// The session is too long, or ends before it begins.
     #[error("session must end after the sign-in, and within 12 hours")]
-    Session,
+    InvalidSessionLength,
 }
 
 impl Operator {
@@ -80,7 +80,7 @@ impl Operator {
         }
         let latest = self.signed_in_at.saturating_add(SESSION_LENGTH_MAX);
         if self.session_until <= self.signed_in_at || self.session_until > latest {
-            return Err(OperatorError::Session);
+            return Err(OperatorError::InvalidSessionLength);
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(operator(12, "oidc:group:a").validate(), Ok(()));
         for hours in [0, 13] {
             let refused = operator(hours, "oidc:group:a").validate();
-            assert_eq!(refused, Err(OperatorError::Session));
+            assert_eq!(refused, Err(OperatorError::InvalidSessionLength));
         }
         let forged = operator(1, "spiffe:id:spiffe://example.org/ops").validate();
         assert!(matches!(forged, Err(OperatorError::SpiffeSelector { .. })));

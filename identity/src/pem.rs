@@ -44,7 +44,7 @@ pub enum PemError {
     Text(#[from] TextError),
     /// A block is damaged.
     #[error("the PEM block that begins in line {line} {problem}")]
-    Block {
+    MalformedBlock {
         /// Where it begins, counted from 1.
         line: usize,
         /// What is wrong with it.
@@ -90,7 +90,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
     while let Some(at) = rest.find("BEGIN ") {
         let here = rest;
         // The line is counted only for an error: counting it for each block would take the square of the time.
-        let damaged = |problem| PemError::Block {
+        let damaged = |problem| PemError::MalformedBlock {
             line: line_of(&text, here, at),
             problem,
         };

@@ -25,18 +25,18 @@ pub fn renewal_time(validity: Validity, jitter_seed: u64) -> Timestamp {
     renewal_time_between(validity.issue_time(), validity.not_after, jitter_seed)
 }
 
-/// The same for whoever received the SVID at `received`, by a clock of its own: never sooner than a
+/// The same for whoever received the SVID at `received_at`, by a clock of its own: never sooner than a
 /// twentieth of its life after that. To a clock that runs ahead every new SVID looks half spent; it
 /// asks for the next one a bounded number of times, not in a loop.
 #[must_use]
 pub fn renewal_time_after_receipt(
     validity: Validity,
-    received: Timestamp,
+    received_at: Timestamp,
     jitter_seed: u64,
 ) -> Timestamp {
     let life = validity.not_after.since(validity.issue_time());
     renewal_time(validity, jitter_seed)
-        .max(received.saturating_add(life / RENEWALS_PER_LIFETIME_MAX))
+        .max(received_at.saturating_add(life / RENEWALS_PER_LIFETIME_MAX))
 }
 
 /// When something without a backdate, such as a JWT-SVID, should be renewed.
@@ -83,7 +83,7 @@ fn remaining_part(validity: Validity, parts: u32) -> Timestamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DueAuthorityStep {
     /// Nothing before this instant, unless acknowledgements come in.
-    Nothing {
+    Wait {
         /// When to ask again at the latest.
         until: Timestamp,
     },
@@ -126,7 +126,7 @@ pub fn due_authority_step(
     };
     match successor {
         None if now >= successor_preparation_time(active) => DueAuthorityStep::Prepare,
-        None => DueAuthorityStep::Nothing {
+        None => DueAuthorityStep::Wait {
             until: successor_preparation_time(active),
         },
         Some(SuccessorStatus {
@@ -139,10 +139,10 @@ pub fn due_authority_step(
         }
         Some(SuccessorStatus {
             acknowledged: true, ..
-        }) => DueAuthorityStep::Nothing {
+        }) => DueAuthorityStep::Wait {
             until: activation_allowed_at(active),
         },
-        Some(_) => DueAuthorityStep::Nothing {
+        Some(_) => DueAuthorityStep::Wait {
             until: activation_forced_at(active),
         },
     }
@@ -204,22 +204,22 @@ mod tests {
         let hours = |n: i64| n * 3_600;
         assert_eq!(
             due(None, 0),
-            DueAuthorityStep::Nothing {
+            DueAuthorityStep::Wait {
                 until: at(hours(12))
             }
         );
         assert_eq!(
             due(None, hours(12) - 1),
-            DueAuthorityStep::Nothing {
+            DueAuthorityStep::Wait {
                 until: at(hours(12))
             }
         );
         assert_eq!(due(None, hours(12)), DueAuthorityStep::Prepare);
-        let waits = DueAuthorityStep::Nothing {
+        let waits = DueAuthorityStep::Wait {
             until: at(hours(20)),
         };
         assert_eq!(due(successor(false), hours(19)), waits);
-        let known = DueAuthorityStep::Nothing {
+        let known = DueAuthorityStep::Wait {
             until: at(hours(18)),
         };
         assert_eq!(due(successor(true), hours(18) - 1), known);

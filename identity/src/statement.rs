@@ -43,16 +43,16 @@ pub enum StatementError {
     NotHybrid,
     /// The key is not the pinned one.
     #[error("trust-domain key {} is not the pinned one", hex::encode(.found))]
-    OtherKey {
+    KeyPinMismatch {
         /// The pin that would fit it.
         found: TrustDomainKeyPin,
     },
     /// The P-256 signature does not verify.
     #[error("statement's native signature does not verify")]
-    NativeSignature,
+    InvalidNativeSignature,
     /// The ML-DSA-65 signature does not verify.
     #[error("statement's alternative signature does not verify")]
-    AlternativeSignature,
+    InvalidAlternativeSignature,
     /// The key could not sign.
     #[error("statement cannot be signed")]
     Sign(#[source] KeyError),
@@ -110,13 +110,13 @@ fn sign(key: &AuthorityKey, message: &[u8]) -> Result<StatementSignatures, State
 /// # Errors
 /// Why it is not to be believed.
 pub fn verify_statement(
-    pinned: &TrustDomainKeyPin,
+    key_pin: &TrustDomainKeyPin,
     certificate: &[u8],
     statement: &[u8],
     signatures: &StatementSignatures,
 ) -> Result<CaCertificate, StatementError> {
     let message = [STATEMENT_CONTEXT, statement].concat();
-    verify(pinned, certificate, &message, signatures)
+    verify(key_pin, certificate, &message, signatures)
 }
 
 /// Verifies that the key behind `pin` signed a backup whose content has this SHA-256.
@@ -124,13 +124,13 @@ pub fn verify_statement(
 /// # Errors
 /// Why it is not to be believed.
 pub fn verify_backup(
-    pinned: &TrustDomainKeyPin,
+    key_pin: &TrustDomainKeyPin,
     certificate: &[u8],
     sha256: &[u8; 32],
     signatures: &StatementSignatures,
 ) -> Result<CaCertificate, StatementError> {
     let message = [BACKUP_CONTEXT, sha256].concat();
-    verify(pinned, certificate, &message, signatures)
+    verify(key_pin, certificate, &message, signatures)
 }
 
 fn verify(
@@ -142,15 +142,15 @@ fn verify(
     let authority = CaCertificate::parse(certificate)?;
     let found = trust_domain_key_pin(&authority)?;
     if found != *pinned {
-        return Err(StatementError::OtherKey { found });
+        return Err(StatementError::KeyPinMismatch { found });
     }
     let alternative = authority
         .alternative_spki()
         .ok_or(StatementError::NotHybrid)?;
     verify_signature(authority.spki(), message, &signatures.native)
-        .map_err(|_| StatementError::NativeSignature)?;
+        .map_err(|_| StatementError::InvalidNativeSignature)?;
     verify_signature(alternative, message, &signatures.alternative)
-        .map_err(|_| StatementError::AlternativeSignature)?;
+        .map_err(|_| StatementError::InvalidAlternativeSignature)?;
     Ok(authority)
 }
 
@@ -197,24 +197,24 @@ mod tests {
         };
         assert_eq!(
             verify(b"another", &good),
-            Some(StatementError::NativeSignature)
+            Some(StatementError::InvalidNativeSignature)
         );
         let mut changed = good.clone();
         changed.native = key.native().sign(b"statement").unwrap();
         assert_eq!(
             verify(b"statement", &changed),
-            Some(StatementError::NativeSignature)
+            Some(StatementError::InvalidNativeSignature)
         );
         let mut changed = good.clone();
         changed.alternative[0] ^= 1;
         assert_eq!(
             verify(b"statement", &changed),
-            Some(StatementError::AlternativeSignature)
+            Some(StatementError::InvalidAlternativeSignature)
         );
         changed.alternative.clear();
         assert_eq!(
             verify(b"statement", &changed),
-            Some(StatementError::AlternativeSignature)
+            Some(StatementError::InvalidAlternativeSignature)
         );
     }
 
@@ -225,11 +225,14 @@ mod tests {
         let (other_key, other) = certified(true);
         let found = pin_of(&other);
         let verified = verify_statement(&pin_of(&certificate), &other, b"statement", &signatures);
-        assert_eq!(verified.err(), Some(StatementError::OtherKey { found }));
+        assert_eq!(
+            verified.err(),
+            Some(StatementError::KeyPinMismatch { found })
+        );
         // The right certificate does not help who cannot sign by its key.
         let forged = sign_statement(&other_key, b"statement").unwrap();
         let verified = verify_statement(&pin_of(&certificate), &certificate, b"statement", &forged);
-        assert_eq!(verified.err(), Some(StatementError::NativeSignature));
+        assert_eq!(verified.err(), Some(StatementError::InvalidNativeSignature));
         let (classical, certificate) = certified(false);
         assert_eq!(
             sign_statement(&classical, b"s").err(),

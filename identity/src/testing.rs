@@ -17,14 +17,14 @@ use sha2::{Digest as _, Sha256};
 use crate::jose::jwk::Jwk;
 use crate::jose::{attach_signature, encode_signing_input};
 use crate::key_manager::{KeyAlgorithm, SigningKey};
-use crate::webauthn::{ApprovalPage, Assertion};
+use crate::webauthn::{ApprovalPageOrigin, Assertion};
 
 /// A security key, with the browser that asks it.
 #[derive(Debug, Clone)]
 pub struct SoftwareAuthenticator {
     key: std::sync::Arc<SigningKey>,
     /// Where the browser is.
-    page: ApprovalPage,
+    page: ApprovalPageOrigin,
     /// For which host the browser asks.
     pub host: String,
     /// Whether somebody has given the PIN.
@@ -62,7 +62,7 @@ impl SoftwareAuthenticator {
     /// # Panics
     /// If the cryptographic library makes no key.
     #[must_use]
-    pub fn new(page: ApprovalPage) -> Self {
+    pub fn new(page: ApprovalPageOrigin) -> Self {
         Self {
             key: SigningKey::generate(KeyAlgorithm::EcP256)
                 .expect("a key")

@@ -21,13 +21,13 @@ pub enum TextError {
     },
     /// A zero byte. No text has one, but what a program adds in UTF-16 to a file in UTF-8 is full of them.
     #[error("line {line} has a zero byte, as if a part of the file were UTF-16: save it as UTF-8")]
-    Zero {
+    NulByte {
         /// Counted from 1.
         line: usize,
     },
     /// It begins as UTF-16, but the rest is not.
     #[error("the file begins like UTF-16 and is damaged: save it as UTF-8")]
-    Utf16,
+    MalformedUtf16,
 }
 
 /// What a certificate or key in UTF-8 begins with. Added to a file in UTF-16, it would be read as a row of strange
@@ -71,7 +71,7 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
         before.filter(|byte| **byte == b'\n').count() + 1
     };
     if let Some(at) = bytes.iter().position(|byte| *byte == 0) {
-        return Err(TextError::Zero { line: line_of(at) });
+        return Err(TextError::NulByte { line: line_of(at) });
     }
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let at = error.valid_up_to();
@@ -86,11 +86,11 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() || bytes.windows(PEM_BEGIN.len()).any(|part| part == PEM_BEGIN) {
-        return Err(TextError::Utf16);
+        return Err(TextError::MalformedUtf16);
     }
     let units = pairs.iter().map(|pair| unit(*pair));
     let text: Result<String, _> = char::decode_utf16(units).collect();
-    text.map(Cow::Owned).map_err(|_| TextError::Utf16)
+    text.map(Cow::Owned).map_err(|_| TextError::MalformedUtf16)
 }
 
 #[cfg(test)]
@@ -147,10 +147,13 @@ mod tests {
                 byte: 0xfc
             }
         );
-        assert_eq!(decode_text(b"\xff\xfea").unwrap_err(), TextError::Utf16);
+        assert_eq!(
+            decode_text(b"\xff\xfea").unwrap_err(),
+            TextError::MalformedUtf16
+        );
         assert_eq!(
             decode_text(b"a\nb\0c\0").unwrap_err(),
-            TextError::Zero { line: 2 }
+            TextError::NulByte { line: 2 }
         );
         assert_eq!(decode_text(b"").unwrap(), "");
     }

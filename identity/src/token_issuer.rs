@@ -158,13 +158,13 @@ pub enum TokenIssuerError {
     #[error(
         "name of an issuer is 1 to 64 letters, digits, '.', '-' and '_', and begins with a letter or digit"
     )]
-    Name,
+    InvalidName,
     /// The URL is missing, or no text that a token could have.
     #[error("URL of an issuer is a text of 1 to 2048 bytes without spaces")]
-    Url,
+    InvalidUrl,
     /// There is no audience.
     #[error("audience of an issuer is a text of 1 to 2048 bytes without spaces")]
-    Audience,
+    InvalidAudience,
     /// Tokens for this audience are made for something else.
     #[error(
         "tokens with the audience {audience} are for the issuer itself; choose one that is used for nothing else"
@@ -175,10 +175,10 @@ pub enum TokenIssuerError {
     },
     /// The key set is too large.
     #[error("key set of an issuer has at most 65536 bytes")]
-    Keys,
+    KeySetTooLarge,
     /// There are too many claims, or one is no name.
     #[error("issuer has 1 to 32 claims, each a text of at most 255 bytes without spaces")]
-    Claims,
+    InvalidClaims,
     /// Selectors of two claims could be the same.
     #[error("claims {one:?} and {other:?} cannot be told apart in selectors")]
     AmbiguousClaims {
@@ -194,14 +194,14 @@ pub enum TokenIssuerError {
 #[non_exhaustive]
 pub enum TokenEntryError {
     /// It does not say whose tokens.
-    #[error("entry needs one of the selectors {needed}")]
-    Unbound {
+    #[error("entry needs one of the selectors {owner_selectors}")]
+    MissingOwnerSelector {
         /// The selectors of which one is needed.
-        needed: String,
+        owner_selectors: String,
     },
     /// No token of this issuer has such a selector.
     #[error("no token has the selector {selector}; there are {known}")]
-    Unknown {
+    UnknownSelector {
         /// The selector that was refused.
         selector: Selector,
         /// What selectors begin with.
@@ -295,15 +295,15 @@ impl TokenPlatform {
         };
         let all = [owners.clone(), others].concat();
         if let Some(unknown) = selectors.iter().find(|one| !is_of(one, &all)) {
-            return Err(TokenEntryError::Unknown {
+            return Err(TokenEntryError::UnknownSelector {
                 selector: unknown.clone(),
                 known: self.list(&all),
             });
         }
         match selectors.iter().any(|one| is_of(one, &owners)) {
             true => Ok(()),
-            false => Err(TokenEntryError::Unbound {
-                needed: self.describe_owner_selectors(),
+            false => Err(TokenEntryError::MissingOwnerSelector {
+                owner_selectors: self.describe_owner_selectors(),
             }),
         }
     }
@@ -340,13 +340,13 @@ impl TokenIssuer {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let begins = self.name.starts_with(|c: char| c.is_ascii_alphanumeric());
         if !begins || self.name.len() > ISSUER_NAME_MAX || !self.name.chars().all(is_allowed) {
-            return Err(TokenIssuerError::Name);
+            return Err(TokenIssuerError::InvalidName);
         }
         if !is_text(&self.url, ISSUER_TEXT_MAX) {
-            return Err(TokenIssuerError::Url);
+            return Err(TokenIssuerError::InvalidUrl);
         }
         if !is_text(&self.audience, ISSUER_TEXT_MAX) {
-            return Err(TokenIssuerError::Audience);
+            return Err(TokenIssuerError::InvalidAudience);
         }
         let is_own = self.platform == TokenPlatform::Kubernetes
             && self.audience.starts_with(KUBERNETES_API_AUDIENCE);
@@ -355,7 +355,7 @@ impl TokenIssuer {
             return Err(TokenIssuerError::SharedAudience { audience });
         }
         if self.keys.len() > ISSUER_KEYS_MAX {
-            return Err(TokenIssuerError::Keys);
+            return Err(TokenIssuerError::KeySetTooLarge);
         }
         self.validate_claims()
     }
@@ -371,7 +371,7 @@ impl TokenIssuer {
         let all: Vec<&String> = owner_claims.iter().chain(claims).collect();
         let are_names = all.iter().all(|name| is_text(name, 255));
         if owner_claims.is_empty() || all.len() > CLAIMS_MAX || !are_names {
-            return Err(TokenIssuerError::Claims);
+            return Err(TokenIssuerError::InvalidClaims);
         }
         for one in &all {
             let begins = |other: &&&String| other.starts_with(&format!("{one}:"));
@@ -449,7 +449,7 @@ mod tests {
             assert_eq!(platform.check_entry(&selectors(&[good, unbound])), Ok(()));
             let refused = platform.check_entry(&selectors(&[unbound])).unwrap_err();
             assert!(
-                matches!(refused, TokenEntryError::Unbound { .. }),
+                matches!(refused, TokenEntryError::MissingOwnerSelector { .. }),
                 "{unbound}"
             );
         }
@@ -463,7 +463,7 @@ mod tests {
             let refused =
                 TokenPlatform::GitHub.check_entry(&selectors(&["github:repository_id:7", unknown]));
             assert!(
-                matches!(refused, Err(TokenEntryError::Unknown { .. })),
+                matches!(refused, Err(TokenEntryError::UnknownSelector { .. })),
                 "{unknown}"
             );
         }
@@ -574,13 +574,13 @@ mod tests {
         for name in ["", "a/b", "..", "a b", &*"a".repeat(65)] {
             assert_eq!(
                 fault(&|one| one.name = name.to_owned()),
-                TokenIssuerError::Name,
+                TokenIssuerError::InvalidName,
                 "{name:?}"
             );
         }
         assert_eq!(
             fault(&|one| one.audience.clear()),
-            TokenIssuerError::Audience
+            TokenIssuerError::InvalidAudience
         );
         let shared = fault(&|one| one.audience = one.url.clone());
         assert!(matches!(shared, TokenIssuerError::SharedAudience { .. }));
@@ -591,7 +591,7 @@ mod tests {
         assert!(matches!(of_pods, TokenIssuerError::SharedAudience { .. }));
         assert_eq!(
             fault(&|one| one.platform = other(&[], &["a"])),
-            TokenIssuerError::Claims
+            TokenIssuerError::InvalidClaims
         );
         let same = fault(&|one| one.platform = other(&["a"], &["a:b"]));
         assert!(matches!(same, TokenIssuerError::AmbiguousClaims { .. }));

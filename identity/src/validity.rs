@@ -54,7 +54,7 @@ impl Validity {
 
     /// The same period, ending no later than `limit`.
     #[must_use]
-    pub fn ending_by(self, limit: Timestamp) -> Self {
+    pub fn capped_at(self, limit: Timestamp) -> Self {
         Self {
             not_after: self.not_after.min(limit),
             ..self
@@ -109,7 +109,7 @@ pub struct TtlRequest {
     /// Of agents' SVIDs.
     pub agent_svid: Option<Duration>,
     /// What remains of the upstream authority that signs ours, where there is one.
-    pub upstream: Option<Duration>,
+    pub upstream_remaining: Option<Duration>,
 }
 
 /// Lifetimes that fit into each other.
@@ -130,22 +130,22 @@ pub struct TtlPolicy {
 #[non_exhaustive]
 pub enum TtlError {
     /// A lifetime has a fraction of a second.
-    #[error("{which} is {}, but lifetimes are whole seconds", DurationText(*.ttl))]
-    Fraction {
+    #[error("{setting_name} is {}, but lifetimes are whole seconds", DurationText(*.ttl))]
+    FractionalSeconds {
         /// Name of the setting or of the entry's field.
-        which: &'static str,
+        setting_name: &'static str,
         /// What was asked for.
         ttl: Duration,
     },
     /// A lifetime is shorter than it can be.
-    #[error("{which} is {}, but at least {} is needed", DurationText(*.ttl), DurationText(*.least))]
+    #[error("{setting_name} is {}, but at least {} is needed", DurationText(*.ttl), DurationText(*.minimum))]
     TooShort {
         /// Name of the setting or of the entry's field.
-        which: &'static str,
+        setting_name: &'static str,
         /// What was asked for.
         ttl: Duration,
         /// The shortest that is allowed.
-        least: Duration,
+        minimum: Duration,
     },
     /// The authority's lifetime is beyond a hundred years.
     #[error("ca_ttl is {}, but at most {} is possible", DurationText(*.ttl), DurationText(CA_TTL_MAX))]
@@ -155,8 +155,8 @@ pub enum TtlError {
     },
     /// An SVID could outlive the authority that signs it.
     #[error(
-        "{which} {} × 6 = {} is more than ca_ttl {}{}: an authority signs until a sixth of its \
-         life remains, so its last SVIDs would be cut short; lower {which} to at most {} or raise \
+        "{setting_name} {} × 6 = {} is more than ca_ttl {}{}: an authority signs until a sixth of its \
+         life remains, so its last SVIDs would be cut short; lower {setting_name} to at most {} or raise \
          ca_ttl to at least {}",
         DurationText(*.ttl), DurationText(.ttl.saturating_mul(MIN_CA_TO_SVID_TTL_RATIO)),
         DurationText(*.ca), if *.ca_is_default { " (the default)" } else { "" },
@@ -164,7 +164,7 @@ pub enum TtlError {
     )]
     LeafOutlivesAuthority {
         /// Name of the setting or of the entry's field.
-        which: &'static str,
+        setting_name: &'static str,
         /// What was asked for.
         ttl: Duration,
         /// The lifetime of the authority.
@@ -176,13 +176,13 @@ pub enum TtlError {
     #[error(
         "ca_ttl {} is more than the {} that remain of the upstream authority; lower ca_ttl or \
          renew the upstream authority first",
-        DurationText(*.ca), DurationText(*.upstream)
+        DurationText(*.ca), DurationText(*.upstream_remaining)
     )]
     AuthorityOutlivesUpstream {
         /// What was asked for.
         ca: Duration,
         /// Remaining lifetime of the upstream authority.
-        upstream: Duration,
+        upstream_remaining: Duration,
     },
 }
 
@@ -218,9 +218,9 @@ impl TtlPolicy {
     pub fn resolve(request: TtlRequest) -> Result<Self, TtlError> {
         let ca = resolve_ca(&request)?;
         let ca_is_default = request.ca.is_none();
-        let leaf = |which, asked: Option<Duration>, default: Duration| match asked {
+        let leaf = |setting_name, asked: Option<Duration>, default: Duration| match asked {
             None => Ok(default.min(longest_svid_ttl(ca))),
-            Some(ttl) => check_leaf(which, ttl, ca, ca_is_default),
+            Some(ttl) => check_leaf(setting_name, ttl, ca, ca_is_default),
         };
         let x509_svid = leaf("x509_svid_ttl", request.x509_svid, DEFAULT_X509_SVID_TTL)?;
         let jwt_svid = leaf("jwt_svid_ttl", request.jwt_svid, DEFAULT_JWT_SVID_TTL)?;
@@ -263,32 +263,32 @@ impl Default for TtlPolicy {
 }
 
 fn resolve_ca(request: &TtlRequest) -> Result<Duration, TtlError> {
-    let limit = request.upstream.unwrap_or(CA_TTL_MAX);
+    let limit = request.upstream_remaining.unwrap_or(CA_TTL_MAX);
     let ca = match request.ca {
         Some(ca) if ca > CA_TTL_MAX => return Err(TtlError::TooLong { ttl: ca }),
         Some(ca) if ca > limit => {
             return Err(TtlError::AuthorityOutlivesUpstream {
                 ca,
-                upstream: limit,
+                upstream_remaining: limit,
             });
         }
         Some(ca) => ca,
         None => Duration::from_secs(DEFAULT_CA_TTL.min(limit).as_secs()),
     };
-    let least = SVID_TTL_MIN.saturating_mul(MIN_CA_TO_SVID_TTL_RATIO);
-    check_whole("ca_ttl", ca, least)
+    let minimum = SVID_TTL_MIN.saturating_mul(MIN_CA_TO_SVID_TTL_RATIO);
+    check_whole("ca_ttl", ca, minimum)
 }
 
 fn check_leaf(
-    which: &'static str,
+    setting_name: &'static str,
     ttl: Duration,
     ca: Duration,
     ca_is_default: bool,
 ) -> Result<Duration, TtlError> {
-    check_whole(which, ttl, SVID_TTL_MIN)?;
+    check_whole(setting_name, ttl, SVID_TTL_MIN)?;
     if ttl > longest_svid_ttl(ca) {
         return Err(TtlError::LeafOutlivesAuthority {
-            which,
+            setting_name,
             ttl,
             ca,
             ca_is_default,
@@ -297,12 +297,20 @@ fn check_leaf(
     Ok(ttl)
 }
 
-fn check_whole(which: &'static str, ttl: Duration, least: Duration) -> Result<Duration, TtlError> {
-    if ttl < least {
-        return Err(TtlError::TooShort { which, ttl, least });
+fn check_whole(
+    setting_name: &'static str,
+    ttl: Duration,
+    minimum: Duration,
+) -> Result<Duration, TtlError> {
+    if ttl < minimum {
+        return Err(TtlError::TooShort {
+            setting_name,
+            ttl,
+            minimum,
+        });
     }
     if ttl.subsec_nanos() != 0 {
-        return Err(TtlError::Fraction { which, ttl });
+        return Err(TtlError::FractionalSeconds { setting_name, ttl });
     }
     Ok(ttl)
 }
@@ -333,10 +341,10 @@ mod tests {
             validity.remaining(Timestamp::from_unix_secs(2_000)),
             Duration::ZERO
         );
-        let cut = validity.ending_by(Timestamp::from_unix_secs(1_030));
+        let cut = validity.capped_at(Timestamp::from_unix_secs(1_030));
         assert_eq!(cut.not_after, Timestamp::from_unix_secs(1_030));
         assert_eq!(
-            validity.ending_by(Timestamp::from_unix_secs(9_999)),
+            validity.capped_at(Timestamp::from_unix_secs(9_999)),
             validity
         );
     }
@@ -373,11 +381,11 @@ mod tests {
         assert_eq!(policy.x509_svid, 30 * SECOND);
         assert_eq!(policy.jwt_svid, 30 * SECOND);
         assert_eq!(policy.agent_svid, 30 * SECOND);
-        let upstream = TtlRequest {
-            upstream: Some(2 * HOUR),
+        let upstream_remaining = TtlRequest {
+            upstream_remaining: Some(2 * HOUR),
             ..TtlRequest::default()
         };
-        let policy = TtlPolicy::resolve(upstream).unwrap();
+        let policy = TtlPolicy::resolve(upstream_remaining).unwrap();
         assert_eq!((policy.ca, policy.x509_svid), (2 * HOUR, 20 * MINUTE));
     }
 
@@ -458,14 +466,14 @@ mod tests {
                 ..TtlRequest::default()
             })
         };
-        let least = 6 * SECOND;
+        let minimum = 6 * SECOND;
         let short = 5 * SECOND;
         assert_eq!(
             resolve(short),
             Err(TtlError::TooShort {
-                which: "ca_ttl",
+                setting_name: "ca_ttl",
                 ttl: short,
-                least
+                minimum
             })
         );
         let long = CA_TTL_MAX + SECOND;
@@ -473,8 +481,8 @@ mod tests {
         let uneven = Duration::from_millis(60_500);
         assert_eq!(
             resolve(uneven),
-            Err(TtlError::Fraction {
-                which: "ca_ttl",
+            Err(TtlError::FractionalSeconds {
+                setting_name: "ca_ttl",
                 ttl: uneven
             })
         );
@@ -485,18 +493,18 @@ mod tests {
         assert!(matches!(
             zero,
             Err(TtlError::TooShort {
-                which: "x509_svid_ttl",
+                setting_name: "x509_svid_ttl",
                 ..
             })
         ));
         let beyond = TtlPolicy::resolve(TtlRequest {
             ca: Some(2 * HOUR),
-            upstream: Some(HOUR),
+            upstream_remaining: Some(HOUR),
             ..TtlRequest::default()
         });
         let error = TtlError::AuthorityOutlivesUpstream {
             ca: 2 * HOUR,
-            upstream: HOUR,
+            upstream_remaining: HOUR,
         };
         assert_eq!(beyond, Err(error));
     }
@@ -518,7 +526,7 @@ mod tests {
             x509 in proptest::option::of(0_u64..40_000),
             jwt in proptest::option::of(0_u64..40_000),
             agent in proptest::option::of(0_u64..40_000),
-            upstream in proptest::option::of(0_u64..200_000),
+            upstream_remaining in proptest::option::of(0_u64..200_000),
         ) {
             let seconds = |n: Option<u64>| n.map(Duration::from_secs);
             let request = TtlRequest {
@@ -526,13 +534,13 @@ mod tests {
                 x509_svid: seconds(x509),
                 jwt_svid: seconds(jwt),
                 agent_svid: seconds(agent),
-                upstream: seconds(upstream),
+                upstream_remaining: seconds(upstream_remaining),
             };
             if let Ok(policy) = TtlPolicy::resolve(request) {
                 for leaf in [policy.x509_svid, policy.jwt_svid, policy.agent_svid] {
                     prop_assert!(leaf >= SVID_TTL_MIN && leaf * 6 <= policy.ca);
                 }
-                prop_assert!(request.upstream.is_none_or(|limit| policy.ca <= limit));
+                prop_assert!(request.upstream_remaining.is_none_or(|limit| policy.ca <= limit));
                 prop_assert!(request.ca.is_none_or(|asked| asked == policy.ca));
                 prop_assert!(request.x509_svid.is_none_or(|asked| asked == policy.x509_svid));
             }

@@ -1,6 +1,6 @@
 //! Approvals by WebAuthn: a security key, a phone or a computer signs the hash of an action.
 //!
-//! Responsible for: [`ApprovalPage`], where people do that, and verifying what an authenticator has signed.
+//! Responsible for: [`ApprovalPageOrigin`], where people do that, and verifying what an authenticator has signed.
 //! Always holds: the signature is for one challenge and one page, by somebody who touched the authenticator and whom it
 //! knew; verifying is a function of its inputs alone, so all servers come to the same result.
 //! Not here: whose authenticator it is (`ca-server/state`), and the page itself (`ca-server`).
@@ -31,7 +31,7 @@ const REGISTRATION_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
 /// Where people approve with an authenticator: `https://HOST[:PORT]`, or `http://localhost[:PORT]` to try it. Its name is in
 /// all signatures, and authenticators know only this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApprovalPage(String);
+pub struct ApprovalPageOrigin(String);
 
 /// The text is no address of such a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -39,16 +39,16 @@ pub struct ApprovalPage(String);
     "the page needs an address such as https://approvals.example.org, without a path, or http://localhost:8080 to try it; browsers \
      accept no IP address"
 )]
-pub struct ApprovalPageError;
+pub struct ApprovalPageOriginError;
 
-impl ApprovalPage {
+impl ApprovalPageOrigin {
     /// Reads an address. A slash at the end does not matter.
     ///
     /// # Errors
-    /// [`ApprovalPageError`].
-    pub fn parse(text: &str) -> Result<Self, ApprovalPageError> {
+    /// [`ApprovalPageOriginError`].
+    pub fn parse(text: &str) -> Result<Self, ApprovalPageOriginError> {
         let text = text.strip_suffix('/').unwrap_or(text);
-        let (scheme, rest) = text.split_once("://").ok_or(ApprovalPageError)?;
+        let (scheme, rest) = text.split_once("://").ok_or(ApprovalPageOriginError)?;
         let (host, port) = match rest.split_once(':') {
             Some((host, port)) => (host, Some(port)),
             None => (rest, None),
@@ -56,7 +56,7 @@ impl ApprovalPage {
         let usual_port = match scheme {
             "https" => "443",
             "http" if host == "localhost" => "80",
-            _ => return Err(ApprovalPageError),
+            _ => return Err(ApprovalPageOriginError),
         };
         let is_port = |port: &str| {
             // Browsers leave the usual one out.
@@ -70,7 +70,7 @@ impl ApprovalPage {
         };
         let is_name = host.split('.').all(is_label) && host.parse::<Ipv4Addr>().is_err();
         if text.len() > PAGE_LENGTH_MAX || !is_name || port.is_some_and(|port| !is_port(port)) {
-            return Err(ApprovalPageError);
+            return Err(ApprovalPageOriginError);
         }
         Ok(Self(text.to_owned()))
     }
@@ -89,7 +89,7 @@ impl ApprovalPage {
     }
 }
 
-impl fmt::Display for ApprovalPage {
+impl fmt::Display for ApprovalPageOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -111,13 +111,13 @@ pub struct Assertion<'a> {
 pub enum AssertionError {
     /// The browser's part is not one of a signature.
     #[error("what the browser says is not about a signature")]
-    ClientData,
+    InvalidClientData,
     /// It was made for something else.
     #[error("the signature is for something else")]
-    Challenge,
+    ChallengeMismatch,
     /// It was made on no page where people approve.
     #[error("the signature was made on another page")]
-    Page,
+    OriginMismatch,
     /// The authenticator did not ask who was there.
     #[error("the authenticator did not ask for a PIN, a finger or a face")]
     UserNotVerified,
@@ -144,24 +144,24 @@ impl Assertion<'_> {
         &self,
         spki: &[u8],
         challenge: &[u8; 32],
-    ) -> Result<ApprovalPage, AssertionError> {
-        let client: ClientData =
-            serde_json::from_slice(self.client_data).map_err(|_| AssertionError::ClientData)?;
+    ) -> Result<ApprovalPageOrigin, AssertionError> {
+        let client: ClientData = serde_json::from_slice(self.client_data)
+            .map_err(|_| AssertionError::InvalidClientData)?;
         if client.r#type != "webauthn.get" {
-            return Err(AssertionError::ClientData);
+            return Err(AssertionError::InvalidClientData);
         }
         if client.challenge != URL_SAFE_NO_PAD.encode(challenge) {
-            return Err(AssertionError::Challenge);
+            return Err(AssertionError::ChallengeMismatch);
         }
-        let page = ApprovalPage::parse(&client.origin).ok();
+        let page = ApprovalPageOrigin::parse(&client.origin).ok();
         let page = page.filter(|page| page.as_str() == client.origin && !client.is_framed);
-        let page = page.ok_or(AssertionError::Page)?;
+        let page = page.ok_or(AssertionError::OriginMismatch)?;
         let (host, rest) = self
             .authenticator_data
             .split_at_checked(SHA256_LENGTH)
-            .ok_or(AssertionError::Page)?;
+            .ok_or(AssertionError::OriginMismatch)?;
         if host != Sha256::digest(page.host()).as_slice() {
-            return Err(AssertionError::Page);
+            return Err(AssertionError::OriginMismatch);
         }
         let flags = rest.first().copied().unwrap_or_default();
         if flags & FLAGS_NEEDED != FLAGS_NEEDED {
@@ -220,9 +220,9 @@ mod tests {
             "http://localhost:8080",
             "http://localhost",
         ] {
-            assert_eq!(ApprovalPage::parse(good).unwrap().as_str(), good);
+            assert_eq!(ApprovalPageOrigin::parse(good).unwrap().as_str(), good);
         }
-        let page = ApprovalPage::parse("https://ca.example.org:8443/").unwrap();
+        let page = ApprovalPageOrigin::parse("https://ca.example.org:8443/").unwrap();
         assert_eq!(page.host(), "ca.example.org");
         for bad in [
             "",
@@ -240,13 +240,17 @@ mod tests {
             "https://example.org?x",
             &format!("https://{}.org", "a".repeat(128)),
         ] {
-            assert_eq!(ApprovalPage::parse(bad), Err(ApprovalPageError), "{bad}");
+            assert_eq!(
+                ApprovalPageOrigin::parse(bad),
+                Err(ApprovalPageOriginError),
+                "{bad}"
+            );
         }
     }
 
     #[test]
     fn a_signature_is_for_one_challenge_on_one_page_by_somebody_known() {
-        let page = ApprovalPage::parse("https://ca.example.org").unwrap();
+        let page = ApprovalPageOrigin::parse("https://ca.example.org").unwrap();
         let authenticator = SoftwareAuthenticator::new(page.clone());
         let good = authenticator.sign(&[7; 32]);
         let spki = authenticator.public_key();
@@ -258,15 +262,15 @@ mod tests {
             signed.assertion().verify(spki, &[7; 32]).unwrap_err()
         };
         let verified = good.assertion().verify(spki, &[8; 32]);
-        assert_eq!(verified, Err(AssertionError::Challenge));
+        assert_eq!(verified, Err(AssertionError::ChallengeMismatch));
         assert_eq!(
             refused(&|one| one.knows_user = false),
             AssertionError::UserNotVerified
         );
         let framed = |one: &mut SoftwareAuthenticator| one.is_framed = true;
-        assert_eq!(refused(&framed), AssertionError::Page);
+        assert_eq!(refused(&framed), AssertionError::OriginMismatch);
         let elsewhere = |one: &mut SoftwareAuthenticator| one.host = "example.com".to_owned();
-        assert_eq!(refused(&elsewhere), AssertionError::Page);
+        assert_eq!(refused(&elsewhere), AssertionError::OriginMismatch);
         let other = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
         let verified = good.assertion().verify(other.spki_der(), &[7; 32]);
         assert_eq!(verified, Err(AssertionError::Signature));
@@ -274,7 +278,7 @@ mod tests {
 
     #[test]
     fn one_changed_byte_is_no_signature() {
-        let page = ApprovalPage::parse("http://localhost:8080").unwrap();
+        let page = ApprovalPageOrigin::parse("http://localhost:8080").unwrap();
         let authenticator = SoftwareAuthenticator::new(page);
         let good = authenticator.sign(&[7; 32]);
         for part in 0..3 {

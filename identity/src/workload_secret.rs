@@ -100,7 +100,7 @@ pub struct WorkloadSecret {
 pub enum WorkloadSecretError {
     /// The owner cannot stand in one line.
     #[error("owner is one line of at most {SECRET_OWNER_MAX} bytes")]
-    Owner,
+    InvalidOwner,
 }
 
 impl WorkloadSecret {
@@ -110,14 +110,14 @@ impl WorkloadSecret {
     /// The first rule that the secret breaks.
     pub fn validate(&self) -> Result<(), WorkloadSecretError> {
         if self.owner.len() > SECRET_OWNER_MAX || self.owner.contains(char::is_control) {
-            return Err(WorkloadSecretError::Owner);
+            return Err(WorkloadSecretError::InvalidOwner);
         }
         Ok(())
     }
 
     /// When the value should be replaced.
     #[must_use]
-    pub fn rotation_due(&self) -> Option<Timestamp> {
+    pub fn rotation_due_at(&self) -> Option<Timestamp> {
         self.rotate_every
             .map(|period| self.changed_at.saturating_add(period))
     }
@@ -159,10 +159,16 @@ mod tests {
             changed_at: Timestamp::from_unix_secs(100),
             entry_ids: BTreeSet::new(),
         };
-        assert_eq!((secret.validate(), secret.rotation_due()), (Ok(()), None));
+        assert_eq!(
+            (secret.validate(), secret.rotation_due_at()),
+            (Ok(()), None)
+        );
         secret.rotate_every = Some(Duration::from_secs(60));
-        assert_eq!(secret.rotation_due(), Some(Timestamp::from_unix_secs(160)));
+        assert_eq!(
+            secret.rotation_due_at(),
+            Some(Timestamp::from_unix_secs(160))
+        );
         secret.owner = "two\nlines".to_owned();
-        assert_eq!(secret.validate(), Err(WorkloadSecretError::Owner));
+        assert_eq!(secret.validate(), Err(WorkloadSecretError::InvalidOwner));
     }
 }

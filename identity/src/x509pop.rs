@@ -44,10 +44,10 @@ pub enum PossessionError {
     Malformed,
     /// Keys of this kind cannot be used.
     #[error("the certificate's key is neither ECDSA on P-256, P-384 or P-521 nor RSA")]
-    KeyKind,
+    UnsupportedKeyType,
     /// Another key has signed, or something else.
     #[error("the signature does not match the certificate's key")]
-    Mismatch,
+    SignatureMismatch,
     /// The key cannot sign.
     #[error("the key cannot sign")]
     Signing,
@@ -178,9 +178,9 @@ impl<'a> X509PopPublicKey<'a> {
     /// The key in a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`PossessionError::KeyKind`].
+    /// [`PossessionError::UnsupportedKeyType`].
     pub fn from_spki(spki: &'a [u8]) -> Result<Self, PossessionError> {
-        let parts = PublicKeyParts::parse(spki).map_err(|_| PossessionError::KeyKind)?;
+        let parts = PublicKeyParts::parse(spki).map_err(|_| PossessionError::UnsupportedKeyType)?;
         let kinds = [
             (alg_id::ECDSA_P256, KeyKind::P256),
             (alg_id::ECDSA_P384, KeyKind::P384),
@@ -189,7 +189,7 @@ impl<'a> X509PopPublicKey<'a> {
         ];
         let mut kinds = kinds.into_iter();
         let found = kinds.find(|(algorithm, _)| parts.has_algorithm(algorithm));
-        let (_, kind) = found.ok_or(PossessionError::KeyKind)?;
+        let (_, kind) = found.ok_or(PossessionError::UnsupportedKeyType)?;
         Ok(Self {
             kind,
             key: parts.key,
@@ -245,7 +245,7 @@ impl<'a> X509PopPublicKey<'a> {
         });
         matches
             .then_some(signature)
-            .ok_or(PossessionError::Mismatch)
+            .ok_or(PossessionError::SignatureMismatch)
     }
 }
 
@@ -275,7 +275,7 @@ pub fn answer_challenge(
     ];
     let signer = key
         .choose_scheme(&schemes)
-        .ok_or(PossessionError::KeyKind)?;
+        .ok_or(PossessionError::UnsupportedKeyType)?;
     let signature = signer.sign(&[nonce.as_slice(), own_nonce].concat());
     let signature = signature.map_err(|_| PossessionError::Signing)?;
     let nonce = Base64Bytes(own_nonce.to_vec());
@@ -369,7 +369,7 @@ mod tests {
             assert!(key.verify_answer(&NONCE, &answer(&pair, &NONCE)).is_ok());
             for wrong in [answer(&other, &NONCE), answer(&pair, &[8; NONCE_LENGTH])] {
                 let refused = key.verify_answer(&NONCE, &wrong);
-                assert_eq!(refused, Err(PossessionError::Mismatch), "{kind:?}");
+                assert_eq!(refused, Err(PossessionError::SignatureMismatch), "{kind:?}");
             }
         }
     }

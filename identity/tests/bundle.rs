@@ -175,7 +175,10 @@ fn x509_26_x5c_is_the_certificate_and_the_key_is_the_certificates() {
     // Nor is an entry believed whose two keys differ.
     let mut mixed = good_x509();
     mixed["x5c"] = json!([STANDARD.encode(root())]);
-    assert!(matches!(skipped(&mixed), SkipReason::CertificateKey));
+    assert!(matches!(
+        skipped(&mixed),
+        SkipReason::CertificateKeyMismatch
+    ));
 }
 
 #[test]
@@ -208,7 +211,10 @@ fn x509_29_an_entry_without_a_certificate_is_ignored() {
     ] {
         let reason = skipped(&with(good_x509(), &json!({"x5c": x5c})));
         assert!(
-            matches!(reason, SkipReason::X5c | SkipReason::Anchor(_)),
+            matches!(
+                reason,
+                SkipReason::InvalidX5c | SkipReason::InvalidAnchor(_)
+            ),
             "{x5c}: {reason:?}"
         );
     }
@@ -218,7 +224,7 @@ fn x509_29_an_entry_without_a_certificate_is_ignored() {
         .encode([&certificate[..], &[0xFF; 4]].concat());
     assert!(matches!(
         skipped(&with(good_x509(), &json!({"x5c": [url]}))),
-        SkipReason::X5c
+        SkipReason::InvalidX5c
     ));
 }
 
@@ -242,16 +248,16 @@ fn x509_09_an_anchor_is_a_signing_certificate() {
     };
     assert!(matches!(
         refused(|p| p.is_ca = IsCa::NoCa),
-        AnchorError::NotSigning(SigningCertificateError::NotAnAuthority)
+        AnchorError::NotSigningCertificate(SigningCertificateError::NotAnAuthority)
     ));
     assert!(matches!(
         refused(|p| p.is_ca = IsCa::ExplicitNoCa),
-        AnchorError::NotSigning(SigningCertificateError::NotAnAuthority)
+        AnchorError::NotSigningCertificate(SigningCertificateError::NotAnAuthority)
     ));
     let no_sign = refused(|p| p.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
     assert!(matches!(
         no_sign,
-        AnchorError::NotSigning(SigningCertificateError::NoKeyCertSign)
+        AnchorError::NotSigningCertificate(SigningCertificateError::NoKeyCertSign)
     ));
     assert!(matches!(
         BundleCertificate::parse(b"garbage"),
@@ -302,12 +308,15 @@ fn tdb_03_the_sequence_is_a_json_integer() {
     ] {
         let document = with(published(&bundle()), &json!({"spiffe_sequence": bad}));
         assert!(
-            matches!(read(&document), Err(DocumentError::Sequence)),
+            matches!(read(&document), Err(DocumentError::InvalidSequenceNumber)),
             "{bad}"
         );
     }
     let beyond = r#"{"keys":[],"spiffe_sequence":18446744073709551616}"#;
-    assert!(matches!(read_text(beyond), Err(DocumentError::Sequence)));
+    assert!(matches!(
+        read_text(beyond),
+        Err(DocumentError::InvalidSequenceNumber)
+    ));
 }
 
 #[test]
@@ -388,7 +397,10 @@ fn tdb_07_keys_is_an_array_and_never_null() {
         r#"{"keys":"x"}"#,
         r#"{"keys":1}"#,
     ] {
-        assert!(matches!(read_text(bad), Err(DocumentError::Keys)), "{bad}");
+        assert!(
+            matches!(read_text(bad), Err(DocumentError::MissingKeysArray)),
+            "{bad}"
+        );
     }
     for bad in ["", "null", "[]", "{", "keys"] {
         assert!(
@@ -410,7 +422,7 @@ fn tdb_08_keys_that_are_not_understood_are_skipped() {
         json!({"kty": "OKP", "crv": "X25519", "x": "AA", "use": "jwt-svid", "kid": "k"}),
         json!({"kty": "oct", "k": "AA", "use": "jwt-svid", "kid": "k"}),
     ] {
-        assert!(matches!(skipped(&key), SkipReason::Key(_)), "{key}");
+        assert!(matches!(skipped(&key), SkipReason::InvalidKey(_)), "{key}");
     }
     assert!(matches!(
         skipped(&with(good_jwt(), &json!({"use": "foo-svid"}))),
@@ -429,7 +441,10 @@ fn tdb_08_keys_that_are_not_understood_are_skipped() {
     });
     let reason = skipped(&ed25519);
     assert!(
-        matches!(reason, SkipReason::Authority(JwtAuthorityError::KeyKind)),
+        matches!(
+            reason,
+            SkipReason::InvalidJwtAuthority(JwtAuthorityError::UnsupportedKeyType)
+        ),
         "{reason:?}"
     );
 }
@@ -439,7 +454,7 @@ fn tdb_08_malformed_parameters_are_skipped() {
     let key = |changes: Value| {
         let changes = with(json!({"kid": "odd"}), &changes);
         match skipped(&with(good_jwt(), &changes)) {
-            SkipReason::Key(error) => error,
+            SkipReason::InvalidKey(error) => error,
             other => panic!("{other:?}"),
         }
     };
@@ -451,19 +466,25 @@ fn tdb_08_malformed_parameters_are_skipped() {
         json!(format!("{x}AA")),
         json!(format!("{x}=")),
     ] {
-        assert_eq!(key(json!({"x": bad})), JwkError::Member { member: "x" });
+        assert_eq!(
+            key(json!({"x": bad})),
+            JwkError::InvalidMember { member: "x" }
+        );
     }
     // The point (0, 0) and a swapped one are not on the curve; a key of another curve is not ours.
     let zero = "A".repeat(43);
     assert_eq!(key(json!({"x": zero, "y": zero})), JwkError::NotOnCurve);
     assert_eq!(
         key(json!({"crv": "P-384"})),
-        JwkError::Member { member: "x" }
+        JwkError::InvalidMember { member: "x" }
     );
     for crv in [json!("P-192"), json!("secp256k1"), json!("p-256"), json!(1)] {
         assert_eq!(key(json!({"crv": crv})), JwkError::UnknownCurve);
     }
-    assert_eq!(key(json!({"d": x})), JwkError::Private { member: "d" });
+    assert_eq!(
+        key(json!({"d": x})),
+        JwkError::HasPrivateMember { member: "d" }
+    );
     for (n, e) in [
         ("AQAB", "AQAB"),
         ("", "AQAB"),
@@ -472,13 +493,13 @@ fn tdb_08_malformed_parameters_are_skipped() {
     ] {
         let reason = key(json!({"kty": "RSA", "n": n, "e": e}));
         assert!(
-            matches!(reason, JwkError::RsaParameters { .. }),
+            matches!(reason, JwkError::InvalidRsaParameters { .. }),
             "{n} {e}: {reason:?}"
         );
     }
     let huge = "_".repeat(1_400);
     let reason = key(json!({"kty": "RSA", "n": huge, "e": "AQAB"}));
-    assert_eq!(reason, JwkError::RsaParameters { bits: 8_400 });
+    assert_eq!(reason, JwkError::InvalidRsaParameters { bits: 8_400 });
 }
 
 #[test]
@@ -544,7 +565,7 @@ fn tdb_13_a_missing_or_unknown_kty_is_skipped() {
         for base in [good_jwt(), good_x509()] {
             let reason = skipped(&with(base, &json!({"kty": kty})));
             assert!(
-                matches!(reason, SkipReason::Key(JwkError::UnknownKeyType)),
+                matches!(reason, SkipReason::InvalidKey(JwkError::UnknownKeyType)),
                 "{kty}: {reason:?}"
             );
         }
@@ -597,16 +618,19 @@ fn jwt_19_every_jwt_key_has_its_own_kid() {
     assert_eq!(kids, ["j1", "j2", "j3", "j4"]);
     assert_eq!(
         JwtAuthority::parse("", &p256().spki()),
-        Err(JwtAuthorityError::Kid)
+        Err(JwtAuthorityError::InvalidKid)
     );
     assert_eq!(
         JwtAuthority::parse(&"k".repeat(1_025), &p256().spki()),
-        Err(JwtAuthorityError::Kid)
+        Err(JwtAuthorityError::InvalidKid)
     );
     for kid in [Value::Null, json!(""), json!(1), json!("k".repeat(1_025))] {
         let reason = skipped(&with(good_jwt(), &json!({"kid": kid})));
         assert!(
-            matches!(reason, SkipReason::Authority(JwtAuthorityError::Kid)),
+            matches!(
+                reason,
+                SkipReason::InvalidJwtAuthority(JwtAuthorityError::InvalidKid)
+            ),
             "{reason:?}"
         );
     }
@@ -657,7 +681,7 @@ fn tdb_21_duplicate_names_refuse_the_document_or_the_key() {
         (r#"{"keys":[],"x":1,"\u0078":2}"#, "x"),
     ] {
         let refused = read_text(text);
-        assert!(matches!(refused, Err(DocumentError::Duplicate { name }) if name == twice));
+        assert!(matches!(refused, Err(DocumentError::DuplicateMember { name }) if name == twice));
     }
     for (member, value) in [
         ("use", "\"jwt-svid\""),
@@ -670,7 +694,7 @@ fn tdb_21_duplicate_names_refuse_the_document_or_the_key() {
             .replacen('{', &format!("{{\"{member}\":{value},"), 1);
         let reason = skipped_text(&key);
         assert!(
-            matches!(&reason, SkipReason::Duplicate { name } if name == member),
+            matches!(&reason, SkipReason::DuplicateMember { name } if name == member),
             "{reason:?}"
         );
     }

@@ -221,7 +221,7 @@ fn id_n4_an_authority_asserts_only_about_its_own_domain() {
 fn id_n6_a_leaf_for_a_trust_domain_is_not_issued() {
     let refused = root().leaf(&root().domain.id());
     assert!(
-        matches!(refused, Err(ProfileError::RootPath)),
+        matches!(refused, Err(ProfileError::SpiffeIdWithoutPath)),
         "{refused:?}"
     );
 }

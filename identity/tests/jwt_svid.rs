@@ -49,7 +49,7 @@ fn good_claims() -> JwtClaims {
 fn issue(claims: &JwtClaims, kid: &str, algorithm: JwsAlgorithm) -> String {
     let input = jwt_signing_input(claims, kid, algorithm).unwrap();
     let signature = key_for(algorithm).sign(algorithm, input.bytes());
-    input.attach(&signature)
+    input.into_signed_token(&signature)
 }
 
 fn part(token: &str, index: usize) -> Value {
@@ -134,7 +134,7 @@ fn jwt_02_the_verifier_does_not_act_on_other_headers() {
     ] {
         assert_refused!(
             verify_changed(&json!({"crit": crit}), &json!({})),
-            E::Critical
+            E::UnsupportedCriticalHeader
         );
     }
 }
@@ -172,7 +172,10 @@ fn jwt_04_all_nine_algorithms_verify() {
         {
             let input = jwt_signing_input(&good_claims(), kid, other).unwrap();
             let signature = key_for(algorithm).sign(algorithm, input.bytes());
-            assert_refused!(verify(&input.attach(&signature)), E::Signature(_));
+            assert_refused!(
+                verify(&input.into_signed_token(&signature)),
+                E::Signature(_)
+            );
         }
     }
 }
@@ -184,13 +187,13 @@ fn jwt_04_every_other_algorithm_is_refused() {
     ] {
         assert_refused!(
             verify_changed(&json!({"alg": name}), &json!({})),
-            E::Algorithm
+            E::UnsupportedAlgorithm
         );
     }
     for alg in [Value::Null, json!(1), json!(["ES256"])] {
         assert_refused!(
             verify_changed(&json!({"alg": alg}), &json!({})),
-            E::Algorithm
+            E::UnsupportedAlgorithm
         );
     }
     // "none" without a signature, as the attack is usually written.
@@ -210,7 +213,7 @@ fn jwt_04_an_hmac_with_the_public_key_is_refused() {
     let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &p256().spki());
     let mac = aws_lc_rs::hmac::sign(&key, input.as_bytes());
     let forged = format!("{input}.{}", URL_SAFE_NO_PAD.encode(mac));
-    assert_refused!(verify(&forged), E::Algorithm);
+    assert_refused!(verify(&forged), E::UnsupportedAlgorithm);
 }
 
 #[test]
@@ -245,7 +248,10 @@ fn jwt_05_typ_is_jwt_or_jose_or_absent() {
         json!(1),
         json!(["JWT"]),
     ] {
-        assert_refused!(verify_changed(&json!({"typ": typ}), &json!({})), E::Type);
+        assert_refused!(
+            verify_changed(&json!({"typ": typ}), &json!({})),
+            E::InvalidTypeHeader
+        );
     }
 }
 
@@ -261,7 +267,7 @@ fn jwt_06_sub_is_the_spiffe_id() {
     ] {
         assert_refused!(
             verify_changed(&json!({}), &json!({"sub": sub})),
-            E::Claim { claim: "sub" }
+            E::InvalidClaim { claim: "sub" }
         );
     }
     for sub in [
@@ -341,7 +347,7 @@ fn jwt_08_the_verifier_must_be_in_the_audience() {
     ] {
         assert_refused!(
             verify_changed(&json!({}), &json!({"aud": aud})),
-            E::Audience
+            E::AudienceMismatch
         );
     }
     for aud in [
@@ -354,7 +360,7 @@ fn jwt_08_the_verifier_must_be_in_the_audience() {
         json!({}),
     ] {
         let refused = verify_changed(&json!({}), &json!({"aud": aud}));
-        assert_refused!(refused, E::Claim { claim: "aud" });
+        assert_refused!(refused, E::InvalidClaim { claim: "aud" });
     }
 }
 
@@ -405,7 +411,7 @@ fn jwt_10_exp_is_an_integer_in_the_future() {
             ..claims.clone()
         };
         let refused = jwt_signing_input(&claims, "k", JwsAlgorithm::Es256);
-        assert_refused!(refused, JwtIssueError::Lifetime { .. });
+        assert_refused!(refused, JwtIssueError::AlreadyExpired { .. });
     }
 }
 
@@ -431,11 +437,11 @@ fn jwt_11_exp_is_required() {
         json!(true),
         json!([1_800_000_300]),
     ] {
-        assert_refused!(with_exp(&exp), E::Claim { claim: "exp" });
+        assert_refused!(with_exp(&exp), E::InvalidClaim { claim: "exp" });
     }
     assert_refused!(
         verify_changed(&json!({}), &json!({"exp": null})),
-        E::Claim { claim: "exp" }
+        E::InvalidClaim { claim: "exp" }
     );
     assert!(with_exp(&json!(1_800_000_300.5)).is_ok());
     assert!(with_exp(&json!(1.8e12)).is_ok());
@@ -449,10 +455,10 @@ fn jwt_11_exp_is_required() {
 fn jwt_12_the_algorithm_is_judged_before_anything_else() {
     let bad_alg = json!({"alg": "HS256", "typ": "at+jwt", "crit": [], "kid": 1});
     let foreign = json!({"sub": "spiffe://other.test/w", "aud": null, "exp": null});
-    assert_refused!(verify_changed(&bad_alg, &foreign), E::Algorithm);
+    assert_refused!(verify_changed(&bad_alg, &foreign), E::UnsupportedAlgorithm);
     // Not even the payload is decoded before.
     let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#);
-    assert_refused!(verify(&format!("{header}.!!.!!")), E::Algorithm);
+    assert_refused!(verify(&format!("{header}.!!.!!")), E::UnsupportedAlgorithm);
 }
 
 #[test]
@@ -501,13 +507,13 @@ fn jwt_13_nbf_is_honoured() {
         verify(&nbf(json!(now().unix_secs() + 1))),
         E::NotYetValid { .. }
     );
-    assert_refused!(verify(&nbf(json!("0"))), E::Claim { claim: "nbf" });
+    assert_refused!(verify(&nbf(json!("0"))), E::InvalidClaim { claim: "nbf" });
     let early = nbf(json!(now().unix_secs() + 10));
     let leeway = Duration::from_secs(10);
     assert!(verify_jwt_svid(&early, &audience("a"), &bundles(), now(), leeway).is_ok());
     assert_refused!(
         verify_changed(&json!({}), &json!({"iat": "x"})),
-        E::Claim { claim: "iat" }
+        E::InvalidClaim { claim: "iat" }
     );
 }
 
@@ -638,11 +644,14 @@ fn jwt_20_only_jwt_keys_verify_tokens() {
 #[test]
 fn jwt_n1_a_token_without_kid_is_refused_and_never_issued() {
     for kid in [Value::Null, json!(""), json!(1), json!("k".repeat(1_025))] {
-        assert_refused!(verify_changed(&json!({"kid": kid}), &json!({})), E::KeyId);
+        assert_refused!(
+            verify_changed(&json!({"kid": kid}), &json!({})),
+            E::InvalidKeyId
+        );
     }
     for kid in ["", &*"k".repeat(1_025)] {
         let refused = jwt_signing_input(&good_claims(), kid, JwsAlgorithm::Es256);
-        assert_refused!(refused, JwtIssueError::KeyId);
+        assert_refused!(refused, JwtIssueError::InvalidKeyId);
     }
     assert_refused!(
         verify_changed(&json!({"kid": "x"}), &json!({})),
@@ -690,9 +699,9 @@ fn jwt_n7_a_wit_svid_is_not_a_jwt_svid() {
         &json!({"typ": "wit+jwt"}),
         &json!({"aud": null, "cnf": {"jwk": {"kty": "EC"}}}),
     );
-    assert_refused!(wit, E::Type);
+    assert_refused!(wit, E::InvalidTypeHeader);
     let untyped = verify_changed(&json!({"typ": null}), &json!({"aud": null}));
-    assert_refused!(untyped, E::Claim { claim: "aud" });
+    assert_refused!(untyped, E::InvalidClaim { claim: "aud" });
 }
 
 /// Trust domain confusion: the right signature under the wrong name.
@@ -749,7 +758,7 @@ fn id_20_documents_that_are_not_an_svid_are_refused() {
     // An OAuth access token in JWT form.
     assert_refused!(
         verify_changed(&json!({"typ": "at+jwt"}), &json!({})),
-        E::Type
+        E::InvalidTypeHeader
     );
     // PASETO, CWT in hex, an SSH certificate.
     for text in [
@@ -784,7 +793,7 @@ fn the_svid_hash_can_be_recomputed_from_the_token() {
     use sha2::{Digest as _, Sha256};
     let input = jwt_signing_input(&good_claims(), "ES256", JwsAlgorithm::Es256).unwrap();
     let hash = input.svid_hash();
-    let token = input.attach(&[1, 2, 3]);
+    let token = input.into_signed_token(&[1, 2, 3]);
     let (signed, signature) = token.rsplit_once('.').unwrap();
     assert_eq!(hash, <[u8; 32]>::from(Sha256::digest(signed)));
     assert_eq!(URL_SAFE_NO_PAD.decode(signature).unwrap(), [1, 2, 3]);
@@ -804,7 +813,7 @@ fn a_workload_reads_its_own_token_without_a_bundle() {
         now().saturating_add(Duration::from_secs(300))
     );
     let bad = token(&json!({"alg": "HS256"}), &json!({}));
-    assert_refused!(UnverifiedJwtSvid::parse(&bad), E::Algorithm);
+    assert_refused!(UnverifiedJwtSvid::parse(&bad), E::UnsupportedAlgorithm);
 }
 
 proptest! {

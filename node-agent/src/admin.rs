@@ -111,7 +111,10 @@ impl AgentAdminService {
 
     fn explain_match(&self, state: &AgentState, cached_entry: &CachedEntry) -> Match {
         let svid = state.svids.get(&cached_entry.entry.id);
-        let problem = self.local_api.cache.last_problem(&cached_entry.entry.id);
+        let problem = self
+            .local_api
+            .cache
+            .last_failed_attempt(&cached_entry.entry.id);
         let millis = |at: Option<Timestamp>| at.map_or(0, Timestamp::unix_millis);
         Match {
             entry: Some(cached_entry.entry.as_ref().into()),

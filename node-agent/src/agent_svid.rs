@@ -240,7 +240,7 @@ impl AgentSvidManager {
                     }
                     // Its expiry is not a failure: without a pause, the next turn resumes what this one would have
                     // renewed.
-                    Some(Err(AttemptFailure::Expired)) => continue,
+                    Some(Err(AttemptFailure::SvidExpired)) => continue,
                     Some(Err(failure)) => {
                         self.refusal.set(failure.refusal());
                         let (reason, is_unverified_server) = failure.into_retry_reason()?;
@@ -292,7 +292,7 @@ impl AgentSvidManager {
         };
         let identity = *self.identity.borrow();
         let draw = draw_u64(self.host.entropy.as_ref());
-        match self.superseded.replace_at(identity, now, draw) {
+        match self.superseded.replacement_time(identity, now, draw) {
             Some(sooner) if sooner <= now => IdentityStep::Renew,
             Some(sooner) => IdentityStep::Wait(at.min(sooner)),
             None => step,
@@ -417,7 +417,7 @@ impl AgentSvidManager {
             biased;
             // An answer counts even if the SVID expired at the same moment.
             done = doing => Some(done),
-            () = lapsed => Some(Err(AttemptFailure::Expired)),
+            () = lapsed => Some(Err(AttemptFailure::SvidExpired)),
             () = stop.cancelled() => None,
         }
     }

@@ -51,13 +51,13 @@ pub enum StartError {
     },
     /// Another agent uses the data directory.
     #[error("{}: another agent uses {}", code::DATA_DIR_FOREIGN, path.display())]
-    InUse { path: PathBuf },
+    DataDirInUse { path: PathBuf },
     /// The data directory is not this agent's.
     #[error(
         "{}: the data directory belongs to another trust domain",
         code::DATA_DIR_FOREIGN
     )]
-    Foreign(#[source] IdentityStoreError),
+    TrustDomainMismatch(#[source] IdentityStoreError),
     /// The identity on disk cannot be used.
     #[error("{}: the agent's identity cannot be read", code::DISK)]
     Identity(#[source] IdentityStoreError),
@@ -78,7 +78,7 @@ impl StartError {
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Disk { .. } | Self::Identity(_) => 73,
-            Self::InUse { .. } | Self::Foreign(_) => 75,
+            Self::DataDirInUse { .. } | Self::TrustDomainMismatch(_) => 75,
             Self::Trust(_) => 78,
             Self::Listen(_) => 69,
             Self::Tls(_) => 70,
@@ -254,11 +254,11 @@ impl RunningAgent {
 
     /// Takes over what can change while the agent runs: the servers' addresses. Returns the
     /// keys that need a restart to change.
-    pub fn reload(&self, config: &Config, running: &Config) -> Vec<&'static str> {
+    pub fn reload(&self, config: &Config, running_config: &Config) -> Vec<&'static str> {
         self.context
             .servers
             .set_configured_addresses(config.server_addresses.clone());
-        needs_restart(config, running)
+        needs_restart(config, running_config)
     }
 
     /// Stops: no new requests, time for those that run, then the end.
@@ -350,7 +350,7 @@ fn needs_restart(new: &Config, running: &Config) -> Vec<&'static str> {
 }
 
 /// Runs an agent until `drain` begins or it cannot go on, and takes over each configuration that `reload`
-/// yields. `started` learns where to look whether it is ready.
+/// yields. `on_started` learns where to look whether it is ready.
 ///
 /// # Errors
 /// See [`RunError`].
@@ -358,14 +358,14 @@ pub async fn run<F>(
     host: Host,
     config: Config,
     drain: &DrainWatch,
-    started: impl FnOnce(&Readiness),
+    on_started: impl FnOnce(&Readiness),
     reload: impl Fn() -> F,
 ) -> Result<(), RunError>
 where
     F: Future<Output = Config>,
 {
     let mut agent = Agent::start(host, config.clone()).await?;
-    started(&agent.readiness);
+    on_started(&agent.readiness);
     let ended = loop {
         tokio::select! {
             () = drain.wait_for_start() => break Ok(()),

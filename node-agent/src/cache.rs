@@ -119,8 +119,8 @@ impl AgentCache {
     }
 
     /// Reads or changes what is known of attempts to issue.
-    pub fn with_progress<R>(&self, look: impl FnOnce(&mut IssueProgress) -> R) -> R {
-        look(
+    pub fn with_progress<R>(&self, access: impl FnOnce(&mut IssueProgress) -> R) -> R {
+        access(
             &mut self
                 .with_issue_progress
                 .lock()
@@ -130,7 +130,7 @@ impl AgentCache {
 
     /// The last problem with issuing for an entry, if it is still unsolved.
     #[must_use]
-    pub fn last_problem(&self, id: &EntryId) -> Option<IssueAttempt> {
+    pub fn last_failed_attempt(&self, id: &EntryId) -> Option<IssueAttempt> {
         self.with_progress(|progress| progress.attempts.get(id).cloned())
     }
 

@@ -27,9 +27,9 @@ const SPIFFE_DOMAIN: &str = "spiffe.io";
 
 /// A status with a stable code behind the text.
 #[must_use]
-pub fn status_with_code(grpc: Code, code: code::Code, text: &str) -> Status {
+pub fn status_with_code(grpc_code: Code, code: code::Code, text: &str) -> Status {
     let message = format!("{text} ({code})");
-    with_details(grpc, code, message)
+    with_details(grpc_code, code, message)
 }
 
 fn with_details(grpc: Code, code: code::Code, message: String) -> Status {
@@ -241,11 +241,11 @@ pub fn malformed(text: &str) -> Status {
 
 /// What the caller asked for is not offered.
 #[must_use]
-pub fn not_supported(what: &str) -> Status {
+pub fn not_supported(feature: &str) -> Status {
     status_with_code(
         Code::Unimplemented,
         code::NOT_SUPPORTED,
-        &format!("{what} is not offered"),
+        &format!("{feature} is not offered"),
     )
 }
 

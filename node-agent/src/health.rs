@@ -66,9 +66,12 @@ impl HealthMonitor {
         health
     }
 
-    /// Goes on looking, and does so at once when the agent's `identity` changes.
-    pub fn start(self, identity: watch::Receiver<u64>, tasks: &Tasks) {
-        tasks.spawn("health", self.watch(identity, tasks.cancellation_token()));
+    /// Goes on looking, and does so at once when the agent's `svid_version` changes.
+    pub fn start(self, svid_version: watch::Receiver<u64>, tasks: &Tasks) {
+        tasks.spawn(
+            "health",
+            self.watch(svid_version, tasks.cancellation_token()),
+        );
     }
 
     async fn watch(mut self, mut identity: watch::Receiver<u64>, stop: CancellationToken) {
@@ -101,12 +104,12 @@ impl HealthMonitor {
     }
 
     fn present(&mut self) -> BTreeSet<&'static str> {
-        let (state, wanted) = (self.cache.current(), self.cache.wanted_entries());
+        let (state, wanted_entries) = (self.cache.current(), self.cache.wanted_entries());
         let now = self.clock.now();
         self.lacks_svids = self.cache.with_progress(|progress| {
             let inputs = PlanInputs {
                 state: &state,
-                wanted: &wanted,
+                wanted_entries: &wanted_entries,
                 progress,
                 cache_limit: self.cache_limit,
                 now,

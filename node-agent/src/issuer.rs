@@ -111,10 +111,10 @@ impl IssueError {
 
     /// A server answered what it may not.
     #[must_use]
-    pub fn invalid_answer(what: &str) -> Self {
+    pub fn invalid_answer(problem: &str) -> Self {
         Self {
             code: Code::DataLoss,
-            message: format!("{what} ({})", crate::code::SERVER_MISBEHAVED),
+            message: format!("{problem} ({})", crate::code::SERVER_MISBEHAVED),
         }
     }
 

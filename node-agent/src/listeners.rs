@@ -23,7 +23,7 @@ use mintmark_runtime::{
         with_reflection,
     },
     hardening::cap_connections_to_fd_limit,
-    http::{HttpServer, probes},
+    http::{HttpServer, probe_router},
     metrics::Metrics as Registry,
     network::{Listener, UnixMode},
     readiness::Readiness,
@@ -208,7 +208,7 @@ impl Listeners {
             spawn_grpc("broker api", server, listener, tasks, drain);
         }
         if let Some(listener) = self.probes {
-            let router = probes(readiness.clone(), drain.clone(), registry);
+            let router = probe_router(readiness.clone(), drain.clone(), registry);
             let (owner, drain) = (tasks.clone(), drain.clone());
             tasks.spawn("probes", async move {
                 HttpServer::new(router).serve(listener, &owner, drain).await;
@@ -269,7 +269,7 @@ fn limits(config: &Config) -> GrpcLimits {
     // Not everybody is Envoy.
     let all = bytes(limits.connections / 2);
     GrpcLimits {
-        window: WINDOW,
+        flow_control_window_bytes: WINDOW,
         connections: ConnectionLimits {
             max_connections: places,
             // Nobody has all of them.
@@ -335,7 +335,7 @@ fn broker_server(
     let routes = BrokerGuard::new(options, context).protect(routes);
     let streams = config.limits.streams_per_broker;
     let limits = GrpcLimits {
-        window: WINDOW,
+        flow_control_window_bytes: WINDOW,
         // A broker has one connection for all of its workloads, and asks about health and reflection there.
         max_concurrent_streams: u32::try_from(streams)
             .unwrap_or(u32::MAX)

@@ -171,7 +171,7 @@ impl LocalApi {
                 self.metrics.attestations_failed.inc();
                 if self
                     .caller_log
-                    .may_log_repeated(&peer.uid.to_string(), "not attested")
+                    .may_log_deduplicated(&peer.uid.to_string(), "not attested")
                 {
                     tracing::info!(%peer, %error, code = %code::CALLER_NOT_ATTESTED, "not attested");
                 }
@@ -227,7 +227,7 @@ impl LocalApi {
     fn tell_of_no_identity(&self, peer: &UnixPeer) {
         if self
             .caller_log
-            .may_log_repeated(&peer.uid.to_string(), "no identity")
+            .may_log_deduplicated(&peer.uid.to_string(), "no identity")
         {
             tracing::info!(
                 code = %code::NO_IDENTITY_ISSUED, pid = peer.pid, uid = peer.uid,

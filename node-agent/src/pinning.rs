@@ -114,7 +114,7 @@ impl PinnedTrustDomainKey {
         host: Host,
         trust_domain: TrustDomain,
         file: PathBuf,
-        configured: Option<TrustDomainKeyPin>,
+        pin_from_config: Option<TrustDomainKeyPin>,
         unverified_tls: ClientTls,
     ) -> Self {
         let known = Arc::new(Mutex::new(read(&host, &file)));
@@ -123,7 +123,7 @@ impl PinnedTrustDomainKey {
             host,
             trust_domain,
             file,
-            configured_pin: configured,
+            configured_pin: pin_from_config,
             unverified_tls,
             known,
             kept,
@@ -161,7 +161,7 @@ impl PinnedTrustDomainKey {
     ) -> Result<(), StatementError> {
         let Some(pin) = self.pin() else {
             return Err(match trust.expired_at(self.host.clock.now()) {
-                Some(until) => StatementError::Expired { until },
+                Some(until) => StatementError::TrustBundleExpired { until },
                 None => StatementError::refused("no pin of the trust-domain key is known"),
             });
         };
@@ -179,7 +179,7 @@ impl PinnedTrustDomainKey {
             }
             self.remember(&statement).await;
             let is_news = replaced.has_changed().unwrap_or(false);
-            is_news.then_some(()).ok_or(StatementError::NothingNew)
+            is_news.then_some(()).ok_or(StatementError::BundleUnchanged)
         };
         // Whatever is wrong with one server's statement, another may give a good one. When most know nothing
         // new, no other is waited for.
@@ -188,13 +188,13 @@ impl PinnedTrustDomainKey {
             if let Some(error) = error.clone_if_signed_by_other_key() {
                 *by_other_key.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
             }
-            if matches!(error, StatementError::NothingNew) {
+            if matches!(error, StatementError::BundleUnchanged) {
                 tracing::info!(%server, "its statement says nothing new");
-                return CallFailure::Denial;
+                return CallFailure::NeedsConfirmation;
             }
             let error = error_text::describe_with_causes(error);
             tracing::warn!(%server, error, "no statement that helps");
-            CallFailure::Server
+            CallFailure::ServerUnavailable
         };
         if let Err(error) = servers.call_any(ask, judge).await {
             // A server that is down must not hide that the others have another key: only a person can help then.
@@ -251,8 +251,8 @@ impl PinnedTrustDomainKey {
 
     /// Learns the pin over a connection that verified the server: then an outage longer than every bundle needs no
     /// person.
-    pub async fn learn_pin(&self, verified: Channel, min_position: (u64, u64)) {
-        match self.statement(verified, None, min_position).await {
+    pub async fn learn_pin(&self, verified_channel: Channel, min_position: (u64, u64)) {
+        match self.statement(verified_channel, None, min_position).await {
             Ok(statement) => {
                 tracing::info!(
                     pin = hex::encode(statement.pin),
@@ -264,13 +264,17 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// Whether the servers belong to another cluster than the one that this agent knows, whose authorities are `known`: a
+    /// Whether the servers belong to another cluster than the one that this agent knows, whose authorities are `current_trust`: a
     /// trust domain was set up again, and a person gave the agent its bundle. Then what was learned of the earlier one is
     /// forgotten.
     ///
     /// A server of the same cluster that is behind shares at least the authority that signed its own SVID: with that the
     /// connection has verified it.
-    pub async fn adopt_other_cluster(&self, servers: &ServerClient, known: &ClusterTrust) -> bool {
+    pub async fn adopt_other_cluster(
+        &self,
+        servers: &ServerClient,
+        current_trust: &ClusterTrust,
+    ) -> bool {
         let Some(server) = servers.current() else {
             return false;
         };
@@ -281,7 +285,7 @@ impl PinnedTrustDomainKey {
             return false;
         };
         let has_known_key = self.known().trust_domain_key == Some(hex::encode(statement.pin));
-        if has_known_key || statement.trust.shares_authority_with(known) {
+        if has_known_key || statement.trust.shares_authority_with(current_trust) {
             return false;
         }
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = StoredPin::default();
@@ -298,7 +302,7 @@ impl PinnedTrustDomainKey {
         };
         let asked = self.statement(servers.channel(&server), self.pin(), min_position);
         let answer = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await;
-        matches!(answer, Ok(Err(StatementError::Older)))
+        matches!(answer, Ok(Err(StatementError::Outdated)))
     }
 
     /// A server's epoch and the public key of its audit log, signed by the trust-domain key. The epoch may be
@@ -306,10 +310,18 @@ impl PinnedTrustDomainKey {
     ///
     /// # Errors
     /// When the server gives no statement that verifies.
-    pub async fn fetch_log_key(&self, verified: Channel) -> Result<(u64, String), StatementError> {
+    pub async fn fetch_log_key(
+        &self,
+        verified_channel: Channel,
+    ) -> Result<(u64, String), StatementError> {
         let entropy = self.host.entropy.as_ref();
-        let asked =
-            statement::fetch_statement(verified, entropy, &self.trust_domain, self.pin(), (0, 0));
+        let asked = statement::fetch_statement(
+            verified_channel,
+            entropy,
+            &self.trust_domain,
+            self.pin(),
+            (0, 0),
+        );
         let statement = asked.await?;
         if statement.log_vkey.is_empty() {
             return Err(StatementError::refused("it names no audit log"));

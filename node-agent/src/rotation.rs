@@ -76,13 +76,13 @@ impl SvidRotation {
     /// Runs until the token is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut states = self.cache.watch();
-        let mut wanted = self.cache.watch_wanted_entries();
+        let mut wanted_entries = self.cache.watch_wanted_entries();
         let mut batches = FuturesUnordered::new();
         let mut batch_size = BATCH_MAX;
         let mut own_bundle: Option<Arc<Bundle>> = None;
         loop {
             let state = Arc::clone(&states.borrow_and_update());
-            wanted.mark_unchanged();
+            wanted_entries.mark_unchanged();
             self.follow_bundle(&state, &mut own_bundle).await;
             let plan = self.plan();
             self.tidy(&plan);
@@ -96,7 +96,7 @@ impl SvidRotation {
             let sleep = self.sleep(plan.wake_at);
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
-                changed = wanted.changed() => if changed.is_err() { return },
+                changed = wanted_entries.changed() => if changed.is_err() { return },
                 Some(batch) = batches.next() => batch_size = self.take(batch, batch_size).await,
                 () = self.loop_waker.wait() => self.forget_passing_failures(),
                 () = sleep => {}
@@ -107,12 +107,12 @@ impl SvidRotation {
 
     fn plan(&self) -> RotationPlan {
         let state = self.cache.current();
-        let wanted = self.cache.wanted_entries();
+        let wanted_entries = self.cache.wanted_entries();
         let now = self.host.clock.now();
         let inputs = |progress: &mut _| {
             plan_rotation(&PlanInputs {
                 state: &state,
-                wanted: &wanted,
+                wanted_entries: &wanted_entries,
                 progress,
                 cache_limit: self.cache_limit,
                 now,
@@ -148,7 +148,7 @@ impl SvidRotation {
                 }
             });
         }
-        if plan.actions.contains(&RotationAction::Notify) {
+        if plan.actions.contains(&RotationAction::NotifyStreams) {
             self.cache.set_expiry_notified_until(now);
         }
         let state = self.cache.current();
@@ -157,7 +157,7 @@ impl SvidRotation {
                 state
                     .entries
                     .get(id)
-                    .is_some_and(|held| held.arrival == attempt.arrival)
+                    .is_some_and(|held| held.arrival_number == attempt.arrival_number)
             });
         });
         self.jwt_svid_cache.remove_invalid(&state, now);
@@ -371,7 +371,7 @@ impl SvidRotation {
             .map(|(asked, accepted)| {
                 let jitter_seed = draw_u64(self.host.entropy.as_ref());
                 (
-                    asked.entry.arrival,
+                    asked.entry.arrival_number,
                     Arc::new(cached(asked, accepted, jitter_seed, now)),
                 )
             })
@@ -388,13 +388,13 @@ impl SvidRotation {
         self.cache.update(|state| {
             // A bundle that changed meanwhile may lack the authority; what is not put is asked for again.
             let same = Arc::ptr_eq(&state.bundles, bundles);
-            for (arrival, svid) in svids {
+            for (arrival_number, svid) in svids {
                 let (entry_id, serial) = (svid.entry_id.clone(), svid.serial.clone());
                 let held = state.entries.get(&entry_id);
                 let spiffe_id = held.map(|held| held.entry.spiffe_id.to_string());
                 if !same && !state.has_anchor(&svid.anchor_id) {
                     tracing::info!(spiffe_id, %entry_id, serial, "dropping an SVID whose authority left the bundle");
-                } else if state.put_svid(svid, arrival) {
+                } else if state.put_svid(svid, arrival_number) {
                     tracing::info!(spiffe_id, %entry_id, serial, "SVID issued");
                 } else {
                     tracing::info!(spiffe_id, %entry_id, serial, "dropping an SVID that came after a denial");
@@ -426,7 +426,7 @@ impl SvidRotation {
                 // An entry that was deleted and came back, or an SVID that expired meanwhile, starts with short
                 // pauses again.
                 let failures = before
-                    .filter(|attempt| attempt.arrival == entry.arrival)
+                    .filter(|attempt| attempt.arrival_number == entry.arrival_number)
                     .filter(|attempt| attempt.is_renewal == renewing)
                     .map_or(1, |attempt| attempt.failures.saturating_add(1));
                 let jitter_seed = draw_u64(self.host.entropy.as_ref());
@@ -440,7 +440,7 @@ impl SvidRotation {
                     retry_at: retry_at(now, failures, jitter_seed, not_after),
                     problem,
                     is_temporary: passing,
-                    arrival: entry.arrival,
+                    arrival_number: entry.arrival_number,
                 };
                 progress.attempts.insert(id, attempt);
             }
@@ -492,7 +492,7 @@ fn due(plan: &RotationPlan) -> Vec<EntryId> {
             RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
                 Some(entry.clone())
             }
-            RotationAction::Drop { .. } | RotationAction::Notify => None,
+            RotationAction::Drop { .. } | RotationAction::NotifyStreams => None,
         })
         .collect()
 }

@@ -202,7 +202,7 @@ impl ServerClient {
     /// As [`ServerClient::call`].
     pub async fn call_any<T, E, F>(
         &self,
-        ask: impl Fn(Address) -> F,
+        send_request: impl Fn(Address) -> F,
         classify_failure: impl Fn(&Address, &E) -> CallFailure,
     ) -> Result<T, E>
     where
@@ -215,7 +215,7 @@ impl ServerClient {
         call_with_hedging(
             self.addresses_in_order(),
             waits,
-            ask,
+            send_request,
             classify_failure,
             observe,
         )
@@ -269,13 +269,13 @@ fn classify_failure(server: &Address, status: &Status) -> CallFailure {
         if is_unknown_authority(status) {
             CallFailure::UnverifiedServer
         } else {
-            CallFailure::Server
+            CallFailure::ServerUnavailable
         }
     } else if agent_denial(status).is_some() {
         tracing::warn!(%server, reason = reason(), "denied: asking the next server");
-        CallFailure::Denial
+        CallFailure::NeedsConfirmation
     } else {
-        CallFailure::Request
+        CallFailure::RequestRejected
     }
 }
 

@@ -53,7 +53,7 @@ impl std::fmt::Debug for ClientTls {
 /// When the TLS library refuses, which it never does in practice.
 pub fn verified_server_tls(
     clock: Arc<dyn Clock>,
-    own: OwnSvid,
+    own_svid: OwnSvid,
     trust: Arc<dyn ClusterTrustSource>,
     domain: &TrustDomain,
 ) -> Result<ClientConfigSource, TlsConfigError> {
@@ -61,7 +61,7 @@ pub fn verified_server_tls(
         trust,
         authorizer: Authorizer::exactly(SpiffeId::server_id(domain)),
     };
-    let config = Arc::new(mtls_client_config(clock, Arc::new(own), servers)?);
+    let config = Arc::new(mtls_client_config(clock, Arc::new(own_svid), servers)?);
     Ok(Arc::new(move || Arc::clone(&config)))
 }
 

@@ -46,20 +46,20 @@ pub enum StatementError {
         "{}: the statement is older than what this agent has seen",
         code::STATEMENT_REFUSED
     )]
-    Older,
+    Outdated,
     /// Nobody can be verified: the given bundle is too old, and there is no pin that a statement could be held against.
     #[error(
         "{}: every authority in the trust bundle has expired, the last one at {until}: put a new bundle \
          (`mintmark bundle show` on a server) where trust_bundle_path says, and restart the agent",
         code::NO_TRUST_ANCHOR
     )]
-    Expired {
+    TrustBundleExpired {
         /// When the last authority ended.
         until: Timestamp,
     },
     /// It tells of the bundle that the agent has.
     #[error("it says nothing new")]
-    NothingNew,
+    BundleUnchanged,
 }
 
 impl StatementError {
@@ -85,7 +85,7 @@ impl StatementError {
     pub const fn is_signed_by_other_key(&self) -> bool {
         matches!(
             self,
-            Self::InvalidSignature(signed::StatementError::OtherKey { .. })
+            Self::InvalidSignature(signed::StatementError::KeyPinMismatch { .. })
         )
     }
 }
@@ -144,15 +144,15 @@ pub fn statement_request(
 /// As for `ask`.
 pub async fn fetch_signed_statement(
     channel: Channel,
-    question: GetStatementRequest,
+    request: GetStatementRequest,
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
     min_position: (u64, u64),
 ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
     let mut client = AgentClient::new(channel).max_decoding_message_size(RESPONSE_MAX);
-    let nonce = question.nonce.clone();
-    let response = client.get_statement(question).await?.into_inner();
-    let verified = verify_answer(&response, &nonce, domain, pin, min_position)?;
+    let nonce = request.nonce.clone();
+    let response = client.get_statement(request).await?.into_inner();
+    let verified = verify_statement_response(&response, &nonce, domain, pin, min_position)?;
     Ok((verified, response))
 }
 
@@ -160,7 +160,7 @@ pub async fn fetch_signed_statement(
 ///
 /// # Errors
 /// When it does not verify, or is older than `seen`.
-pub fn verify_answer(
+pub fn verify_statement_response(
     response: &GetStatementResponse,
     nonce: &[u8],
     domain: &TrustDomain,
@@ -191,7 +191,7 @@ pub fn verify_answer(
     }
     let position = (statement.epoch, statement.sequence);
     if position < min_position {
-        return Err(StatementError::Older);
+        return Err(StatementError::Outdated);
     }
     let (trust, _skipped) = ClusterTrust::from_document(domain, &statement.bundle_document)
         .map_err(|_| StatementError::refused("its bundle cannot be read"))?;

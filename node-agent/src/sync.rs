@@ -59,7 +59,7 @@ pub struct UpdateStream {
     pub cache: AgentCache,
     pub servers: ServerClient,
     /// What TLS shows.
-    pub own: OwnSvid,
+    pub own_svid: OwnSvid,
     /// Rises whenever the agent has a new SVID of its own; 0 while it has none that holds.
     pub identity: watch::Receiver<u64>,
     /// Up to where the disk agrees with the cache.
@@ -455,10 +455,10 @@ impl UpdateStream {
     /// Whether the agent's own SVID has yet to be replaced. With the next one it opens another stream.
     fn is_own_tainted(&self) -> bool {
         let state = self.cache.current();
-        let Some(own) = self.own.svid().filter(|_| !state.tainted.is_empty()) else {
+        let Some(own_svid) = self.own_svid.svid().filter(|_| !state.tainted.is_empty()) else {
             return false;
         };
-        let chain: Vec<Vec<u8>> = own.chain().iter().map(|one| one.to_vec()).collect();
+        let chain: Vec<Vec<u8>> = own_svid.chain().iter().map(|one| one.to_vec()).collect();
         let now = self.host.clock.now();
         let authority = verify::own_svid_authority(&chain, &self.trust.present(), now);
         authority.is_none_or(|id| state.tainted.contains_key(&id))
@@ -643,12 +643,12 @@ fn judge(server: &Address, status: &Status) -> CallFailure {
     let reason = describe_with_causes(status);
     tracing::debug!(%server, reason, "no stream of updates");
     if agent_denial(status).is_some() {
-        CallFailure::Denial
+        CallFailure::NeedsConfirmation
     } else if is_svid_rejected(status) {
-        CallFailure::Request
+        CallFailure::RequestRejected
     } else if is_unknown_authority(status) {
         CallFailure::UnverifiedServer
     } else {
-        CallFailure::Server
+        CallFailure::ServerUnavailable
     }
 }

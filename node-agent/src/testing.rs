@@ -105,8 +105,8 @@ pub fn state(entries: Vec<RegistrationEntry>) -> AgentState {
 
 /// Puts an SVID into a state for the present arrival of its entry.
 pub fn put_svid(state: &mut AgentState, svid: CachedSvid) {
-    let arrival = state.entries.get(&svid.entry_id).unwrap().arrival;
-    assert!(state.put_svid(Arc::new(svid), arrival));
+    let arrival_number = state.entries.get(&svid.entry_id).unwrap().arrival_number;
+    assert!(state.put_svid(Arc::new(svid), arrival_number));
 }
 
 /// Writes the control groups of a process, of the agent itself without a pid, into a machine's `/proc`.

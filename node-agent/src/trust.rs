@@ -62,7 +62,7 @@ pub enum TrustError {
         "{}: no trust bundle and no pin of the trust-domain key is given",
         code::NO_TRUST_ANCHOR
     )]
-    Nothing,
+    NoTrustAnchor,
 }
 
 /// What became of a bundle that was told.
@@ -112,8 +112,8 @@ impl ServerTrust {
         disk: Arc<dyn Disk>,
         trust_domain: TrustDomain,
         file: PathBuf,
-        configured: Option<&Path>,
-        pinned: bool,
+        configured_bundle_path: Option<&Path>,
+        has_key_pin: bool,
         now: Timestamp,
     ) -> Result<Self, TrustError> {
         let kept = match read(disk.as_ref(), &file, &trust_domain) {
@@ -127,14 +127,15 @@ impl ServerTrust {
             }
         };
         let kept = kept.filter(|kept| has_valid_anchor(kept.bundle(), now));
-        let given = match configured {
+        let given = match configured_bundle_path {
             Some(path) => ConfiguredBundle::look(disk.as_ref(), path, &file),
             None => ConfiguredBundle::AsBefore,
         };
-        let given_anew = configured.is_some() && matches!(given, ConfiguredBundle::Anew { .. });
+        let given_anew =
+            configured_bundle_path.is_some() && matches!(given, ConfiguredBundle::Anew { .. });
         let on_disk = kept.clone().filter(|_| !given_anew).map(Arc::new);
         let mut noted_later = None;
-        let present = match (kept, configured, given) {
+        let present = match (kept, configured_bundle_path, given) {
             (Some(kept), _, ConfiguredBundle::AsBefore) => kept,
             (_, Some(path), given) => {
                 tracing::info!("trusting the configured bundle from now on");
@@ -142,10 +143,10 @@ impl ServerTrust {
                 read(disk.as_ref(), path, &trust_domain)?
             }
             (Some(kept), None, _) => kept,
-            (None, None, _) if pinned => {
+            (None, None, _) if has_key_pin => {
                 ClusterTrust::trusting_whole_bundle(Bundle::empty(trust_domain).into())
             }
-            (None, None, _) => return Err(TrustError::Nothing),
+            (None, None, _) => return Err(TrustError::NoTrustAnchor),
         };
         // Only what servers told has their numbers; an operator's bundle may have any.
         let told = on_disk.as_ref().and_then(|kept| kept.bundle().sequence);

@@ -63,7 +63,7 @@ pub fn verify_own_chain(
     trust: &ClusterTrust,
     now: Timestamp,
 ) -> Result<VerifiedChain, IssueError> {
-    let verified = trust.verify_own(&certificates(&chain), now);
+    let verified = trust.verify_own_svid(&certificates(&chain), now);
     judge(chain, key, verified)
 }
 
@@ -104,7 +104,7 @@ pub fn own_svid_authority(
     trust: &ClusterTrust,
     now: Timestamp,
 ) -> Option<String> {
-    let verified = trust.verify_own(&certificates(chain), now);
+    let verified = trust.verify_own_svid(&certificates(chain), now);
     verified.ok().map(|verified| verified.authority_id)
 }
 

@@ -95,15 +95,15 @@ impl WorkloadAttestors {
     /// # Errors
     /// When it is gone, cannot be seen, or nothing at all can be found out about it.
     pub async fn attest_peer(&self, peer: &UnixPeer) -> Result<AttestedProcess, AttestError> {
-        let pid = peer.pid.ok_or(AttestError::Invisible)?;
+        let pid = peer.pid.ok_or(AttestError::OtherPidNamespace)?;
         let turn = self.turn(peer.uid, pid).await?;
         if !peer.is_alive() {
-            return Err(AttestError::Gone);
+            return Err(AttestError::ProcessExited);
         }
         let attested = self.look(pid, turn).await;
         // Only now is it certain that `pid` meant this process all the while.
         if !peer.is_alive() {
-            return Err(AttestError::Gone);
+            return Err(AttestError::ProcessExited);
         }
         let attested = attested?;
         if let Some(owner) = &peer.socket_owner
@@ -112,7 +112,7 @@ impl WorkloadAttestors {
             return Err(AttestError::OtherPod);
         }
         match attested.runs_as {
-            Some(ids) if ids != (peer.uid, peer.gid) => Err(AttestError::Changed),
+            Some(ids) if ids != (peer.uid, peer.gid) => Err(AttestError::CredentialsChanged),
             _ => Ok(attested),
         }
     }
@@ -165,7 +165,7 @@ impl WorkloadAttestors {
                     all.selectors.extend(found.selectors);
                     all.unreadable.extend(found.unreadable);
                 }
-                Err(AttestError::Gone) => return Err(AttestError::Gone),
+                Err(AttestError::ProcessExited) => return Err(AttestError::ProcessExited),
                 Err(error) => {
                     all.add_unreadable(attestor.kind(), error.to_string());
                     failure = failure.or(Some(error));

@@ -50,9 +50,9 @@ impl SecretFetcher {
         &self,
         caller: &mut AttestedCaller,
         name: &str,
-        held: Option<SecretVersion>,
+        held_version: Option<SecretVersion>,
     ) -> Result<Option<HeldSecret>, Status> {
-        if held.is_none() {
+        if held_version.is_none() {
             self.count_release(caller)?;
         }
         loop {
@@ -60,7 +60,7 @@ impl SecretFetcher {
             let request = FetchSecretRequest {
                 name: name.to_owned(),
                 entry_ids: asked.iter().map(ToString::to_string).collect(),
-                known: held,
+                known: held_version,
             };
             let id = RequestId::draw(self.local_api.host.entropy.as_ref());
             let answer = self.servers.call(|address| {
@@ -73,7 +73,7 @@ impl SecretFetcher {
                 .map_err(|status| secret_refused(name, &status, id))?;
             let answer = answer.into_inner();
             let version = answer.version.unwrap_or_default();
-            if held == Some(version) {
+            if held_version == Some(version) {
                 return Ok(None);
             }
             let value = SecretBytes::new(answer.value);

@@ -54,7 +54,7 @@ pub enum FieldProblem {
     Negative,
     /// A time is beyond what can be expressed.
     #[error("it is too far in the future")]
-    TooLate,
+    TimestampTooLarge,
     /// A byte string has another length than its kind has.
     #[error("it has {actual} bytes; at most {limit} are allowed")]
     TooLong {
@@ -65,7 +65,7 @@ pub enum FieldProblem {
     },
     /// A byte string that is not a digest.
     #[error("it has {actual} bytes; a digest has 32")]
-    NoDigest {
+    WrongDigestLength {
         /// In bytes.
         actual: usize,
     },
@@ -174,7 +174,7 @@ fn seconds(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
     match value {
         ..0 => Err(ConvertError::new(field, FieldProblem::Negative)),
         0..=LAST_SECOND => Ok(Timestamp::from_unix_secs(value)),
-        _ => Err(ConvertError::new(field, FieldProblem::TooLate)),
+        _ => Err(ConvertError::new(field, FieldProblem::TimestampTooLarge)),
     }
 }
 
@@ -223,7 +223,10 @@ mod tests {
         let early = seconds("t", -1).unwrap_err();
         assert!(matches!(early.reason, FieldProblem::Negative), "{early:?}");
         let late = seconds("t", LAST_SECOND + 1).unwrap_err();
-        assert!(matches!(late.reason, FieldProblem::TooLate), "{late:?}");
+        assert!(
+            matches!(late.reason, FieldProblem::TimestampTooLarge),
+            "{late:?}"
+        );
         for good in [0, 1, LAST_SECOND] {
             assert_eq!(seconds("t", good).unwrap().unix_secs(), good);
         }

@@ -229,7 +229,10 @@ fn each_bad_field_of_a_spire_entry_is_named() {
         assert!(matches!(error.reason, FieldProblem::Negative), "{error:?}");
     }
     let late = spire_fault(|e| e.expires_at = i64::MAX);
-    assert!(matches!(late.reason, FieldProblem::TooLate), "{late:?}");
+    assert!(
+        matches!(late.reason, FieldProblem::TimestampTooLarge),
+        "{late:?}"
+    );
 }
 
 #[test]

@@ -20,7 +20,7 @@ impl BootInstant {
     #[must_use]
     pub fn now(clock: &dyn Clock) -> Self {
         let awake = Instant::now();
-        Self(awake.checked_add(clock.slept()).unwrap_or(awake))
+        Self(awake.checked_add(clock.time_suspended()).unwrap_or(awake))
     }
 
     /// How long after `earlier` this is; zero when it is not after.
@@ -45,7 +45,7 @@ impl Clock for OsClock {
         SystemClock.now()
     }
 
-    fn slept(&self) -> Duration {
+    fn time_suspended(&self) -> Duration {
         // Linux counts both from its start, and only the second while it sleeps.
         let (awake, all) = (
             ClockId::CLOCK_MONOTONIC.now(),
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn the_machine_has_slept_no_longer_than_it_runs() {
-        let (slept, again) = (OsClock.slept(), OsClock.slept());
+        let (slept, again) = (OsClock.time_suspended(), OsClock.time_suspended());
         assert!(slept.abs_diff(again) < MINUTE, "{slept:?}, {again:?}");
         let runs = Duration::from(ClockId::CLOCK_BOOTTIME.now().unwrap());
         assert!(slept <= runs);

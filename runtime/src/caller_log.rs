@@ -66,11 +66,11 @@ impl CallerLogLimiter {
         true
     }
 
-    /// The same for `what` callers cause again and again in the same words: once a second, and the rest is not worth a
+    /// The same for `message` callers cause again and again in the same words: once a second, and the rest is not worth a
     /// number.
     #[must_use]
-    pub fn may_log_repeated(&self, caller: &str, what: &str) -> bool {
-        let same = format!("{caller} {what}");
+    pub fn may_log_deduplicated(&self, caller: &str, message: &str) -> bool {
+        let same = format!("{caller} {message}");
         self.0.repeated.take(&same, 1).is_ok() && self.may_log(caller)
     }
 }
@@ -106,9 +106,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_same_is_told_once_a_second() {
         let lines = CallerLogLimiter::default();
-        let told = ["x", "x", "y"].map(|what| lines.may_log_repeated("a", what));
+        let told = ["x", "x", "y"].map(|what| lines.may_log_deduplicated("a", what));
         assert_eq!(told, [true, false, true]);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(lines.may_log_repeated("a", "x"));
+        assert!(lines.may_log_deduplicated("a", "x"));
     }
 }

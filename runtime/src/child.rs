@@ -18,12 +18,12 @@ const ANSWER_MAX: u64 = 4 * 1024 * 1024;
 /// Gives a program this input, and returns what it prints.
 ///
 /// # Errors
-/// When it does not start, fails, or takes longer than `limit`.
+/// When it does not start, fails, or takes longer than `timeout`.
 pub async fn run_with_input(
     program: &Path,
     arguments: &[&str],
     stdin_bytes: &[u8],
-    limit: Duration,
+    timeout: Duration,
 ) -> io::Result<Vec<u8>> {
     let mut command = Command::new(program);
     command.args(arguments).env_clear().kill_on_drop(true);
@@ -44,7 +44,7 @@ pub async fn run_with_input(
             false => Err(io::Error::other(format!("it ended with {status}"))),
         }
     };
-    let answered = tokio::time::timeout(limit, answered).await;
+    let answered = tokio::time::timeout(timeout, answered).await;
     answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 

@@ -97,10 +97,10 @@ pub enum ConfigError {
     #[error("{}", UnknownKeyLines(.0))]
     UnknownKeys(Vec<UnknownKey>),
     /// A value that does not fit, a key that is missing, or a syntax error.
-    #[error("{place}: {}{message}", KeyPrefix(key.as_deref()))]
+    #[error("{location}: {}{message}", KeyPrefix(key.as_deref()))]
     Invalid {
         /// Where it is.
-        place: ConfigLocation,
+        location: ConfigLocation,
         /// The key with the path to it, where it is known.
         key: Option<String>,
         /// What is wrong.
@@ -112,19 +112,19 @@ pub enum ConfigError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownKey {
     /// Where it is.
-    pub place: ConfigLocation,
+    pub location: ConfigLocation,
     /// The key with the path to it: `server.listen`.
     pub key: String,
     /// The existing key that is spelt most alike, if any is.
     pub suggestion: Option<String>,
     /// The keys that exist there.
-    pub known: Vec<String>,
+    pub valid_keys: Vec<String>,
 }
 
 impl fmt::Display for UnknownKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hint = KeySuggestion(self.suggestion.as_deref(), &self.known);
-        write!(f, "{}: unknown key {:?}{hint}", self.place, self.key)
+        let hint = KeySuggestion(self.suggestion.as_deref(), &self.valid_keys);
+        write!(f, "{}: unknown key {:?}{hint}", self.location, self.key)
     }
 }
 
@@ -146,7 +146,7 @@ impl fmt::Display for KeySuggestion<'_> {
         match self {
             Self(Some(suggestion), _) => write!(f, ", did you mean {suggestion:?}?"),
             Self(None, []) => Ok(()),
-            Self(None, known) => write!(f, ", the keys here are {}", known.join(", ")),
+            Self(None, valid_keys) => write!(f, ", the keys here are {}", valid_keys.join(", ")),
         }
     }
 }
@@ -222,7 +222,7 @@ pub fn parse<T: DeserializeOwned>(
         let further = further.iter().filter_map(|fault| fault.unknown_key(path));
         let mut keys: Vec<UnknownKey> = iter::once(first).chain(further).collect();
         // They are found in another order.
-        keys.sort_by_key(|key| key.place.line);
+        keys.sort_by_key(|key| key.location.line);
         return Err(ConfigError::UnknownKeys(keys));
     }
     let line = fault.line.and_then(|line| usize::try_from(line).ok());
@@ -231,7 +231,7 @@ pub fn parse<T: DeserializeOwned>(
         fault.message.push_str(&format!("; the line has {what}"));
     }
     Err(ConfigError::Invalid {
-        place: fault.place(path),
+        location: fault.location(path),
         key: fault.key(),
         message: fault.message,
     })
@@ -250,7 +250,7 @@ struct SyntaxFault {
 }
 
 impl SyntaxFault {
-    fn place(&self, path: &Path) -> ConfigLocation {
+    fn location(&self, path: &Path) -> ConfigLocation {
         ConfigLocation {
             path: path.to_owned(),
             line: self.line,
@@ -266,17 +266,17 @@ impl SyntaxFault {
 
     /// The existing key that was probably meant by one that does not exist.
     fn meant(&self) -> Option<&str> {
-        let (field, known) = self.unknown.as_deref()?;
-        closest_word(field, known)
+        let (field, valid_keys) = self.unknown.as_deref()?;
+        closest_word(field, valid_keys)
     }
 
     fn unknown_key(&self, path: &Path) -> Option<UnknownKey> {
-        let (field, known) = self.unknown.as_deref()?;
+        let (field, valid_keys) = self.unknown.as_deref()?;
         Some(UnknownKey {
-            place: self.place(path),
+            location: self.location(path),
             key: self.key().unwrap_or_else(|| field.clone()),
             suggestion: self.meant().map(str::to_owned),
-            known: known.clone(),
+            valid_keys: valid_keys.clone(),
         })
     }
 }
@@ -328,8 +328,8 @@ fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxFault> {
             serde_saphyr::Error::SerdeUnknownField {
                 field, expected, ..
             } => {
-                let known = expected.iter().map(ToString::to_string).collect();
-                Some((field.clone(), known))
+                let valid_keys = expected.iter().map(ToString::to_string).collect();
+                Some((field.clone(), valid_keys))
             }
             _ => None,
         };

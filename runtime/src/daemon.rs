@@ -199,13 +199,13 @@ pub fn log_format(disk: &dyn Disk, path: &Path) -> LogFormat {
 
 /// The error that ends a daemon, as a line of its log in JSON: what happened, its stable code, and what to do next.
 #[must_use]
-pub fn error_log_line(now: Timestamp, code: &str, message: &str, next: &str) -> String {
+pub fn error_log_line(now: Timestamp, code: &str, message: &str, next_step: &str) -> String {
     let line = serde_json::json!({
         "timestamp": now.to_string(),
         "level": "ERROR",
         "code": code,
         "message": message,
-        "next": next,
+        "next": next_step,
     });
     line.to_string()
 }

@@ -56,7 +56,7 @@ impl fmt::Display for DialTarget {
     }
 }
 
-/// Connects, and speaks TLS there if the target has it. Each of the two may take `limit`.
+/// Connects, and speaks TLS there if the target has it. Each of the two may take `timeout`.
 ///
 /// # Errors
 /// `TimedOut`, `InvalidInput` for a host that cannot be a name in TLS, or what the system or rustls said.
@@ -64,7 +64,7 @@ pub(crate) async fn dial(
     network: &dyn Network,
     target: &DialTarget,
     protocol: &'static [u8],
-    limit: Duration,
+    timeout: Duration,
 ) -> io::Result<TlsClientStream> {
     let connecting = async {
         match target {
@@ -72,7 +72,7 @@ pub(crate) async fn dial(
             DialTarget::Unix(path) => network.connect_unix(path).await,
         }
     };
-    let stream = match tokio::time::timeout(limit, connecting).await {
+    let stream = match tokio::time::timeout(timeout, connecting).await {
         Ok(connected) => connected?,
         Err(_) => {
             let message = format!("connecting to {target} took too long");
@@ -83,7 +83,7 @@ pub(crate) async fn dial(
         DialTarget::Tcp {
             address,
             tls: Some(source),
-        } => secure(stream, address, source, protocol, limit).await,
+        } => secure(stream, address, source, protocol, timeout).await,
         _ => Ok(plain(stream)),
     }
 }

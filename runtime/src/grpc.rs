@@ -76,7 +76,7 @@ pub struct GrpcLimits {
     pub message_timeout: Duration,
     /// Bytes that a connection may have sent and no service has read; what is lost when it is small is
     /// speed on a long way.
-    pub window: u32,
+    pub flow_control_window_bytes: u32,
     /// What is different on a connection on which the client could have shown a certificate and did
     /// not.
     pub anonymous_clients: AnonymousClientLimits,
@@ -123,7 +123,7 @@ impl Default for GrpcLimits {
             default_deadline: Some(Duration::from_secs(30)),
             max_header_list_size: 16 * 1024,
             message_timeout: Duration::from_secs(30),
-            window: 1024 * 1024,
+            flow_control_window_bytes: 1024 * 1024,
             anonymous_clients: AnonymousClientLimits::default(),
         }
     }
@@ -136,7 +136,7 @@ const WINDOW_MIN: u32 = 65_535;
 struct ConnectionPolicy {
     max_concurrent_streams: u32,
     max_header_list_size: u32,
-    window: u32,
+    flow_control_window_bytes: u32,
     messages: MessageLimits,
 }
 
@@ -147,7 +147,7 @@ impl GrpcLimits {
             return ConnectionPolicy {
                 max_concurrent_streams: strangers.max_concurrent_streams,
                 max_header_list_size: strangers.max_header_list_size,
-                window: WINDOW_MIN,
+                flow_control_window_bytes: WINDOW_MIN,
                 messages: MessageLimits {
                     max_size: strangers.max_message_size,
                     timeout: strangers.message_timeout,
@@ -157,7 +157,7 @@ impl GrpcLimits {
         ConnectionPolicy {
             max_concurrent_streams: self.max_concurrent_streams,
             max_header_list_size: self.max_header_list_size,
-            window: self.window.max(WINDOW_MIN),
+            flow_control_window_bytes: self.flow_control_window_bytes.max(WINDOW_MIN),
             messages: MessageLimits {
                 // One that is larger could never be held. Services set limits far below.
                 max_size: self.connections.max_request_bytes_per_connection / 2,
@@ -358,8 +358,8 @@ impl Shared {
             .max_concurrent_streams(terms.max_concurrent_streams)
             .max_header_list_size(terms.max_header_list_size)
             .max_frame_size(authority_header::FRAME_SIZE_MAX)
-            .initial_connection_window_size(terms.window)
-            .initial_stream_window_size(terms.window)
+            .initial_connection_window_size(terms.flow_control_window_bytes)
+            .initial_stream_window_size(terms.flow_control_window_bytes)
             .keep_alive_interval(self.limits.keep_alive_interval)
             .keep_alive_timeout(self.limits.keep_alive_timeout);
         let calls = is_strangers.then(OpenCalls::default);

@@ -22,10 +22,10 @@ pub fn disable_dumps_and_ptrace() {
 ///
 /// # Errors
 /// When the system sets no limits.
-pub fn limit_own_process(memory: u64, seconds: u64) -> std::io::Result<()> {
+pub fn limit_own_process(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
-    setrlimit(Resource::RLIMIT_DATA, memory, memory)?;
-    setrlimit(Resource::RLIMIT_CPU, seconds, seconds)?;
+    setrlimit(Resource::RLIMIT_DATA, memory_bytes, memory_bytes)?;
+    setrlimit(Resource::RLIMIT_CPU, cpu_seconds, cpu_seconds)?;
     Ok(())
 }
 

@@ -203,7 +203,7 @@ impl Http1Service {
 
 /// `/live` (the process runs), `/ready` (it takes work; otherwise 503 and what is missing) and
 /// `/metrics` (in OpenMetrics for who asks for it).
-pub fn probes(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -> Router {
+pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -> Router {
     let ready = move || {
         let mut pending = readiness.pending();
         if drain.is_started() {

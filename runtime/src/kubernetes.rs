@@ -59,9 +59,9 @@ impl fmt::Debug for KubernetesClient {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KubernetesAccess {
     /// In the pod that this process runs in.
-    Pod,
+    InCluster,
     /// In a kubeconfig file.
-    File(PathBuf),
+    Kubeconfig(PathBuf),
     /// As given: for a kubelet, which has no configuration of its own.
     Direct(KubernetesEndpoint),
 }
@@ -84,7 +84,7 @@ pub struct KubernetesEndpoint {
 pub enum KubernetesError {
     /// This process is in no pod, or in one without a token.
     #[error("this process is in no Kubernetes pod that may ask the API: {0}")]
-    NoPod(String),
+    NotInCluster(String),
     /// A file is missing or damaged.
     #[error("{} cannot be used: {problem}", path.display())]
     File {
@@ -109,7 +109,7 @@ pub enum KubernetesError {
     },
     /// Its answer is not what was asked for.
     #[error("the Kubernetes API gives an answer that makes no sense: {0}")]
-    Answer(String),
+    UnexpectedResponse(String),
 }
 
 impl KubernetesError {
@@ -207,7 +207,7 @@ impl KubernetesClient {
     /// The namespace of the own pod.
     ///
     /// # Errors
-    /// [`KubernetesError::NoPod`].
+    /// [`KubernetesError::NotInCluster`].
     pub fn own_namespace(&self) -> Result<String, KubernetesError> {
         self.read_own("namespace")
     }
@@ -225,7 +225,8 @@ impl KubernetesClient {
         if !status.is_success() {
             return Err(refusal(status, &body));
         }
-        serde_json::from_slice(&body).map_err(|error| KubernetesError::Answer(error.to_string()))
+        serde_json::from_slice(&body)
+            .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))
     }
 
     /// A request with its credentials, and the client that sends it.
@@ -242,7 +243,7 @@ impl KubernetesClient {
             token,
         } = self.reach()?;
         let config = web_client_config(Arc::clone(&self.host.clock), trust)
-            .map_err(|error| KubernetesError::Answer(error.to_string()))?;
+            .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))?;
         let client = HttpClient {
             network: Arc::clone(&self.host.network),
             target: DialTarget::tcp(address, Some(config)),
@@ -258,19 +259,19 @@ impl KubernetesClient {
         }
         if let Some(token) = token {
             let mut bearer = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| KubernetesError::NoPod("its token is no token".to_owned()))?;
+                .map_err(|_| KubernetesError::NotInCluster("its token is no token".to_owned()))?;
             bearer.set_sensitive(true);
             request = request.header(header::AUTHORIZATION, bearer);
         }
         let request = request
             .body(body)
-            .map_err(|error| KubernetesError::Answer(error.to_string()))?;
+            .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))?;
         Ok((client, request))
     }
 
     fn reach(&self) -> Result<ConnectionSettings, KubernetesError> {
         match &self.access {
-            KubernetesAccess::Pod => Ok(ConnectionSettings {
+            KubernetesAccess::InCluster => Ok(ConnectionSettings {
                 address: own_api()?,
                 trust: WebTrust {
                     roots: self.own_roots()?,
@@ -278,7 +279,9 @@ impl KubernetesClient {
                 },
                 token: Some(self.read_own("token")?),
             }),
-            KubernetesAccess::File(path) => kubeconfig::load_kubeconfig(&*self.host.disk, path),
+            KubernetesAccess::Kubeconfig(path) => {
+                kubeconfig::load_kubeconfig(&*self.host.disk, path)
+            }
             KubernetesAccess::Direct(direct) => {
                 let roots = match &direct.roots {
                     _ if direct.checks == CertificateChecks::None => Vec::new(),
@@ -352,7 +355,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> KubernetesError {
 )]
 fn own_api() -> Result<Address, KubernetesError> {
     let variable = |name: &str| {
-        std::env::var(name).map_err(|_| KubernetesError::NoPod(format!("{name} is not set")))
+        std::env::var(name).map_err(|_| KubernetesError::NotInCluster(format!("{name} is not set")))
     };
     let (host, port) = (
         variable("KUBERNETES_SERVICE_HOST")?,
@@ -360,11 +363,11 @@ fn own_api() -> Result<Address, KubernetesError> {
     );
     let port = port.parse().ok();
     let address = port.and_then(|port| Address::new(&host, port).ok());
-    address.ok_or_else(|| KubernetesError::NoPod(format!("{host} is no address")))
+    address.ok_or_else(|| KubernetesError::NotInCluster(format!("{host} is no address")))
 }
 
 fn no_pod(path: &Path, error: &std::io::Error) -> KubernetesError {
-    KubernetesError::NoPod(format!("{}: {error}", path.display()))
+    KubernetesError::NotInCluster(format!("{}: {error}", path.display()))
 }
 
 fn unusable(path: &Path, problem: impl fmt::Display) -> KubernetesError {
@@ -404,7 +407,7 @@ fn private_key(path: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>, Ku
 fn encode(object: &impl Serialize) -> Result<Bytes, KubernetesError> {
     serde_json::to_vec(object)
         .map(Bytes::from)
-        .map_err(|error| KubernetesError::Answer(error.to_string()))
+        .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))
 }
 
 #[cfg(test)]

@@ -213,10 +213,10 @@ impl Address {
         let port = parse_port(port)?;
         let host = match host.strip_prefix('[') {
             Some(rest) => {
-                let inner = rest.strip_suffix(']').ok_or(AddressError::Host)?;
+                let inner = rest.strip_suffix(']').ok_or(AddressError::InvalidHost)?;
                 match inner.parse::<IpAddr>() {
                     Ok(IpAddr::V6(_)) => inner,
-                    _ => return Err(AddressError::Host),
+                    _ => return Err(AddressError::InvalidHost),
                 }
             }
             None => host,
@@ -227,7 +227,7 @@ impl Address {
     /// From a host (name or IP address, without brackets) and a port.
     ///
     /// # Errors
-    /// [`AddressError::Host`] for a host that is neither an IP address nor a host name.
+    /// [`AddressError::InvalidHost`] for a host that is neither an IP address nor a host name.
     pub fn new(host: &str, port: u16) -> Result<Self, AddressError> {
         let is_address = host.parse::<IpAddr>().is_ok();
         let is_name = !host.is_empty()
@@ -242,7 +242,7 @@ impl Address {
                 port,
             })
         } else {
-            Err(AddressError::Host)
+            Err(AddressError::InvalidHost)
         }
     }
 
@@ -270,9 +270,9 @@ fn parse_port(text: &str) -> Result<u16, AddressError> {
         return Err(AddressError::PortMissing);
     }
     if !text.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(AddressError::Port);
+        return Err(AddressError::InvalidPort);
     }
-    text.parse().map_err(|_| AddressError::Port)
+    text.parse().map_err(|_| AddressError::InvalidPort)
 }
 
 impl From<SocketAddr> for Address {
@@ -328,12 +328,12 @@ pub enum AddressError {
     PortMissing,
     /// The port is not a number from 0 to 65535.
     #[error("the port of an address is a number from 0 to 65535")]
-    Port,
+    InvalidPort,
     /// The host is neither a name, an IPv4 address nor an IPv6 address in brackets.
     #[error(
         "the host of an address is a name, an IPv4 address or an IPv6 address in square brackets"
     )]
-    Host,
+    InvalidHost,
 }
 
 #[cfg(test)]
@@ -361,22 +361,22 @@ mod tests {
             ("", AddressError::PortMissing),
             ("localhost", AddressError::PortMissing),
             ("localhost:", AddressError::PortMissing),
-            ("localhost:+1", AddressError::Port),
-            ("localhost:65536", AddressError::Port),
-            ("localhost:http", AddressError::Port),
-            (":1", AddressError::Host),
-            ("[::1:1", AddressError::Host),
-            ("[127.0.0.1]:1", AddressError::Host),
-            ("[]:1", AddressError::Host),
-            ("https://a:1", AddressError::Host),
-            ("a b:1", AddressError::Host),
-            ("-a:1", AddressError::Host),
+            ("localhost:+1", AddressError::InvalidPort),
+            ("localhost:65536", AddressError::InvalidPort),
+            ("localhost:http", AddressError::InvalidPort),
+            (":1", AddressError::InvalidHost),
+            ("[::1:1", AddressError::InvalidHost),
+            ("[127.0.0.1]:1", AddressError::InvalidHost),
+            ("[]:1", AddressError::InvalidHost),
+            ("https://a:1", AddressError::InvalidHost),
+            ("a b:1", AddressError::InvalidHost),
+            ("-a:1", AddressError::InvalidHost),
         ] {
             assert_eq!(Address::parse(text), Err(error), "{text}");
         }
         assert_eq!(
             Address::new(&"a".repeat(254), 1),
-            Err(AddressError::Host),
+            Err(AddressError::InvalidHost),
             "longer than any DNS name"
         );
     }

@@ -2,7 +2,7 @@
 //!
 //! Responsible for collecting what is still missing. Always holds: ready means that no gate is
 //! closed; a gate whose owner is gone is not left behind. Not here: the HTTP probe
-//! ([`crate::http::probes`]).
+//! ([`crate::http::probe_router`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -77,27 +77,31 @@ impl Readiness {
 }
 
 impl Readiness {
-    /// Closes a gate whenever `is_good` says false, until its sender is gone.
-    pub async fn follow_condition(self, name: &'static str, mut is_good: watch::Receiver<bool>) {
+    /// Closes a gate whenever `is_satisfied` says false, until its sender is gone.
+    pub async fn follow_condition(
+        self,
+        name: &'static str,
+        mut is_satisfied: watch::Receiver<bool>,
+    ) {
         let mut gate = None;
         loop {
-            let good = *is_good.borrow_and_update();
+            let good = *is_satisfied.borrow_and_update();
             match (good, &gate) {
                 (false, None) => gate = Some(self.add_condition(name)),
                 (true, Some(_)) => gate = None,
                 _ => {}
             }
-            if is_good.changed().await.is_err() {
+            if is_satisfied.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Tells whether it is ready: at once, at every change, and for the last time at the `end`, when it is not ready
+    /// Tells whether it is ready: at once, at every change, and for the last time at the `shutdown`, when it is not ready
     /// any more.
     pub async fn report_changes(
         self,
-        end: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()>,
         mut on_change: impl AsyncFnMut(bool),
     ) {
         let telling = async {
@@ -113,7 +117,7 @@ impl Readiness {
         };
         tokio::select! {
             () = telling => {}
-            () = end => {}
+            () = shutdown => {}
         }
         on_change(false).await;
     }

@@ -78,10 +78,10 @@ pub fn may_log_caller() -> bool {
     may_tell.unwrap_or(true)
 }
 
-/// The same for `what` this server says to everybody for as long as it is so.
+/// The same for `message` this server says to everybody for as long as it is so.
 #[must_use]
-pub fn may_log_server_state(what: &str) -> bool {
-    let may_tell = REQUEST.try_with(|told| told.lines.may_log_repeated("", what));
+pub fn may_log_server_state(message: &str) -> bool {
+    let may_tell = REQUEST.try_with(|told| told.lines.may_log_deduplicated("", message));
     may_tell.unwrap_or(true)
 }
 

@@ -144,12 +144,12 @@ impl Default for ConnectionLimits {
 const ACCEPT_RETRY_MIN: Duration = Duration::from_millis(10);
 const ACCEPT_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Accepts until the drain begins, handing each admitted connection to `start`. `handshake` says
+/// Accepts until the drain begins, handing each admitted connection to `start`. `expects_tls_handshake` says
 /// whether one will tell who the peer is.
 pub(crate) async fn accept_loop(
     listener: &mut dyn Listener,
     admission: &ConnectionAdmission,
-    handshake: bool,
+    expects_tls_handshake: bool,
     drain: &DrainWatch,
     start: impl Fn(BoxStream, ConnectionPeer, ConnectionSlot),
 ) {
@@ -163,7 +163,7 @@ pub(crate) async fn accept_loop(
         match accepted {
             Ok((stream, peer)) => {
                 backoff.reset();
-                match admission.admit(&peer, handshake) {
+                match admission.admit(&peer, expects_tls_handshake) {
                     Some(place) => start(stream, peer, place),
                     None => tracing::debug!(%peer, "connection refused: too many connections"),
                 }
@@ -197,21 +197,23 @@ pub(crate) struct EstablishedConnection {
 pub(crate) enum EstablishError {
     /// The handshake failed, or took too long.
     #[error("the connection failed before the first request")]
-    Failed(#[from] io::Error),
+    HandshakeFailed(#[from] io::Error),
     /// Others have all places that this peer might have had; that is counted already.
     #[error("too many connections")]
-    Refused,
+    QuotaExceeded,
 }
 
 impl EstablishError {
     /// Counts it and tells of it.
     pub(crate) fn record(&self, metrics: &ListenerMetrics, peer: &str) {
         match self {
-            Self::Failed(error) => {
+            Self::HandshakeFailed(error) => {
                 metrics.handshakes_failed.inc();
                 tracing::debug!(%error, peer, "connection failed before the first request");
             }
-            Self::Refused => tracing::debug!(peer, "connection refused: too many connections"),
+            Self::QuotaExceeded => {
+                tracing::debug!(peer, "connection refused: too many connections")
+            }
         }
     }
 }
@@ -238,10 +240,10 @@ pub(crate) async fn establish(
     let secured = tokio::select! {
         biased;
         secured = tls::accept(stream, config, handshake_timeout) => secured?,
-        () = slot.wait_until_crowded_out() => return Err(EstablishError::Refused),
+        () = slot.wait_until_crowded_out() => return Err(EstablishError::QuotaExceeded),
     };
     if !slot.assign_to_peer(&secured.peer_certificates) {
-        return Err(EstablishError::Refused);
+        return Err(EstablishError::QuotaExceeded);
     }
     let info = ConnectionInfo {
         peer,

@@ -38,7 +38,7 @@ pub enum LoggingError {
     #[error(
         "{directive:?} is not a log filter: give a level (error, warn, info, debug, trace, off) or target=level, separated by commas"
     )]
-    Filter {
+    InvalidFilter {
         /// The part that is wrong.
         directive: String,
     },
@@ -47,7 +47,7 @@ pub enum LoggingError {
     AlreadySet,
     /// The subscriber is gone.
     #[error("logging is no longer set up")]
-    Gone,
+    SubscriberDropped,
 }
 
 /// Changes the filter while the process runs.
@@ -86,7 +86,7 @@ impl LogControl {
     /// Goes back to the filter that the process started with.
     ///
     /// # Errors
-    /// [`LoggingError::Gone`].
+    /// [`LoggingError::SubscriberDropped`].
     pub fn reset_filter(&self) -> Result<(), LoggingError> {
         self.set_filter(&self.first)
     }
@@ -94,17 +94,19 @@ impl LogControl {
     /// Replaces the filter: `info`, or `info,openraft=warn`.
     ///
     /// # Errors
-    /// [`LoggingError::Filter`]; the old filter stays then.
+    /// [`LoggingError::InvalidFilter`]; the old filter stays then.
     pub fn set_filter(&self, filter: &str) -> Result<(), LoggingError> {
         let filter = parse_filter(filter)?;
-        self.handle.reload(filter).map_err(|_| LoggingError::Gone)
+        self.handle
+            .reload(filter)
+            .map_err(|_| LoggingError::SubscriberDropped)
     }
 }
 
 /// Sets up logging for the process, to standard error.
 ///
 /// # Errors
-/// [`LoggingError::Filter`], [`LoggingError::AlreadySet`].
+/// [`LoggingError::InvalidFilter`], [`LoggingError::AlreadySet`].
 pub fn init_logging(
     format: LogFormat,
     filter: &str,
@@ -182,7 +184,7 @@ const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 /// Whether this is a filter of log messages.
 ///
 /// # Errors
-/// [`LoggingError::Filter`].
+/// [`LoggingError::InvalidFilter`].
 pub fn check_filter(filter: &str) -> Result<(), LoggingError> {
     parse_filter(filter).map(drop)
 }
@@ -190,7 +192,7 @@ pub fn check_filter(filter: &str) -> Result<(), LoggingError> {
 /// Reads a filter. The library takes a bare word for the name of a target, so that `inof` would
 /// silence everything; a bare word must be a level here.
 fn parse_filter(text: &str) -> Result<Targets, LoggingError> {
-    let bad = |directive: &str| LoggingError::Filter {
+    let bad = |directive: &str| LoggingError::InvalidFilter {
         directive: directive.to_owned(),
     };
     let mut directives = Vec::new();
@@ -314,7 +316,7 @@ mod tests {
         for filter in ["", "inof", "info,dbug", "openraft=loud", "info,=warn="] {
             let result = parse_filter(filter);
             assert!(
-                matches!(result, Err(LoggingError::Filter { .. })),
+                matches!(result, Err(LoggingError::InvalidFilter { .. })),
                 "{filter}"
             );
         }

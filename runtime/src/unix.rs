@@ -45,7 +45,7 @@ pub enum BindError {
     },
     /// The folder could not be made.
     #[error("cannot create the socket directory {}", path.display())]
-    Directory {
+    CreateDirectory {
         /// The folder.
         path: PathBuf,
         /// What the system said.
@@ -65,7 +65,7 @@ pub enum BindError {
     },
     /// A stale socket could not be examined or removed.
     #[error("cannot replace the socket {}", path.display())]
-    Stale {
+    RemoveStaleSocket {
         /// The path that was asked for.
         path: PathBuf,
         /// What the system said.
@@ -89,8 +89,8 @@ impl BindError {
             Self::PathTooLong { .. } => io::ErrorKind::InvalidInput,
             Self::NotASocket { .. } => io::ErrorKind::AlreadyExists,
             Self::InUse { .. } => io::ErrorKind::AddrInUse,
-            Self::Directory { source, .. }
-            | Self::Stale { source, .. }
+            Self::CreateDirectory { source, .. }
+            | Self::RemoveStaleSocket { source, .. }
             | Self::Bind { source, .. } => source.kind(),
         }
     }
@@ -226,7 +226,7 @@ fn create_parent(path: &Path, mode: u32) -> Result<u32, BindError> {
     else {
         return Ok(mode);
     };
-    create_directories(parent, mode).map_err(|source| BindError::Directory {
+    create_directories(parent, mode).map_err(|source| BindError::CreateDirectory {
         path: parent.to_owned(),
         source,
     })?;
@@ -249,7 +249,7 @@ fn is_exposed(mode: u32, owner: u32, own: u32) -> bool {
 
 /// Removes a socket that nobody listens on. Only a refused connection proves that.
 async fn remove_stale(path: &Path, address: &Path) -> Result<(), BindError> {
-    let stale = |source| BindError::Stale {
+    let stale = |source| BindError::RemoveStaleSocket {
         path: path.to_owned(),
         source,
     };

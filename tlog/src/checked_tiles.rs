@@ -93,7 +93,7 @@ pub enum TileMismatch {
     Altered(TileId),
     /// One of those on the right edge was, which only the root tells.
     #[error("the tiles at the end of the log lead to another root than the checkpoint's")]
-    Edge,
+    EdgeTileAltered,
 }
 
 /// Tiles that are the tree's. Of each level it keeps the last one, which suits reading from left to right.
@@ -156,7 +156,7 @@ impl CheckedTiles {
                 edge: tiles,
                 inner: Tiles::default(),
             }),
-            _ => Err(TileMismatch::Edge),
+            _ => Err(TileMismatch::EdgeTileAltered),
         }
     }
 

@@ -28,16 +28,16 @@ pub struct Checkpoint {
 pub enum CheckpointError {
     /// The origin line is empty or missing.
     #[error("the checkpoint has no origin")]
-    Origin,
+    MissingOrigin,
     /// The size is not a decimal number without leading zeros.
     #[error("the tree size is not a decimal number")]
-    Size,
+    InvalidSize,
     /// The root is not base64 of 32 bytes.
     #[error("the root is not base64 of 32 bytes")]
-    Root,
+    InvalidRootHash,
     /// An extension line is empty, or the text does not end in a newline.
     #[error("the checkpoint does not end as it should")]
-    End,
+    InvalidEnding,
 }
 
 /// Why a signed checkpoint is not believed.
@@ -54,7 +54,7 @@ pub enum OpenCheckpointError {
     Checkpoint(#[source] CheckpointError),
     /// It is another log's checkpoint.
     #[error("the checkpoint belongs to another log")]
-    Origin,
+    OriginMismatch,
 }
 
 impl Checkpoint {
@@ -76,19 +76,23 @@ impl Checkpoint {
     /// # Errors
     /// What is malformed.
     pub fn parse(text: &str) -> Result<Self, CheckpointError> {
-        let body = text.strip_suffix('\n').ok_or(CheckpointError::End)?;
+        let body = text
+            .strip_suffix('\n')
+            .ok_or(CheckpointError::InvalidEnding)?;
         let mut lines = body.split('\n');
         let origin = lines
             .next()
             .filter(|line| !line.is_empty())
-            .ok_or(CheckpointError::Origin)?;
+            .ok_or(CheckpointError::MissingOrigin)?;
         let size = lines.next().and_then(parse_number);
-        let size = size.ok_or(CheckpointError::Size)?;
-        let root = lines.next().ok_or(CheckpointError::Root)?;
-        let root = BASE64.decode(root).map_err(|_| CheckpointError::Root)?;
-        let root = Hash::try_from(root).map_err(|_| CheckpointError::Root)?;
+        let size = size.ok_or(CheckpointError::InvalidSize)?;
+        let root = lines.next().ok_or(CheckpointError::InvalidRootHash)?;
+        let root = BASE64
+            .decode(root)
+            .map_err(|_| CheckpointError::InvalidRootHash)?;
+        let root = Hash::try_from(root).map_err(|_| CheckpointError::InvalidRootHash)?;
         if lines.any(str::is_empty) {
-            return Err(CheckpointError::End);
+            return Err(CheckpointError::InvalidEnding);
         }
         Ok(Self {
             origin: origin.to_owned(),
@@ -109,7 +113,7 @@ impl Checkpoint {
             .map_err(OpenCheckpointError::Signature)?;
         let checkpoint = Self::parse(text).map_err(OpenCheckpointError::Checkpoint)?;
         if checkpoint.origin != verifier.name() {
-            return Err(OpenCheckpointError::Origin);
+            return Err(OpenCheckpointError::OriginMismatch);
         }
         Ok(checkpoint)
     }

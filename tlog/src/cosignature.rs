@@ -22,7 +22,7 @@ use crate::note::{NoteError, NoteSignature, SignError, SignedNote, parse_signatu
 const SECRET_PREFIX: &str = "PRIVATE+KEY+";
 
 /// Longest answer of a witness that is read: as many lines as a note may have.
-pub const ANSWER_LENGTH_MAX: usize = crate::note::NOTE_LENGTH_MAX;
+pub const WITNESS_RESPONSE_LENGTH_MAX: usize = crate::note::NOTE_LENGTH_MAX;
 
 /// The public key of a witness, with its name.
 pub type WitnessKey = NamedKey<true>;
@@ -35,12 +35,12 @@ pub enum CosignatureError {
     Missing,
     /// A line names this key and its signature is wrong.
     #[error("the cosignature is wrong")]
-    Wrong,
+    InvalidSignature,
 }
 
 /// Why an answer of a witness holds no cosignature that can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum AnswerError {
+pub enum WitnessResponseError {
     /// It is not a list of signature lines.
     #[error("the answer is not a list of signature lines")]
     Malformed(#[source] NoteError),
@@ -59,7 +59,9 @@ impl WitnessKey {
         let mut last = Err(CosignatureError::Missing);
         for line in note.signatures() {
             if self.is_named_by(line) {
-                let time = self.time_of(text, line).ok_or(CosignatureError::Wrong)?;
+                let time = self
+                    .time_of(text, line)
+                    .ok_or(CosignatureError::InvalidSignature)?;
                 last = Ok(last.unwrap_or(0).max(time));
             }
         }
@@ -78,22 +80,25 @@ impl WitnessKey {
     ///
     /// # Errors
     /// When there is none, or a wrong one; the note is as it was then.
-    pub fn add_cosignature_from_answer(
+    pub fn add_cosignature_from_response(
         &self,
         note: &mut SignedNote,
         answer: &str,
-    ) -> Result<u64, AnswerError> {
-        let lines = parse_signature_lines(answer).map_err(AnswerError::Malformed)?;
+    ) -> Result<u64, WitnessResponseError> {
+        let lines = parse_signature_lines(answer).map_err(WitnessResponseError::Malformed)?;
         let text = note.unverified_text();
         let mut newest = None;
         for line in lines.into_iter().filter(|line| self.is_named_by(line)) {
             let time = self.time_of(text, &line);
-            let time = time.ok_or(AnswerError::Cosignature(CosignatureError::Wrong))?;
+            let time = time.ok_or(WitnessResponseError::Cosignature(
+                CosignatureError::InvalidSignature,
+            ))?;
             if newest.as_ref().is_none_or(|(last, _)| *last < time) {
                 newest = Some((time, line));
             }
         }
-        let (time, line) = newest.ok_or(AnswerError::Cosignature(CosignatureError::Missing))?;
+        let (time, line) =
+            newest.ok_or(WitnessResponseError::Cosignature(CosignatureError::Missing))?;
         note.replace(|other| self.is_named_by(other), line);
         Ok(time)
     }
@@ -155,7 +160,7 @@ pub enum NotCosignable {
     Checkpoint(#[from] CheckpointError),
     /// Names have at most 255 bytes, or the signer failed.
     #[error("the checkpoint cannot be cosigned with this key")]
-    Key,
+    SigningFailed,
 }
 
 impl WitnessSigner {
@@ -164,10 +169,10 @@ impl WitnessSigner {
     /// # Errors
     /// When the name or the seed cannot be used.
     pub fn from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
-        let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| SignError::Seed)?;
+        let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| SignError::InvalidSeed)?;
         let public_key = pair.public_key().as_ref().to_vec();
-        let key = WitnessKey::of(name, SignatureKind::Ed25519Cosignature, public_key);
-        let key = key.map_err(SignError::Text)?;
+        let key = WitnessKey::with_kind(name, SignatureKind::Ed25519Cosignature, public_key);
+        let key = key.map_err(SignError::InvalidText)?;
         let pair = Pair::Ed25519(pair);
         Ok(Self { key, pair })
     }
@@ -181,10 +186,10 @@ impl WitnessSigner {
         let seed = hmac::Key::new(hmac::HMAC_SHA256, seed);
         let seed = hmac::sign(&seed, b"mintmark witness ML-DSA-44");
         let pair = PqdsaKeyPair::from_seed(&ML_DSA_44_SIGNING, seed.as_ref());
-        let pair = pair.map_err(|_| SignError::Seed)?;
+        let pair = pair.map_err(|_| SignError::InvalidSeed)?;
         let public_key = pair.public_key().as_ref().to_vec();
-        let key = WitnessKey::of(name, SignatureKind::MlDsa44Cosignature, public_key);
-        let key = key.map_err(SignError::Text)?;
+        let key = WitnessKey::with_kind(name, SignatureKind::MlDsa44Cosignature, public_key);
+        let key = key.map_err(SignError::InvalidText)?;
         let pair = Pair::MlDsa44(pair);
         Ok(Self { key, pair })
     }
@@ -194,7 +199,7 @@ impl WitnessSigner {
     /// # Errors
     /// When it is another text, or was damaged.
     pub fn parse_secret(text: &str) -> Result<[Self; 2], SignError> {
-        let malformed = || SignError::Text(NoteError::VerifierKey);
+        let malformed = || SignError::InvalidText(NoteError::MalformedVerifierKey);
         let text = text.strip_prefix(SECRET_PREFIX).ok_or_else(malformed)?;
         let mut parts = text.splitn(3, '+');
         let (Some(name), Some(id), Some(key)) = (parts.next(), parts.next(), parts.next()) else {
@@ -203,7 +208,7 @@ impl WitnessSigner {
         let key = BASE64.decode(key).map_err(|_| malformed())?;
         let seed = match key.split_first() {
             Some((kind, seed)) if *kind == SignatureKind::Ed25519Cosignature as u8 => {
-                seed.try_into().map_err(|_| SignError::Seed)?
+                seed.try_into().map_err(|_| SignError::InvalidSeed)?
             }
             _ => return Err(malformed()),
         };
@@ -247,14 +252,17 @@ impl WitnessSigner {
         Checkpoint::parse(text)?;
         // Later times cannot be written down.
         let time = time.min(i64::MAX.unsigned_abs());
-        let message = self.key.message(text, time).ok_or(NotCosignable::Key)?;
+        let message = self
+            .key
+            .message(text, time)
+            .ok_or(NotCosignable::SigningFailed)?;
         let mut signature = time.to_be_bytes().to_vec();
         match &self.pair {
             Pair::Ed25519(pair) => signature.extend_from_slice(pair.sign(&message).as_ref()),
             Pair::MlDsa44(pair) => {
                 let mut signed = vec![0; ML_DSA_44_SIGNING.signature_len()];
                 let made = pair.sign(&message, &mut signed);
-                made.map_err(|_| NotCosignable::Key)?;
+                made.map_err(|_| NotCosignable::SigningFailed)?;
                 signature.append(&mut signed);
             }
         }

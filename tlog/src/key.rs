@@ -62,22 +62,22 @@ impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
             true => SignatureKind::Ed25519Cosignature,
             false => SignatureKind::Ed25519,
         };
-        Self::of(name, kind, public_key.to_vec())
+        Self::with_kind(name, kind, public_key.to_vec())
     }
 
-    pub(crate) fn of(
+    pub(crate) fn with_kind(
         name: &str,
         kind: SignatureKind,
         public_key: Vec<u8>,
     ) -> Result<Self, NoteError> {
         if !is_key_name(name) {
-            return Err(NoteError::KeyName);
+            return Err(NoteError::InvalidKeyName);
         }
         if IS_WITNESS == (kind == SignatureKind::Ed25519) {
-            return Err(NoteError::Algorithm);
+            return Err(NoteError::WrongAlgorithm);
         }
         if public_key.len() != kind.key_length() {
-            return Err(NoteError::VerifierKey);
+            return Err(NoteError::MalformedVerifierKey);
         }
         Ok(Self {
             name: name.to_owned(),
@@ -94,15 +94,17 @@ impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
     pub fn parse(vkey: &str) -> Result<Self, NoteError> {
         let mut parts = vkey.splitn(3, '+');
         let (Some(name), Some(id), Some(key)) = (parts.next(), parts.next(), parts.next()) else {
-            return Err(NoteError::VerifierKey);
+            return Err(NoteError::MalformedVerifierKey);
         };
-        let key = BASE64.decode(key).map_err(|_| NoteError::VerifierKey)?;
-        let (found, key) = key.split_first().ok_or(NoteError::VerifierKey)?;
+        let key = BASE64
+            .decode(key)
+            .map_err(|_| NoteError::MalformedVerifierKey)?;
+        let (found, key) = key.split_first().ok_or(NoteError::MalformedVerifierKey)?;
         let mut kinds = SignatureKind::ALL.into_iter();
         let kind = kinds.find(|kind| *kind as u8 == *found);
-        let key = Self::of(name, kind.ok_or(NoteError::Algorithm)?, key.to_vec())?;
+        let key = Self::with_kind(name, kind.ok_or(NoteError::WrongAlgorithm)?, key.to_vec())?;
         if format!("{:08x}", key.key_id()) != id {
-            return Err(NoteError::VerifierKey);
+            return Err(NoteError::MalformedVerifierKey);
         }
         Ok(key)
     }

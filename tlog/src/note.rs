@@ -53,22 +53,22 @@ pub enum NoteError {
     /// No blank line between text and signatures, an empty text, or one that
     /// does not end in a newline.
     #[error("the note has no text before its signatures")]
-    Text,
+    MalformedText,
     /// Control characters other than newline.
     #[error("the note contains a control character")]
     ControlCharacter,
     /// A signature line that is not one, none, or more than [`SIGNATURES_MAX`].
     #[error("a signature line is malformed")]
-    SignatureLine,
+    MalformedSignatureLine,
     /// An empty key name, or one with white space or a plus sign.
     #[error("the key name is empty or contains white space or a plus sign")]
-    KeyName,
+    InvalidKeyName,
     /// A verifier key text that is not one, or whose key id is wrong.
     #[error("the verifier key is malformed")]
-    VerifierKey,
+    MalformedVerifierKey,
     /// The key is for another kind of signature than the one that is checked with it.
     #[error("the verifier key has another algorithm than is needed here")]
-    Algorithm,
+    WrongAlgorithm,
 }
 
 /// Why a note is not believed.
@@ -87,13 +87,13 @@ pub enum NoteMismatch {
 pub enum SignError {
     /// The text cannot be a note's.
     #[error("the text cannot be signed as a note")]
-    Text(#[source] NoteError),
+    InvalidText(#[source] NoteError),
     /// The signer's output does not verify under the key it was made for.
     #[error("the signer made a signature that does not verify")]
     Unverifiable,
     /// A seed that makes no key.
     #[error("the seed makes no key")]
-    Seed,
+    InvalidSeed,
 }
 
 /// A named Ed25519 public key that verifies notes.
@@ -109,7 +109,7 @@ impl NoteVerifier {
         text: &str,
         signature: Vec<u8>,
     ) -> Result<SignedNote, SignError> {
-        check_text(text).map_err(SignError::Text)?;
+        check_text(text).map_err(SignError::InvalidText)?;
         if !self.has_signed(text.as_bytes(), &signature) {
             return Err(SignError::Unverifiable);
         }
@@ -146,13 +146,13 @@ impl NoteSigner {
     /// When the name or the seed cannot be used.
     pub fn from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
         use aws_lc_rs::signature::KeyPair as _;
-        let key = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| SignError::Seed)?;
+        let key = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| SignError::InvalidSeed)?;
         let public_key = key
             .public_key()
             .as_ref()
             .try_into()
-            .map_err(|_| SignError::Seed)?;
-        let verifier = NoteVerifier::new(name, public_key).map_err(SignError::Text)?;
+            .map_err(|_| SignError::InvalidSeed)?;
+        let verifier = NoteVerifier::new(name, public_key).map_err(SignError::InvalidText)?;
         Ok(Self { verifier, key })
     }
 
@@ -183,12 +183,14 @@ impl SignedNote {
             return Err(NoteError::TooLong);
         }
         // The last blank line parts text and signatures: the text may hold some.
-        let split = note.rfind("\n\n").ok_or(NoteError::Text)?;
+        let split = note.rfind("\n\n").ok_or(NoteError::MalformedText)?;
         let (text, rest) = note
             .split_at_checked(split.saturating_add(1))
-            .ok_or(NoteError::Text)?;
+            .ok_or(NoteError::MalformedText)?;
         check_text(text)?;
-        let lines = rest.strip_prefix('\n').ok_or(NoteError::SignatureLine)?;
+        let lines = rest
+            .strip_prefix('\n')
+            .ok_or(NoteError::MalformedSignatureLine)?;
         Ok(Self {
             text: text.to_owned(),
             signatures: parse_signature_lines(lines)?,
@@ -287,11 +289,13 @@ impl fmt::Display for NoteSignature {
 
 /// Reads signature lines, each with its newline: at least one, at most [`SIGNATURES_MAX`].
 pub(crate) fn parse_signature_lines(text: &str) -> Result<Vec<NoteSignature>, NoteError> {
-    let lines = text.strip_suffix('\n').ok_or(NoteError::SignatureLine)?;
+    let lines = text
+        .strip_suffix('\n')
+        .ok_or(NoteError::MalformedSignatureLine)?;
     let mut signatures = Vec::new();
     for line in lines.split('\n') {
         if signatures.len() == SIGNATURES_MAX {
-            return Err(NoteError::SignatureLine);
+            return Err(NoteError::MalformedSignatureLine);
         }
         signatures.push(parse_signature_line(line)?);
     }
@@ -301,14 +305,18 @@ pub(crate) fn parse_signature_lines(text: &str) -> Result<Vec<NoteSignature>, No
 fn parse_signature_line(line: &str) -> Result<NoteSignature, NoteError> {
     let rest = line
         .strip_prefix(SIGNATURE_PREFIX)
-        .ok_or(NoteError::SignatureLine)?;
-    let (name, value) = rest.split_once(' ').ok_or(NoteError::SignatureLine)?;
-    let value = BASE64.decode(value).map_err(|_| NoteError::SignatureLine)?;
+        .ok_or(NoteError::MalformedSignatureLine)?;
+    let (name, value) = rest
+        .split_once(' ')
+        .ok_or(NoteError::MalformedSignatureLine)?;
+    let value = BASE64
+        .decode(value)
+        .map_err(|_| NoteError::MalformedSignatureLine)?;
     let (key_id, signature) = value
         .split_first_chunk::<4>()
-        .ok_or(NoteError::SignatureLine)?;
+        .ok_or(NoteError::MalformedSignatureLine)?;
     if !is_key_name(name) || signature.is_empty() {
-        return Err(NoteError::SignatureLine);
+        return Err(NoteError::MalformedSignatureLine);
     }
     Ok(NoteSignature {
         name: name.to_owned(),
@@ -322,7 +330,7 @@ fn check_text(text: &str) -> Result<(), NoteError> {
         return Err(NoteError::TooLong);
     }
     if text.len() < 2 || !text.ends_with('\n') {
-        return Err(NoteError::Text);
+        return Err(NoteError::MalformedText);
     }
     if text.contains(|c: char| c.is_ascii_control() && c != '\n') {
         return Err(NoteError::ControlCharacter);

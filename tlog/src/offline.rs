@@ -50,16 +50,16 @@ pub struct OfflineProof {
 pub enum OfflineProofError {
     /// The first line is another one, or the text is far too long.
     #[error("this is not a C2SP tlog-proof")]
-    Header,
+    InvalidHeader,
     /// The extra data are not base64, or empty.
     #[error("the line `extra` is malformed")]
-    Extra,
+    InvalidExtraData,
     /// The index is missing, or not a decimal number without leading zeros.
     #[error("the line `index` is missing or malformed")]
-    Index,
+    InvalidIndex,
     /// A hash is not base64 of 32 bytes, there are too many, or the text ends among them.
     #[error("a hash of the proof is malformed")]
-    Hash,
+    InvalidHash,
 }
 
 /// Why a proof does not prove that a leaf is in the log.
@@ -109,23 +109,27 @@ impl FromStr for OfflineProof {
         let rest = text.strip_prefix(HEADER);
         let mut rest = rest
             .filter(|rest| rest.len() <= LENGTH_MAX)
-            .ok_or(OfflineProofError::Header)?;
+            .ok_or(OfflineProofError::InvalidHeader)?;
         let mut extra = Vec::new();
         if let Some(line) = rest.strip_prefix(EXTRA_PREFIX) {
-            let (value, after) = line.split_once('\n').ok_or(OfflineProofError::Extra)?;
-            extra = BASE64.decode(value).map_err(|_| OfflineProofError::Extra)?;
+            let (value, after) = line
+                .split_once('\n')
+                .ok_or(OfflineProofError::InvalidExtraData)?;
+            extra = BASE64
+                .decode(value)
+                .map_err(|_| OfflineProofError::InvalidExtraData)?;
             if extra.is_empty() {
-                return Err(OfflineProofError::Extra);
+                return Err(OfflineProofError::InvalidExtraData);
             }
             rest = after;
         }
         let line = rest
             .strip_prefix(INDEX_PREFIX)
             .and_then(|it| it.split_once('\n'));
-        let (digits, rest) = line.ok_or(OfflineProofError::Index)?;
-        let index = parse_number(digits).ok_or(OfflineProofError::Index)?;
+        let (digits, rest) = line.ok_or(OfflineProofError::InvalidIndex)?;
+        let index = parse_number(digits).ok_or(OfflineProofError::InvalidIndex)?;
         let lines = parse_hash_lines(rest, HASHES_MAX);
-        let (hashes, checkpoint) = lines.ok_or(OfflineProofError::Hash)?;
+        let (hashes, checkpoint) = lines.ok_or(OfflineProofError::InvalidHash)?;
         Ok(Self {
             extra,
             index,

@@ -77,13 +77,13 @@ pub enum ProofError {
 pub enum ProofMismatch {
     /// The leaf lies beyond the tree, or the older tree is larger.
     #[error("the sizes contradict each other")]
-    Sizes,
+    InvalidTreeSizes,
     /// Too many or too few hashes for these sizes.
     #[error("the proof has the wrong number of hashes")]
-    Length,
+    WrongProofLength,
     /// The computed root differs.
     #[error("the proof leads to another root")]
-    Root,
+    WrongRoot,
 }
 
 impl From<ReadError> for ProofError {
@@ -184,13 +184,13 @@ pub fn verify_inclusion(
     root: &Hash,
 ) -> Result<(), ProofMismatch> {
     if index >= size {
-        return Err(ProofMismatch::Sizes);
+        return Err(ProofMismatch::InvalidTreeSizes);
     }
     let (mut node, mut last) = (index, size - 1);
     let mut hash = *leaf;
     for sibling in proof {
         if last == 0 {
-            return Err(ProofMismatch::Length);
+            return Err(ProofMismatch::WrongProofLength);
         }
         if node & 1 == 1 || node == last {
             hash = node_hash(sibling, &hash);
@@ -202,12 +202,12 @@ pub fn verify_inclusion(
         last >>= 1;
     }
     if last != 0 {
-        return Err(ProofMismatch::Length);
+        return Err(ProofMismatch::WrongProofLength);
     }
     if hash == *root {
         Ok(())
     } else {
-        Err(ProofMismatch::Root)
+        Err(ProofMismatch::WrongRoot)
     }
 }
 
@@ -224,7 +224,7 @@ pub fn verify_consistency(
     proof: &[Hash],
 ) -> Result<(), ProofMismatch> {
     if old > new {
-        return Err(ProofMismatch::Sizes);
+        return Err(ProofMismatch::InvalidTreeSizes);
     }
     if old == new || old == 0 {
         let same = if old == new {
@@ -233,8 +233,8 @@ pub fn verify_consistency(
             *old_root == empty_root()
         };
         return match (proof.is_empty(), same) {
-            (false, _) => Err(ProofMismatch::Length),
-            (true, false) => Err(ProofMismatch::Root),
+            (false, _) => Err(ProofMismatch::WrongProofLength),
+            (true, false) => Err(ProofMismatch::WrongRoot),
             (true, true) => Ok(()),
         };
     }
@@ -247,12 +247,12 @@ pub fn verify_consistency(
     let (seed, rest) = if node == 0 {
         (old_root, proof)
     } else {
-        proof.split_first().ok_or(ProofMismatch::Length)?
+        proof.split_first().ok_or(ProofMismatch::WrongProofLength)?
     };
     let (mut old_hash, mut new_hash) = (*seed, *seed);
     for sibling in rest {
         if last == 0 {
-            return Err(ProofMismatch::Length);
+            return Err(ProofMismatch::WrongProofLength);
         }
         if node & 1 == 1 || node == last {
             old_hash = node_hash(sibling, &old_hash);
@@ -265,12 +265,12 @@ pub fn verify_consistency(
         last >>= 1;
     }
     if last != 0 {
-        return Err(ProofMismatch::Length);
+        return Err(ProofMismatch::WrongProofLength);
     }
     if old_hash == *old_root && new_hash == *new_root {
         Ok(())
     } else {
-        Err(ProofMismatch::Root)
+        Err(ProofMismatch::WrongRoot)
     }
 }
 
@@ -309,8 +309,8 @@ fn range_root(reader: &impl HashReader, start: u64, end: u64) -> Result<Hash, Re
 }
 
 /// Reads a proof as texts have it, one hash per line up to an empty line, and returns what follows too. `None` if a line is
-/// no hash, or there are more than `most`.
-pub(crate) fn parse_hash_lines(mut text: &str, most: usize) -> Option<(Vec<Hash>, &str)> {
+/// no hash, or there are more than `max_hashes`.
+pub(crate) fn parse_hash_lines(mut text: &str, max_hashes: usize) -> Option<(Vec<Hash>, &str)> {
     let mut hashes: Vec<Hash> = Vec::new();
     loop {
         let (line, rest) = text.split_once('\n')?;
@@ -318,7 +318,7 @@ pub(crate) fn parse_hash_lines(mut text: &str, most: usize) -> Option<(Vec<Hash>
             return Some((hashes, rest));
         }
         hashes.push(BASE64.decode(line).ok()?.try_into().ok()?);
-        if hashes.len() > most {
+        if hashes.len() > max_hashes {
             return None;
         }
         text = rest;

@@ -56,7 +56,7 @@ pub enum EntryBundleError {
     Truncated(usize),
     /// More entries than a tile holds.
     #[error("more than 256 entries in one bundle")]
-    TooMany,
+    TooManyEntries,
 }
 
 impl fmt::Display for TileId {
@@ -149,7 +149,7 @@ impl TileId {
     /// Nodes of the tree that a hash tile holds, as (tree level, first index,
     /// count); entry bundles hold the leaves with those indexes.
     #[must_use]
-    pub fn nodes(&self) -> (u8, u64, u16) {
+    pub fn node_range(&self) -> (u8, u64, u16) {
         let level = match self.level {
             TileLevel::Hashes(level) => level.saturating_mul(TILE_HEIGHT),
             TileLevel::Entries => 0,
@@ -158,13 +158,13 @@ impl TileId {
     }
 }
 
-/// Every tile that a tree of `size` leaves has and that of `since` leaves did not have: what has to be published
+/// Every tile that a tree of `size` leaves has and that of `old_size` leaves did not have: what has to be published
 /// when the tree grows. Entry bundles come first, then hash tiles from the lowest level up.
-pub fn tiles_added(since: u64, size: u64) -> impl Iterator<Item = TileId> {
-    let entries = level_tiles(TileLevel::Entries, since, size);
+pub fn tiles_added(old_size: u64, size: u64) -> impl Iterator<Item = TileId> {
+    let entries = level_tiles(TileLevel::Entries, old_size, size);
     let hashes = (0..=LEVEL_MAX).flat_map(move |level| {
         let shift = u32::from(level) * u32::from(TILE_HEIGHT);
-        level_tiles(TileLevel::Hashes(level), since >> shift, size >> shift)
+        level_tiles(TileLevel::Hashes(level), old_size >> shift, size >> shift)
     });
     entries.chain(hashes)
 }
@@ -205,7 +205,7 @@ pub fn decode_hashes(bytes: &[u8]) -> Option<&[Hash]> {
 /// When an entry is too long or there are more than 256.
 pub fn encode_bundle<E: AsRef<[u8]>>(entries: &[E]) -> Result<Vec<u8>, EntryBundleError> {
     if entries.len() > TILE_WIDTH as usize {
-        return Err(EntryBundleError::TooMany);
+        return Err(EntryBundleError::TooManyEntries);
     }
     let mut out = Vec::new();
     for (position, entry) in entries.iter().enumerate() {
@@ -227,7 +227,7 @@ pub fn decode_bundle(bytes: &[u8]) -> Result<Vec<&[u8]>, EntryBundleError> {
     let mut rest = bytes;
     while !rest.is_empty() {
         if entries.len() == TILE_WIDTH as usize {
-            return Err(EntryBundleError::TooMany);
+            return Err(EntryBundleError::TooManyEntries);
         }
         let truncated = EntryBundleError::Truncated(entries.len());
         let (length, tail) = rest.split_first_chunk::<2>().ok_or(truncated)?;

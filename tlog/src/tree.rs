@@ -68,10 +68,10 @@ pub struct Frontier {
 pub enum FrontierError {
     /// The first byte names a format that this build does not know.
     #[error("unknown frontier format version {0}")]
-    Version(u8),
+    UnknownVersion(u8),
     /// The number of hashes does not follow from the size.
     #[error("frontier has the wrong length for its tree size")]
-    Length,
+    WrongLength,
 }
 
 impl Frontier {
@@ -149,15 +149,17 @@ impl Frontier {
     /// # Errors
     /// When the version is unknown or the length does not follow from the size.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrontierError> {
-        let (version, rest) = bytes.split_first().ok_or(FrontierError::Length)?;
+        let (version, rest) = bytes.split_first().ok_or(FrontierError::WrongLength)?;
         if *version != FRONTIER_VERSION {
-            return Err(FrontierError::Version(*version));
+            return Err(FrontierError::UnknownVersion(*version));
         }
-        let (size, rest) = rest.split_first_chunk::<8>().ok_or(FrontierError::Length)?;
+        let (size, rest) = rest
+            .split_first_chunk::<8>()
+            .ok_or(FrontierError::WrongLength)?;
         let size = u64::from_be_bytes(*size);
         let (nodes, remainder) = rest.as_chunks::<HASH_LENGTH>();
         if !remainder.is_empty() || nodes.len() != size.count_ones() as usize {
-            return Err(FrontierError::Length);
+            return Err(FrontierError::WrongLength);
         }
         Ok(Self {
             size,

@@ -48,10 +48,10 @@ pub enum AddCheckpointError {
     TooLong,
     /// The first line is not `old`, a space and a number.
     #[error("the first line is not `old SIZE`")]
-    OldSize,
+    InvalidOldSize,
     /// A line of the proof is not base64 of 32 bytes, there are too many, or no empty line follows.
     #[error("the consistency proof is malformed, or has no empty line after it")]
-    Proof,
+    MalformedProof,
     /// The rest is not a signed note.
     #[error("the checkpoint is not a signed note")]
     Note(#[source] NoteError),
@@ -71,7 +71,7 @@ pub enum CosignRefusal {
     NotSigned,
     /// The witness has seen the log at another size.
     #[error("the last checkpoint here has {size} leaves")]
-    OtherSize {
+    OldSizeMismatch {
         /// Leaves of the last checkpoint that it cosigned.
         size: u64,
     },
@@ -91,7 +91,7 @@ impl CosignRefusal {
             Self::Malformed => 400,
             Self::NotSigned => 403,
             Self::UnknownLog => 404,
-            Self::OtherSize { .. } => 409,
+            Self::OldSizeMismatch { .. } => 409,
             Self::Fork | Self::NotProved(_) => 422,
         }
     }
@@ -119,7 +119,7 @@ impl AddCheckpoint {
     pub fn check(
         &self,
         logs: &[NoteVerifier],
-        last: Option<&Checkpoint>,
+        last_cosigned: Option<&Checkpoint>,
     ) -> Result<Checkpoint, CosignRefusal> {
         let origin = self.origin();
         let mut text = Err(CosignRefusal::UnknownLog);
@@ -135,9 +135,11 @@ impl AddCheckpoint {
         if self.old_size > new.size {
             return Err(CosignRefusal::Malformed);
         }
-        let (size, root) = last.map_or((0, empty_root()), |last| (last.size, last.root));
+        let (size, root) = last_cosigned.map_or((0, empty_root()), |last_cosigned| {
+            (last_cosigned.size, last_cosigned.root)
+        });
         if self.old_size != size {
-            return Err(CosignRefusal::OtherSize { size });
+            return Err(CosignRefusal::OldSizeMismatch { size });
         }
         if size == new.size && root != new.root {
             return Err(CosignRefusal::Fork);
@@ -168,10 +170,10 @@ impl FromStr for AddCheckpoint {
         let first = text
             .strip_prefix(OLD_SIZE_PREFIX)
             .and_then(|it| it.split_once('\n'));
-        let (digits, rest) = first.ok_or(AddCheckpointError::OldSize)?;
-        let old_size = parse_number(digits).ok_or(AddCheckpointError::OldSize)?;
+        let (digits, rest) = first.ok_or(AddCheckpointError::InvalidOldSize)?;
+        let old_size = parse_number(digits).ok_or(AddCheckpointError::InvalidOldSize)?;
         let lines = parse_hash_lines(rest, PROOF_HASHES_MAX);
-        let (proof, note) = lines.ok_or(AddCheckpointError::Proof)?;
+        let (proof, note) = lines.ok_or(AddCheckpointError::MalformedProof)?;
         Ok(Self {
             old_size,
             proof,
@@ -182,6 +184,6 @@ impl FromStr for AddCheckpoint {
 
 /// Reads an answer of kind [`SIZE_CONTENT_TYPE`].
 #[must_use]
-pub fn parse_size_answer(answer: &str) -> Option<u64> {
+pub fn parse_size_response(answer: &str) -> Option<u64> {
     parse_number(answer.strip_suffix('\n')?)
 }

@@ -90,16 +90,16 @@ pub enum PolicyProblem {
     ControlCharacter,
     /// Neither log, witness, group nor quorum.
     #[error("it begins with none of log, witness, group, quorum")]
-    Keyword,
+    UnknownKeyword,
     /// Too few or too many words.
     #[error("it has too few or too many words")]
-    WordCount,
+    WrongWordCount,
     /// A key that cannot be used there.
     #[error("the key cannot be used there: {0}")]
-    Key(NoteError),
+    InvalidKey(NoteError),
     /// A key that stands in an earlier line.
     #[error("an earlier line has the same key")]
-    SameKey,
+    DuplicateKey,
     /// A name that is taken, or `none`.
     #[error("the name is taken")]
     NameTaken,
@@ -111,7 +111,7 @@ pub enum PolicyProblem {
     AlreadyInGroup,
     /// A threshold that is not a number from 1 to the number of members.
     #[error("the number has to be any, all, or from 1 to the number of members")]
-    Threshold,
+    InvalidThreshold,
     /// The policy has a second `quorum` line.
     #[error("there is a quorum already")]
     SecondQuorum,
@@ -120,7 +120,7 @@ pub enum PolicyProblem {
     NoQuorum,
     /// More logs, witnesses or groups than this build reads.
     #[error("there are too many logs, witnesses or groups")]
-    TooMany,
+    TooManyItems,
 }
 
 /// How far a note satisfies a policy.
@@ -242,7 +242,7 @@ impl WitnessPolicy {
             cosigned.push(match witness.key.cosigned_at(note) {
                 Ok(time) => Some(time),
                 Err(CosignatureError::Missing) => None,
-                Err(CosignatureError::Wrong) => {
+                Err(CosignatureError::InvalidSignature) => {
                     let witness = witness.name.clone();
                     return Err(WrongCosignature { witness });
                 }
@@ -276,19 +276,19 @@ impl<'a> PolicyParser<'a> {
                 self.group(name, needed, members)
             }
             (b"quorum", [name]) => self.quorum(name),
-            (b"log" | b"witness" | b"group" | b"quorum", _) => Err(PolicyProblem::WordCount),
-            _ => Err(PolicyProblem::Keyword),
+            (b"log" | b"witness" | b"group" | b"quorum", _) => Err(PolicyProblem::WrongWordCount),
+            _ => Err(PolicyProblem::UnknownKeyword),
         }
     }
 
     fn log(&mut self, key: &[u8], url: Option<&&[u8]>) -> Result<(), PolicyProblem> {
-        let key = NoteVerifier::parse(text_of_key(key)?).map_err(PolicyProblem::Key)?;
+        let key = NoteVerifier::parse(text_of_key(key)?).map_err(PolicyProblem::InvalidKey)?;
         let is_same = |log: &PolicyLog| log.key.public_key() == key.public_key();
         if self.logs.iter().any(is_same) {
-            return Err(PolicyProblem::SameKey);
+            return Err(PolicyProblem::DuplicateKey);
         }
         if self.logs.len() >= LOGS_MAX {
-            return Err(PolicyProblem::TooMany);
+            return Err(PolicyProblem::TooManyItems);
         }
         let url = url.map(|url| shown(url));
         self.logs.push(PolicyLog { key, url });
@@ -301,19 +301,19 @@ impl<'a> PolicyParser<'a> {
         key: &[u8],
         url: Option<&&[u8]>,
     ) -> Result<(), PolicyProblem> {
-        let key = WitnessKey::parse(text_of_key(key)?).map_err(PolicyProblem::Key)?;
+        let key = WitnessKey::parse(text_of_key(key)?).map_err(PolicyProblem::InvalidKey)?;
         let is_ml_dsa = |key: &WitnessKey| key.kind() == SignatureKind::MlDsa44Cosignature;
         if is_ml_dsa(&key) && !self.allows_ml_dsa {
-            return Err(PolicyProblem::Key(NoteError::Algorithm));
+            return Err(PolicyProblem::InvalidKey(NoteError::WrongAlgorithm));
         }
         let is_same = |witness: &PolicyWitness| witness.key.public_key() == key.public_key();
         if self.witnesses.iter().any(is_same) {
-            return Err(PolicyProblem::SameKey);
+            return Err(PolicyProblem::DuplicateKey);
         }
         let long = self.witnesses.iter().filter(|one| is_ml_dsa(&one.key));
         let is_too_long = is_ml_dsa(&key) && long.count() >= ML_DSA_WITNESSES_MAX;
         if self.witnesses.len() >= WITNESSES_MAX || is_too_long {
-            return Err(PolicyProblem::TooMany);
+            return Err(PolicyProblem::TooManyItems);
         }
         self.define(name, Voter::Witness(self.witnesses.len()))?;
         self.witnesses.push(PolicyWitness {
@@ -333,14 +333,14 @@ impl<'a> PolicyParser<'a> {
         let needed = match needed {
             b"any" => 1,
             b"all" => names.len(),
-            digits => number(digits).ok_or(PolicyProblem::Threshold)?,
+            digits => number(digits).ok_or(PolicyProblem::InvalidThreshold)?,
         };
         if !(1..=names.len()).contains(&needed) {
-            return Err(PolicyProblem::Threshold);
+            return Err(PolicyProblem::InvalidThreshold);
         }
         let groups = self.voters.len().saturating_sub(self.witnesses.len());
         if groups >= GROUPS_MAX {
-            return Err(PolicyProblem::TooMany);
+            return Err(PolicyProblem::TooManyItems);
         }
         let mut members = Vec::with_capacity(names.len());
         for name in names {
@@ -386,7 +386,7 @@ fn is_forbidden(byte: u8) -> bool {
 }
 
 fn text_of_key(key: &[u8]) -> Result<&str, PolicyProblem> {
-    std::str::from_utf8(key).map_err(|_| PolicyProblem::Key(NoteError::VerifierKey))
+    std::str::from_utf8(key).map_err(|_| PolicyProblem::InvalidKey(NoteError::MalformedVerifierKey))
 }
 
 /// A decimal number without a sign.

@@ -6,7 +6,9 @@ use aws_lc_rs::signature::{ML_DSA_44, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_tlog::Checkpoint;
-use mintmark_tlog::cosignature::{AnswerError, CosignatureError, WitnessKey, WitnessSigner};
+use mintmark_tlog::cosignature::{
+    CosignatureError, WitnessKey, WitnessResponseError, WitnessSigner,
+};
 use mintmark_tlog::note::{NoteError, NoteSigner, NoteVerifier, SignedNote};
 use proptest::prelude::*;
 
@@ -89,7 +91,7 @@ fn a_witness_cosigns_with_both_keys_at_once() {
         assert_eq!(
             signer
                 .key()
-                .add_cosignature_from_answer(&mut cosigned, &answer),
+                .add_cosignature_from_response(&mut cosigned, &answer),
             Ok(9)
         );
         assert_eq!(cosigned.signatures().len(), 2);
@@ -103,11 +105,11 @@ fn keys_of_logs_and_of_witnesses_are_not_mistaken_for_each_other() {
     assert_eq!(log.verifier().public_key(), witness.key().public_key());
     assert_eq!(
         WitnessKey::parse(&log.verifier().to_string()),
-        Err(NoteError::Algorithm)
+        Err(NoteError::WrongAlgorithm)
     );
     assert_eq!(
         NoteVerifier::parse(&witness.key().to_string()),
-        Err(NoteError::Algorithm)
+        Err(NoteError::WrongAlgorithm)
     );
     let checkpoint = signed_checkpoint(5);
     let (_, note) = witness.cosign(&checkpoint, 1).unwrap();
@@ -123,7 +125,7 @@ fn an_answer_replaces_the_earlier_cosignature_and_nothing_else() {
         assert_eq!(
             witness
                 .key()
-                .add_cosignature_from_answer(&mut note, &answer),
+                .add_cosignature_from_response(&mut note, &answer),
             Ok(time)
         );
     }
@@ -139,23 +141,25 @@ fn an_answer_without_a_right_cosignature_changes_nothing() {
     let line = |witness: &WitnessSigner, note: &SignedNote| {
         format!("{}\n", witness.cosign(note, 9).unwrap().0)
     };
-    let missing = AnswerError::Cosignature(CosignatureError::Missing);
-    let wrong = AnswerError::Cosignature(CosignatureError::Wrong);
+    let missing = WitnessResponseError::Cosignature(CosignatureError::Missing);
+    let wrong = WitnessResponseError::Cosignature(CosignatureError::InvalidSignature);
     for (answer, expected) in [
         (line(&two, &note), missing),
         (line(&witness("one", 3), &note), missing),
         (line(&one, &signed_checkpoint(6)), wrong),
         (
             String::new(),
-            AnswerError::Malformed(NoteError::SignatureLine),
+            WitnessResponseError::Malformed(NoteError::MalformedSignatureLine),
         ),
         (
             "<html>\n".into(),
-            AnswerError::Malformed(NoteError::SignatureLine),
+            WitnessResponseError::Malformed(NoteError::MalformedSignatureLine),
         ),
     ] {
         let mut changed = note.clone();
-        let added = one.key().add_cosignature_from_answer(&mut changed, &answer);
+        let added = one
+            .key()
+            .add_cosignature_from_response(&mut changed, &answer);
         assert_eq!(added, Err(expected), "{answer:?}");
         assert_eq!(changed, note);
     }
@@ -195,6 +199,6 @@ proptest! {
         line.signature[place] ^= 1 << bit;
         let text = format!("{note}{line}\n");
         let changed = SignedNote::parse(&text).unwrap();
-        prop_assert_eq!(witness.key().cosigned_at(&changed), Err(CosignatureError::Wrong));
+        prop_assert_eq!(witness.key().cosigned_at(&changed), Err(CosignatureError::InvalidSignature));
     }
 }

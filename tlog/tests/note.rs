@@ -96,40 +96,40 @@ fn malformed_notes_are_refused() {
     let many = line.repeat(SIGNATURES_MAX + 1);
     let long = "x".repeat(70_000);
     let cases: Vec<(String, NoteError)> = vec![
-        (String::new(), NoteError::Text),
-        ("text\n".into(), NoteError::Text),
-        (format!("text\n{line}"), NoteError::Text),
-        (format!("\n{line}"), NoteError::Text),
-        (format!("\n\n{line}"), NoteError::Text),
+        (String::new(), NoteError::MalformedText),
+        ("text\n".into(), NoteError::MalformedText),
+        (format!("text\n{line}"), NoteError::MalformedText),
+        (format!("\n{line}"), NoteError::MalformedText),
+        (format!("\n\n{line}"), NoteError::MalformedText),
         (format!("te\rxt\n\n{line}"), NoteError::ControlCharacter),
         (format!("te\0xt\n\n{line}"), NoteError::ControlCharacter),
         (format!("{long}\n\n{line}"), NoteError::TooLong),
-        ("text\n\n".into(), NoteError::SignatureLine),
+        ("text\n\n".into(), NoteError::MalformedSignatureLine),
         (
             format!("text\n\n{}", line.trim_end()),
-            NoteError::SignatureLine,
+            NoteError::MalformedSignatureLine,
         ),
         (
             format!("text\n\n{}", line.replace('\u{2014}', "-")),
-            NoteError::SignatureLine,
+            NoteError::MalformedSignatureLine,
         ),
         (
             format!("text\n\n{}", line.replace("PeterNeumann ", "")),
-            NoteError::SignatureLine,
+            NoteError::MalformedSignatureLine,
         ),
         (
             format!("text\n\n{}", line.replace("PeterNeumann", "P+N")),
-            NoteError::SignatureLine,
+            NoteError::MalformedSignatureLine,
         ),
         (
             format!("text\n\n{}", line.replace("x08", "!08")),
-            NoteError::SignatureLine,
+            NoteError::MalformedSignatureLine,
         ),
         (
             "text\n\n\u{2014} name AAAAAA==\n".into(),
-            NoteError::SignatureLine,
+            NoteError::MalformedSignatureLine,
         ),
-        (format!("text\n\n{many}"), NoteError::SignatureLine),
+        (format!("text\n\n{many}"), NoteError::MalformedSignatureLine),
     ];
     for (note, error) in cases {
         assert_eq!(SignedNote::parse(&note), Err(error), "{note:.60}");
@@ -139,33 +139,36 @@ fn malformed_notes_are_refused() {
 #[test]
 fn malformed_verifier_keys_are_refused() {
     for (vkey, error) in [
-        ("", NoteError::VerifierKey),
-        ("name", NoteError::VerifierKey),
-        ("PeterNeumann+c74f20a3", NoteError::VerifierKey),
+        ("", NoteError::MalformedVerifierKey),
+        ("name", NoteError::MalformedVerifierKey),
+        ("PeterNeumann+c74f20a3", NoteError::MalformedVerifierKey),
         (
             &FOREIGN_VKEY.replace("c74f", "c74e"),
-            NoteError::VerifierKey,
+            NoteError::MalformedVerifierKey,
         ),
         (
             &FOREIGN_VKEY.replace("c74f", "C74F"),
-            NoteError::VerifierKey,
+            NoteError::MalformedVerifierKey,
         ),
         (
             &FOREIGN_VKEY.replace("Peter", "peter"),
-            NoteError::VerifierKey,
+            NoteError::MalformedVerifierKey,
         ),
-        (&FOREIGN_VKEY.replace("+AR", "+BR"), NoteError::Algorithm),
+        (
+            &FOREIGN_VKEY.replace("+AR", "+BR"),
+            NoteError::WrongAlgorithm,
+        ),
         (
             &FOREIGN_VKEY[..FOREIGN_VKEY.len() - 4],
-            NoteError::VerifierKey,
+            NoteError::MalformedVerifierKey,
         ),
         (
             &FOREIGN_VKEY.replace("PeterNeumann", ""),
-            NoteError::KeyName,
+            NoteError::InvalidKeyName,
         ),
         (
             &FOREIGN_VKEY.replace("PeterN", "Peter N"),
-            NoteError::KeyName,
+            NoteError::InvalidKeyName,
         ),
     ] {
         assert_eq!(NoteVerifier::parse(vkey), Err(error), "{vkey}");
@@ -180,7 +183,10 @@ fn a_signature_is_checked_before_it_is_attached() {
     assert!(matches!(wrong, Err(SignError::Unverifiable)), "{wrong:?}");
     for text in ["", "\n", "text", "a\tb\n"] {
         let refused = key.sign(text);
-        assert!(matches!(refused, Err(SignError::Text(_))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(SignError::InvalidText(_))),
+            "{refused:?}"
+        );
     }
     let elsewhere = key.sign("text\n").unwrap().signatures()[0]
         .signature
@@ -220,25 +226,37 @@ fn extension_lines_are_accepted_and_ignored() {
 fn malformed_checkpoints_are_refused() {
     let root = "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=";
     for (text, error) in [
-        (String::new(), CheckpointError::End),
-        ("\n".into(), CheckpointError::Origin),
-        (format!("\n1\n{root}\n"), CheckpointError::Origin),
-        ("origin\n".into(), CheckpointError::Size),
-        (format!("origin\n-1\n{root}\n"), CheckpointError::Size),
-        (format!("origin\n+1\n{root}\n"), CheckpointError::Size),
-        (format!("origin\n01\n{root}\n"), CheckpointError::Size),
+        (String::new(), CheckpointError::InvalidEnding),
+        ("\n".into(), CheckpointError::MissingOrigin),
+        (format!("\n1\n{root}\n"), CheckpointError::MissingOrigin),
+        ("origin\n".into(), CheckpointError::InvalidSize),
+        (
+            format!("origin\n-1\n{root}\n"),
+            CheckpointError::InvalidSize,
+        ),
+        (
+            format!("origin\n+1\n{root}\n"),
+            CheckpointError::InvalidSize,
+        ),
+        (
+            format!("origin\n01\n{root}\n"),
+            CheckpointError::InvalidSize,
+        ),
         (
             format!("origin\n18446744073709551616\n{root}\n"),
-            CheckpointError::Size,
+            CheckpointError::InvalidSize,
         ),
-        ("origin\n1\n".into(), CheckpointError::Root),
-        ("origin\n1\nAAAA\n".into(), CheckpointError::Root),
+        ("origin\n1\n".into(), CheckpointError::InvalidRootHash),
+        ("origin\n1\nAAAA\n".into(), CheckpointError::InvalidRootHash),
         (
             format!("origin\n1\n{}\n", &root[..43]),
-            CheckpointError::Root,
+            CheckpointError::InvalidRootHash,
         ),
-        (format!("origin\n1\n{root}"), CheckpointError::End),
-        (format!("origin\n1\n{root}\n\n"), CheckpointError::End),
+        (format!("origin\n1\n{root}"), CheckpointError::InvalidEnding),
+        (
+            format!("origin\n1\n{root}\n\n"),
+            CheckpointError::InvalidEnding,
+        ),
     ] {
         assert_eq!(Checkpoint::parse(&text), Err(error), "{text:?}");
     }
@@ -267,16 +285,21 @@ fn a_checkpoint_opens_only_under_the_key_of_its_origin() {
     let note = foreign.sign(&checkpoint().to_text()).unwrap().to_string();
     assert_eq!(
         Checkpoint::open(&note, foreign.verifier()),
-        Err(OpenCheckpointError::Origin)
+        Err(OpenCheckpointError::OriginMismatch)
     );
     let note = log.sign("example.org/audit/1\nmany\n").unwrap().to_string();
     let refused = Checkpoint::open(&note, log.verifier());
     assert_eq!(
         refused,
-        Err(OpenCheckpointError::Checkpoint(CheckpointError::Size))
+        Err(OpenCheckpointError::Checkpoint(
+            CheckpointError::InvalidSize
+        ))
     );
     let refused = Checkpoint::open("", log.verifier());
-    assert_eq!(refused, Err(OpenCheckpointError::Note(NoteError::Text)));
+    assert_eq!(
+        refused,
+        Err(OpenCheckpointError::Note(NoteError::MalformedText))
+    );
 }
 
 proptest! {

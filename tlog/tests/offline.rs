@@ -69,29 +69,29 @@ fn only_the_leaf_and_the_key_of_the_log_verify() {
 fn what_is_no_proof_says_where_it_is_not() {
     let text = proof(1, 2).to_string();
     let parse = |text: &str| text.parse::<OfflineProof>().unwrap_err();
-    assert_eq!(parse(""), OfflineProofError::Header);
+    assert_eq!(parse(""), OfflineProofError::InvalidHeader);
     assert_eq!(
         parse("-----BEGIN CERTIFICATE-----\n"),
-        OfflineProofError::Header
+        OfflineProofError::InvalidHeader
     );
     assert_eq!(
         parse(&text.replace("extra ", "extra *")),
-        OfflineProofError::Extra
+        OfflineProofError::InvalidExtraData
     );
     assert_eq!(
         parse(&text.replace("index 1", "index 01")),
-        OfflineProofError::Index
+        OfflineProofError::InvalidIndex
     );
     assert_eq!(
         parse(&text.replace("index 1\n", "")),
-        OfflineProofError::Index
+        OfflineProofError::InvalidIndex
     );
     assert_eq!(
         parse(&text.replace("index 1\n", "index 1\nAAAA\n")),
-        OfflineProofError::Hash
+        OfflineProofError::InvalidHash
     );
     let cut = text.find("\n\n").unwrap();
-    assert_eq!(parse(&text[..cut]), OfflineProofError::Hash);
+    assert_eq!(parse(&text[..cut]), OfflineProofError::InvalidHash);
 }
 
 proptest! {

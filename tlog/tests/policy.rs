@@ -118,26 +118,26 @@ fn what_is_no_policy_is_told_with_its_line() {
         ("quorum none\r\n".into(), (1, P::ControlCharacter)),
         ("\0".into(), (1, P::ControlCharacter)),
         ("\u{7f}".into(), (1, P::ControlCharacter)),
-        ("Quorum none\n".into(), (1, P::Keyword)),
-        ("quorum\n".into(), (1, P::WordCount)),
-        ("quorum none none\n".into(), (1, P::WordCount)),
-        (format!("log {log} url more\n"), (1, P::WordCount)),
-        (format!("log {log}\nlog {log}\n"), (2, P::SameKey)),
+        ("Quorum none\n".into(), (1, P::UnknownKeyword)),
+        ("quorum\n".into(), (1, P::WrongWordCount)),
+        ("quorum none none\n".into(), (1, P::WrongWordCount)),
+        (format!("log {log} url more\n"), (1, P::WrongWordCount)),
+        (format!("log {log}\nlog {log}\n"), (2, P::DuplicateKey)),
         (
             format!("log {}\n", same_key.key()),
-            (1, P::Key(NoteError::Algorithm)),
+            (1, P::InvalidKey(NoteError::WrongAlgorithm)),
         ),
         (
             format!("witness w {log}\n"),
-            (1, P::Key(NoteError::Algorithm)),
+            (1, P::InvalidKey(NoteError::WrongAlgorithm)),
         ),
         (
             "witness w key\n".into(),
-            (1, P::Key(NoteError::VerifierKey)),
+            (1, P::InvalidKey(NoteError::MalformedVerifierKey)),
         ),
         (
             format!("{two}witness w3 {}\n", same_key.key()),
-            (3, P::SameKey),
+            (3, P::DuplicateKey),
         ),
         (
             format!("witness none {}\n", same_key.key()),
@@ -145,11 +145,11 @@ fn what_is_no_policy_is_told_with_its_line() {
         ),
         (format!("{two}group w1 any w2\n"), (3, P::NameTaken)),
         (format!("{two}group none any w2\n"), (3, P::NameTaken)),
-        (format!("{two}group g any\n"), (3, P::WordCount)),
-        (format!("{two}group g 0 w1\n"), (3, P::Threshold)),
-        (format!("{two}group g 2 w1\n"), (3, P::Threshold)),
-        (format!("{two}group g +1 w1\n"), (3, P::Threshold)),
-        (format!("{two}group g some w1\n"), (3, P::Threshold)),
+        (format!("{two}group g any\n"), (3, P::WrongWordCount)),
+        (format!("{two}group g 0 w1\n"), (3, P::InvalidThreshold)),
+        (format!("{two}group g 2 w1\n"), (3, P::InvalidThreshold)),
+        (format!("{two}group g +1 w1\n"), (3, P::InvalidThreshold)),
+        (format!("{two}group g some w1\n"), (3, P::InvalidThreshold)),
         (format!("{two}group g any w1 w3\n"), (3, P::UnknownName)),
         (format!("{two}group g any g\n"), (3, P::UnknownName)),
         (format!("{two}group g any none\n"), (3, P::UnknownName)),
@@ -175,16 +175,16 @@ fn a_policy_may_be_as_large_as_the_specification_asks_and_no_larger_than_a_note(
     assert!(policy.evaluate(&cosigned_by(&everybody)).unwrap().is_quorum);
     assert_eq!(
         problem(witnesses(most + 1)),
-        (WITNESSES_MAX + 1, PolicyProblem::TooMany)
+        (WITNESSES_MAX + 1, PolicyProblem::TooManyItems)
     );
     let long = |seed| {
         let signer = WitnessSigner::post_quantum("w", &[seed; 32]).unwrap();
         format!("witness q{seed} {}\n", signer.key())
     };
     let text: String = (1..=17).map(long).collect();
-    assert_eq!(problem(text), (17, PolicyProblem::TooMany));
+    assert_eq!(problem(text), (17, PolicyProblem::TooManyItems));
     let known_lately = WitnessPolicy::parse_ed25519(long(1).as_bytes()).unwrap_err();
-    let expected = PolicyProblem::Key(NoteError::Algorithm);
+    let expected = PolicyProblem::InvalidKey(NoteError::WrongAlgorithm);
     assert_eq!((known_lately.line, known_lately.problem), (1, expected));
     let mut text = witnesses(1);
     let mut inner = "w1".to_owned();
@@ -192,7 +192,7 @@ fn a_policy_may_be_as_large_as_the_specification_asks_and_no_larger_than_a_note(
         text.push_str(&format!("group g{number} any {inner}\n"));
         inner = format!("g{number}");
     }
-    assert_eq!(problem(text), (GROUPS_MAX + 2, PolicyProblem::TooMany));
+    assert_eq!(problem(text), (GROUPS_MAX + 2, PolicyProblem::TooManyItems));
 }
 
 proptest! {

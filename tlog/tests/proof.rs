@@ -66,38 +66,38 @@ fn an_inclusion_proof_for_another_leaf_place_size_or_root_is_refused() {
     let other = leaf_hash(b"another");
     assert_eq!(
         verify_inclusion(&other, 12, 21, &proof, &root),
-        Err(ProofMismatch::Root)
+        Err(ProofMismatch::WrongRoot)
     );
     assert_eq!(
         verify_inclusion(&leaf, 13, 21, &proof, &root),
-        Err(ProofMismatch::Root)
+        Err(ProofMismatch::WrongRoot)
     );
     assert_eq!(
         verify_inclusion(&leaf, 12, 40, &proof, &root),
-        Err(ProofMismatch::Length)
+        Err(ProofMismatch::WrongProofLength)
     );
     assert_eq!(
         verify_inclusion(&leaf, 12, 21, &proof, &other),
-        Err(ProofMismatch::Root)
+        Err(ProofMismatch::WrongRoot)
     );
     assert_eq!(
         verify_inclusion(&leaf, 21, 21, &proof, &root),
-        Err(ProofMismatch::Sizes)
+        Err(ProofMismatch::InvalidTreeSizes)
     );
     assert_eq!(
         verify_inclusion(&leaf, 0, 0, &[], &root),
-        Err(ProofMismatch::Sizes)
+        Err(ProofMismatch::InvalidTreeSizes)
     );
 
     let short = &proof[..proof.len() - 1];
     assert_eq!(
         verify_inclusion(&leaf, 12, 21, short, &root),
-        Err(ProofMismatch::Length)
+        Err(ProofMismatch::WrongProofLength)
     );
     let long = [proof.clone(), vec![other]].concat();
     assert_eq!(
         verify_inclusion(&leaf, 12, 21, &long, &root),
-        Err(ProofMismatch::Length)
+        Err(ProofMismatch::WrongProofLength)
     );
 }
 
@@ -111,15 +111,18 @@ fn a_consistency_proof_of_a_rewritten_log_is_refused() {
     let proof = consistency_proof(&store, 9, 21).unwrap();
     let verify =
         |old, new, proof: &[Hash]| verify_consistency(old, &honest_old, new, &new_root, proof);
-    assert_eq!(verify(9, 21, &proof), Err(ProofMismatch::Root));
-    assert_eq!(verify(21, 9, &proof), Err(ProofMismatch::Sizes));
-    assert_eq!(verify(9, 21, &proof[1..]), Err(ProofMismatch::Length));
-    assert_eq!(verify(9, 21, &[]), Err(ProofMismatch::Length));
-    assert_eq!(verify(9, 9, &proof), Err(ProofMismatch::Length));
-    assert_eq!(verify(9, 9, &[]), Err(ProofMismatch::Root));
+    assert_eq!(verify(9, 21, &proof), Err(ProofMismatch::WrongRoot));
+    assert_eq!(verify(21, 9, &proof), Err(ProofMismatch::InvalidTreeSizes));
+    assert_eq!(
+        verify(9, 21, &proof[1..]),
+        Err(ProofMismatch::WrongProofLength)
+    );
+    assert_eq!(verify(9, 21, &[]), Err(ProofMismatch::WrongProofLength));
+    assert_eq!(verify(9, 9, &proof), Err(ProofMismatch::WrongProofLength));
+    assert_eq!(verify(9, 9, &[]), Err(ProofMismatch::WrongRoot));
     assert_eq!(
         verify(0, 21, &[]),
-        Err(ProofMismatch::Root),
+        Err(ProofMismatch::WrongRoot),
         "not the empty root"
     );
     assert_eq!(

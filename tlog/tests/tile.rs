@@ -68,9 +68,9 @@ fn second_spellings_and_foreign_paths_name_no_tile() {
 #[test]
 fn a_tile_knows_which_nodes_it_holds() {
     let tile: TileId = "tile/2/003.p/9".parse().unwrap();
-    assert_eq!(tile.nodes(), (16, 768, 9));
+    assert_eq!(tile.node_range(), (16, 768, 9));
     let bundle: TileId = "tile/entries/001".parse().unwrap();
-    assert_eq!(bundle.nodes(), (0, 256, 256));
+    assert_eq!(bundle.node_range(), (0, 256, 256));
 }
 
 #[test]
@@ -118,11 +118,11 @@ fn bundles_beyond_their_limits_are_refused() {
     assert!(encode_bundle(&[&long[1..]]).is_ok());
     assert_eq!(
         encode_bundle(&vec![b"a"; 257]),
-        Err(EntryBundleError::TooMany)
+        Err(EntryBundleError::TooManyEntries)
     );
     assert_eq!(
         decode_bundle(&[0, 0].repeat(257)),
-        Err(EntryBundleError::TooMany)
+        Err(EntryBundleError::TooManyEntries)
     );
     assert_eq!(decode_bundle(&[0, 0].repeat(256)).unwrap().len(), 256);
     assert_eq!(

@@ -24,7 +24,7 @@ fn publish(size: usize) -> Published {
     let store = Store::of(&naive::leaves(size));
     let hash_tiles = tiles_added(0, size as u64).filter(|id| id.level != TileLevel::Entries);
     let hashes = |id: &TileId| {
-        let (level, first, width) = id.nodes();
+        let (level, first, width) = id.node_range();
         let nodes = first..first + u64::from(width);
         nodes.map(|it| store.node(level, it).unwrap()).collect()
     };
@@ -119,7 +119,7 @@ proptest! {
         hashes[place.index(id.width.into())][31] ^= 1 << bit;
         match published.read() {
             Err(TileMismatch::Altered(named)) => prop_assert_eq!(named, id),
-            Err(TileMismatch::Edge) => prop_assert!(id.width < 256),
+            Err(TileMismatch::EdgeTileAltered) => prop_assert!(id.width < 256),
             Ok(_) => prop_assert!(false, "{} of {} was altered unnoticed", id, size),
         }
     }

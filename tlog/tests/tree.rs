@@ -87,17 +87,20 @@ fn an_encoded_frontier_with_a_wrong_version_or_length_is_refused() {
 
     let mut versioned = good.clone();
     versioned[0] = 9;
-    assert_eq!(Frontier::decode(&versioned), Err(FrontierError::Version(9)));
+    assert_eq!(
+        Frontier::decode(&versioned),
+        Err(FrontierError::UnknownVersion(9))
+    );
     let mut resized = good.clone();
     resized[8] = 7; // three hashes needed, two there
-    assert_eq!(Frontier::decode(&resized), Err(FrontierError::Length));
+    assert_eq!(Frontier::decode(&resized), Err(FrontierError::WrongLength));
     let mut longer = good.clone();
     longer.push(0);
-    assert_eq!(Frontier::decode(&longer), Err(FrontierError::Length));
+    assert_eq!(Frontier::decode(&longer), Err(FrontierError::WrongLength));
     for end in 0..good.len() {
         assert_eq!(
             Frontier::decode(&good[..end]),
-            Err(FrontierError::Length),
+            Err(FrontierError::WrongLength),
             "cut at {end}"
         );
     }

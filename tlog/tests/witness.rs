@@ -9,7 +9,7 @@ use mintmark_tlog::note::{NoteSigner, NoteVerifier, SignedNote};
 use mintmark_tlog::proof::ProofMismatch;
 use mintmark_tlog::tree::empty_root;
 use mintmark_tlog::witness::{
-    AddCheckpoint, AddCheckpointError, CosignRefusal, PROOF_HASHES_MAX, parse_size_answer,
+    AddCheckpoint, AddCheckpointError, CosignRefusal, PROOF_HASHES_MAX, parse_size_response,
 };
 use proptest::prelude::*;
 
@@ -111,20 +111,28 @@ fn refusals_come_in_the_order_of_the_specification() {
             CosignRefusal::Malformed,
             400,
         ),
-        (growth(4, 9, 0), CosignRefusal::OtherSize { size: 5 }, 409),
-        (growth(0, 9, 0), CosignRefusal::OtherSize { size: 5 }, 409),
+        (
+            growth(4, 9, 0),
+            CosignRefusal::OldSizeMismatch { size: 5 },
+            409,
+        ),
+        (
+            growth(0, 9, 0),
+            CosignRefusal::OldSizeMismatch { size: 5 },
+            409,
+        ),
         (growth(5, 5, 1), CosignRefusal::Fork, 422),
         (
             AddCheckpoint {
                 proof: Vec::new(),
                 ..good.clone()
             },
-            CosignRefusal::NotProved(ProofMismatch::Length),
+            CosignRefusal::NotProved(ProofMismatch::WrongProofLength),
             422,
         ),
         (
             growth(5, 9, 1),
-            CosignRefusal::NotProved(ProofMismatch::Root),
+            CosignRefusal::NotProved(ProofMismatch::WrongRoot),
             422,
         ),
     ];
@@ -143,7 +151,10 @@ fn the_first_checkpoint_is_taken_as_it_is_but_without_a_proof() {
         ..first
     };
     let refused = with_proof.check(&known(), None).unwrap_err();
-    assert_eq!(refused, CosignRefusal::NotProved(ProofMismatch::Length));
+    assert_eq!(
+        refused,
+        CosignRefusal::NotProved(ProofMismatch::WrongProofLength)
+    );
     let empty = Checkpoint {
         root: empty_root(),
         ..checkpoint(0, 0)
@@ -169,15 +180,33 @@ fn malformed_requests_are_refused() {
     let hash = format!("{}\n", "A".repeat(43) + "=");
     let many = hash.repeat(PROOF_HASHES_MAX + 1);
     let cases = [
-        (String::new(), AddCheckpointError::OldSize),
-        (format!("old 01\n\n{note}"), AddCheckpointError::OldSize),
-        (format!("old -1\n\n{note}"), AddCheckpointError::OldSize),
-        (format!("old  1\n\n{note}"), AddCheckpointError::OldSize),
-        (format!("new 1\n\n{note}"), AddCheckpointError::OldSize),
-        (format!("old 1\n{note}"), AddCheckpointError::Proof),
-        (format!("old 1\nAAAA\n\n{note}"), AddCheckpointError::Proof),
-        (format!("old 1\n{many}\n{note}"), AddCheckpointError::Proof),
-        ("old 1\n".into(), AddCheckpointError::Proof),
+        (String::new(), AddCheckpointError::InvalidOldSize),
+        (
+            format!("old 01\n\n{note}"),
+            AddCheckpointError::InvalidOldSize,
+        ),
+        (
+            format!("old -1\n\n{note}"),
+            AddCheckpointError::InvalidOldSize,
+        ),
+        (
+            format!("old  1\n\n{note}"),
+            AddCheckpointError::InvalidOldSize,
+        ),
+        (
+            format!("new 1\n\n{note}"),
+            AddCheckpointError::InvalidOldSize,
+        ),
+        (format!("old 1\n{note}"), AddCheckpointError::MalformedProof),
+        (
+            format!("old 1\nAAAA\n\n{note}"),
+            AddCheckpointError::MalformedProof,
+        ),
+        (
+            format!("old 1\n{many}\n{note}"),
+            AddCheckpointError::MalformedProof,
+        ),
+        ("old 1\n".into(), AddCheckpointError::MalformedProof),
         ("x".repeat(1 << 20), AddCheckpointError::TooLong),
     ];
     for (text, expected) in cases {
@@ -189,8 +218,8 @@ fn malformed_requests_are_refused() {
 
 #[test]
 fn the_size_in_an_answer_is_a_plain_number_and_a_newline() {
-    assert_eq!(parse_size_answer("50\n"), Some(50));
+    assert_eq!(parse_size_response("50\n"), Some(50));
     for wrong in ["", "50", "050\n", "50\n\n", " 50\n", "-1\n", "x\n"] {
-        assert_eq!(parse_size_answer(wrong), None, "{wrong:?}");
+        assert_eq!(parse_size_response(wrong), None, "{wrong:?}");
     }
 }

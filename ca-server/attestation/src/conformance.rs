@@ -44,7 +44,7 @@ pub struct ValidEvidence<'a> {
     /// What it answers to a challenge.
     pub answer: &'a (dyn Fn(&[u8]) -> Vec<u8> + Sync),
     /// What of it nobody else may learn.
-    pub secret: Vec<u8>,
+    pub must_not_leak: Vec<u8>,
 }
 
 async fn attest(
@@ -63,23 +63,35 @@ async fn attest(
 ///
 /// # Panics
 /// When something does not.
-pub async fn check_attestor(attestor: &dyn NodeAttestor, good: ValidEvidence<'_>) {
+pub async fn check_attestor(attestor: &dyn NodeAttestor, valid_evidence: ValidEvidence<'_>) {
     let method = attestor.method();
-    let shown = attest(attestor, "example.org", &good.payload, good.answer).await;
+    let shown = attest(
+        attestor,
+        "example.org",
+        &valid_evidence.payload,
+        valid_evidence.answer,
+    )
+    .await;
     let shown = shown.expect("good evidence is accepted");
     let prefix = format!("/spire/agent/{method}/");
     assert!(shown.agent_id.path().starts_with(&prefix), "{shown:?}");
     assert_eq!(shown.method, method);
     assert!((1..=1_024).contains(&shown.selectors.len()), "{shown:?}");
 
-    let elsewhere = attest(attestor, "other.example", &good.payload, good.answer).await;
+    let elsewhere = attest(
+        attestor,
+        "other.example",
+        &valid_evidence.payload,
+        valid_evidence.answer,
+    )
+    .await;
     let elsewhere = elsewhere.unwrap().agent_id.clone();
     assert_eq!(elsewhere.trust_domain().as_str(), "other.example");
     assert_eq!(elsewhere.path(), shown.agent_id.path());
 
-    reveals_nothing(&shown, &good);
-    for damaged in damaged(&good.payload) {
-        match attest(attestor, "example.org", &damaged, good.answer).await {
+    reveals_nothing(&shown, &valid_evidence);
+    for damaged in damaged(&valid_evidence.payload) {
+        match attest(attestor, "example.org", &damaged, valid_evidence.answer).await {
             // Only a join token that exists makes an agent, which `apply()` knows.
             Ok(other) => assert!(
                 other.agent_id == shown.agent_id
@@ -87,8 +99,8 @@ pub async fn check_attestor(attestor: &dyn NodeAttestor, good: ValidEvidence<'_>
                 "{damaged:?} shows {other:?}"
             ),
             Err(error) => {
-                let secret = String::from_utf8_lossy(&good.secret);
-                assert!(!error.to_string().contains(&*secret), "{error}");
+                let must_not_leak = String::from_utf8_lossy(&valid_evidence.must_not_leak);
+                assert!(!error.to_string().contains(&*must_not_leak), "{error}");
             }
         }
     }
@@ -96,7 +108,8 @@ pub async fn check_attestor(attestor: &dyn NodeAttestor, good: ValidEvidence<'_>
 
 /// The audit log is read by more people than may know the evidence.
 fn reveals_nothing(shown: &NodeEvidence, good: &ValidEvidence<'_>) {
-    let plain = [&good.payload, &good.secret].map(|bytes| <[u8; 32]>::from(Sha256::digest(bytes)));
+    let plain =
+        [&good.payload, &good.must_not_leak].map(|bytes| <[u8; 32]>::from(Sha256::digest(bytes)));
     assert!(!plain.contains(&shown.evidence_sha256));
     assert_ne!(shown.evidence_sha256, [0; 32]);
 }

@@ -131,11 +131,11 @@ mod tests {
 
     #[tokio::test]
     async fn it_conforms() {
-        let secret = b"a5f0c1e6-7a2d-4c3e".to_vec();
+        let must_not_leak = b"a5f0c1e6-7a2d-4c3e".to_vec();
         let good = ValidEvidence {
-            payload: secret.clone(),
+            payload: must_not_leak.clone(),
             answer: &|_| Vec::new(),
-            secret,
+            must_not_leak,
         };
         check_attestor(&JoinTokenAttestor, good).await;
     }

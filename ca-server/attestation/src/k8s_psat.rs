@@ -28,7 +28,7 @@ use self::claims::explain_refused_token;
 use self::objects::{Pod, Review, ReviewRequest, ReviewSpec, ReviewStatus, TOKEN_REVIEWS_PATH};
 use self::review_slots::ReviewSlots;
 use self::settings::ClusterSettings;
-use self::verify::ApiAnswers;
+use self::verify::KubernetesResponses;
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
 /// The name of this kind, SPIRE's.
@@ -123,10 +123,11 @@ impl KubernetesCluster {
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
         let _place = self.review_slots.acquire(source_address).await;
         let answers = self.ask(token).await?;
-        self.settings.verify_answers(trust_domain, token, &answers)
+        self.settings
+            .verify_responses(trust_domain, token, &answers)
     }
 
-    async fn ask(&self, token: &str) -> Result<ApiAnswers, AttestationError> {
+    async fn ask(&self, token: &str) -> Result<KubernetesResponses, AttestationError> {
         let review = self.review(token).await?;
         let agent = self.settings.token_owner(&review)?;
         let path = format!(
@@ -136,7 +137,7 @@ impl KubernetesCluster {
         let pod: Pod = self.get(&path, "the pod").await?;
         let path = format!("/api/v1/nodes/{}", self.settings.node_name(&pod)?);
         let node = self.get(&path, "the node").await?;
-        Ok(ApiAnswers { review, pod, node })
+        Ok(KubernetesResponses { review, pod, node })
     }
 
     /// What the API says about a token that it accepts.
@@ -184,7 +185,9 @@ impl KubernetesCluster {
 
     fn unconfirmed(&self, problem: &str) -> AttestationError {
         let name = &self.settings.name;
-        AttestationError::Unconfirmed(format!("the Kubernetes API of cluster {name:?} {problem}"))
+        AttestationError::VerifierUnavailable(format!(
+            "the Kubernetes API of cluster {name:?} {problem}"
+        ))
     }
 
     /// The whole reason goes to the server's log: it may name files, and whoever asks is a stranger.

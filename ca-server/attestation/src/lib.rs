@@ -137,7 +137,7 @@ impl Verified<NodeEvidence> {
 pub enum AttestationError {
     /// No attestor of this kind.
     #[error("attestation type {method:?} is not set up on this server, which accepts {accepted}")]
-    Unknown {
+    UnknownMethod {
         /// What the node named.
         method: String,
         /// Attestation methods that this server accepts.
@@ -151,7 +151,7 @@ pub enum AttestationError {
     Refused(String),
     /// Whoever has to confirm the evidence cannot be asked now, in words that say what to do.
     #[error("{0}")]
-    Unconfirmed(String),
+    VerifierUnavailable(String),
 }
 
 /// A selector of a node: its parts are joined by colons.

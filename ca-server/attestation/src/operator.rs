@@ -31,16 +31,16 @@ pub enum SignInError {
     Token(#[from] IdTokenError),
     /// The ID token was made for another key, or is used a second time.
     #[error("the ID token was not made for this key, or was used already")]
-    OtherKey,
+    TokenKeyMismatch,
     /// The provider agreed too long ago.
     #[error("the ID token was issued at {at}: a renewal needs a new one")]
-    Stale {
+    TokenTooOld {
         /// When it was made.
         at: Timestamp,
     },
     /// The ID token is somebody else's than the session.
     #[error("the ID token is of another person than the session")]
-    OtherSubject,
+    SubjectMismatch,
     /// The provider names groups elsewhere.
     #[error(
         "the provider left out the claim {claim:?}, because the person is in too many groups: let it send the groups \

@@ -39,26 +39,26 @@ pub enum ProgramTokenError {
     },
     /// It is good, but nobody wrote an entry for it.
     #[error("{0}")]
-    NoEntry(String),
+    NoMatchingEntry(String),
     /// The issuer cannot be asked for its keys.
     #[error(transparent)]
     Issuer(#[from] ProviderError),
     /// The keys that an admin gave cannot be read any more.
     #[error("the keys of issuer {name} cannot be read")]
-    Keys {
+    UnreadableIssuerKeys {
         name: String,
         source: ProviderKeysError,
     },
     /// It is not accepted.
     #[error("the token of issuer {name} is not accepted")]
-    Token { name: String, source: IdTokenError },
+    TokenRejected { name: String, source: IdTokenError },
 }
 
 impl ProgramTokenError {
     /// Whether the keys of the issuer are missing, which says nothing of the token.
     #[must_use]
     pub const fn is_issuer_keys_unavailable(&self) -> bool {
-        matches!(self, Self::Issuer(_) | Self::Keys { .. })
+        matches!(self, Self::Issuer(_) | Self::UnreadableIssuerKeys { .. })
     }
 }
 
@@ -138,7 +138,7 @@ impl ProgramTokenVerifier {
         let known = provider.cached_metadata(&issuer.url).await?;
         match verify(token, &known.keys, issuer, now) {
             // It may have new keys.
-            Err(IdTokenError::UnknownKey { .. } | IdTokenError::Signature) => {
+            Err(IdTokenError::UnknownKey { .. } | IdTokenError::InvalidSignature) => {
                 let known = provider.refreshed_metadata(&known).await?;
                 verify(token, &known.keys, issuer, now)
             }
@@ -159,9 +159,11 @@ fn verify_by_given_keys(
     issuer: &TokenIssuer,
     now: Timestamp,
 ) -> Result<IdToken, ProgramTokenError> {
-    let keys = ProviderKeys::parse(&issuer.keys).map_err(|source| ProgramTokenError::Keys {
-        name: issuer.name.clone(),
-        source,
+    let keys = ProviderKeys::parse(&issuer.keys).map_err(|source| {
+        ProgramTokenError::UnreadableIssuerKeys {
+            name: issuer.name.clone(),
+            source,
+        }
     })?;
     verify(token, &keys, issuer, now).map_err(|source| refused(issuer, source))
 }
@@ -177,5 +179,5 @@ fn verify(
 
 fn refused(issuer: &TokenIssuer, source: IdTokenError) -> ProgramTokenError {
     let name = issuer.name.clone();
-    ProgramTokenError::Token { name, source }
+    ProgramTokenError::TokenRejected { name, source }
 }

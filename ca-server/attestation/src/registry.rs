@@ -34,10 +34,13 @@ pub struct AttestationSettings {
 }
 
 impl RawAttestation {
-    pub fn check(&self, fault: &mut ReportFault<'_>) -> AttestationSettings {
+    pub fn check(&self, report_fault: &mut ReportFault<'_>) -> AttestationSettings {
         AttestationSettings {
-            k8s_psat: self.k8s_psat.check(fault),
-            x509pop: self.x509pop.as_ref().and_then(|raw| raw.check(fault)),
+            k8s_psat: self.k8s_psat.check(report_fault),
+            x509pop: self
+                .x509pop
+                .as_ref()
+                .and_then(|raw| raw.check(report_fault)),
         }
     }
 }
@@ -90,7 +93,7 @@ impl Attestors {
         let found = self.0.iter().find(|one| one.method() == method);
         found.map(Box::as_ref).ok_or_else(|| {
             let accepted: Vec<_> = self.0.iter().map(|one| one.method()).collect();
-            AttestationError::Unknown {
+            AttestationError::UnknownMethod {
                 method: method.chars().take(64).collect(),
                 accepted: accepted.join(", "),
             }

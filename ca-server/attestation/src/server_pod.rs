@@ -164,7 +164,7 @@ fn refused(problem: &str) -> AttestationError {
 }
 
 fn unconfirmed(problem: &str) -> AttestationError {
-    AttestationError::Unconfirmed(format!("the Kubernetes API {problem}"))
+    AttestationError::VerifierUnavailable(format!("the Kubernetes API {problem}"))
 }
 
 /// The whole reason goes to the server's log: whoever asks is a stranger.
@@ -228,7 +228,7 @@ mod tests {
             .disk
             .write_atomic(&own.join("namespace"), b"mintmark", MODE_SECRET);
         namespace.unwrap();
-        let access = KubernetesAccess::File(api.config("token: server"));
+        let access = KubernetesAccess::Kubeconfig(api.config("token: server"));
         let verifier = ServerPodVerifier::new(&host, access, "ca-server".to_owned());
         let verified = verifier.verify("a.b.c").await;
         verified

@@ -110,9 +110,11 @@ impl NodeAttestor for X509PopAttestor {
 
 impl X509PopAttestor {
     fn authorities(&self) -> Result<NodeAuthorities, AttestationError> {
-        if matches!(self.settings.trusted, TrustedNodes::Spiffe(_)) {
+        if matches!(self.settings.trusted_nodes, TrustedNodes::Spiffe(_)) {
             let trust = self.cluster.cluster_trust().ok_or_else(|| {
-                AttestationError::Unconfirmed("there is no cluster yet: try again".to_owned())
+                AttestationError::VerifierUnavailable(
+                    "there is no cluster yet: try again".to_owned(),
+                )
             })?;
             return Ok(NodeAuthorities::Cluster(trust));
         }
@@ -129,7 +131,7 @@ impl X509PopAttestor {
                     if request_log::may_log_server_state(&file) {
                         tracing::warn!(file, error, "no node can attest by its certificate");
                     }
-                    return Err(AttestationError::Unconfirmed(
+                    return Err(AttestationError::VerifierUnavailable(
                         "this server cannot read its ca_bundle_paths, and its log says why"
                             .to_owned(),
                     ));
@@ -153,7 +155,7 @@ impl X509PopSettings {
         now: Timestamp,
     ) -> Result<UnprovenCertificate, AttestationError> {
         check_size(chain)?;
-        match (&self.trusted, authorities) {
+        match (&self.trusted_nodes, authorities) {
             (TrustedNodes::External { path, .. }, NodeAuthorities::External(listed)) => {
                 let verified = verify_by(chain, listed, now)?;
                 let values = path_values(&verified);

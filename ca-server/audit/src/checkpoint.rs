@@ -33,7 +33,7 @@ pub enum CheckpointJobError {
     Keyring(#[from] KeyringError),
     /// The checkpoint note could not be made.
     #[error("the checkpoint cannot be signed: {0}")]
-    Note(String),
+    SigningFailed(String),
     /// The command could not be proposed.
     #[error("the log did not take the checkpoint")]
     Propose(#[from] ProposeError),
@@ -118,7 +118,7 @@ async fn sign(
     let signer = keyring.log_signer(&checkpoint.origin, &record)?;
     let note = signer
         .sign(&checkpoint.to_text())
-        .map_err(|error| CheckpointJobError::Note(error.to_string()))?;
+        .map_err(|error| CheckpointJobError::SigningFailed(error.to_string()))?;
     let record = Record {
         size: checkpoint.size,
         root: checkpoint.root.to_vec(),

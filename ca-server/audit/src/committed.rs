@@ -65,7 +65,9 @@ impl CommittedLeaves for CommittedLog {
     ) -> Result<Vec<Bytes>, LeavesError> {
         let read = self.0.read_leaves(start..end, bytes_max).await;
         read.map_err(|error| match error {
-            ReadLeavesError::Absent { first_absent } => LeavesError::Absent(first_absent),
+            ReadLeavesError::NotFetchedYet { first_absent } => {
+                LeavesError::NotFetchedYet(first_absent)
+            }
             ReadLeavesError::BeyondEnd { end } => LeavesError::BeyondEnd { size: end },
             ReadLeavesError::Store(error) => LeavesError::Store(error.into()),
         })

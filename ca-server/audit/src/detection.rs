@@ -74,7 +74,7 @@ impl Detector {
     #[must_use]
     pub fn longest_lookback(&self) -> Duration {
         let spans = self.0.iter().filter_map(|one| one.rule.threshold.as_ref());
-        spans.map(|one| one.within).max().unwrap_or_default()
+        spans.map(|one| one.window).max().unwrap_or_default()
     }
 
     /// Looks at the next leaf, which is given as the document that `mintmark audit tail -o json` prints.
@@ -115,7 +115,7 @@ impl RuleState {
         }
         if let Some(threshold) = &self.rule.threshold {
             make_room(&mut self.seen, |events| {
-                events.count_at(at, threshold.within)
+                events.count_at(at, threshold.window)
             });
             let seen = self.seen.entry(party.clone()).or_default();
             if !seen.reaches(threshold, at, event) {
@@ -143,9 +143,9 @@ fn make_room<T>(parties: &mut BTreeMap<String, T>, counts: impl Fn(&T) -> bool) 
 
 impl SeenEvents {
     /// Whether some of them still count.
-    fn count_at(&self, now: Timestamp, within: Duration) -> bool {
+    fn count_at(&self, now: Timestamp, window: Duration) -> bool {
         let last = self.0.back().map(|(last, _)| *last);
-        last.is_some_and(|last| now < last.saturating_add(within))
+        last.is_some_and(|last| now < last.saturating_add(window))
     }
 
     /// Takes note of an event; true if there are enough now.
@@ -159,7 +159,7 @@ impl SeenEvents {
         }
         self.0.push_back((at, value));
         while let Some((first, _)) = self.0.front()
-            && first.saturating_add(threshold.within) < at
+            && first.saturating_add(threshold.window) < at
         {
             self.0.pop_front();
         }

@@ -260,13 +260,13 @@ impl LeafDocument {
     pub fn hide_spiffe_ids(
         &mut self,
         trust_domain: &str,
-        digits: impl Fn(&str) -> String,
-        name: impl Fn(&str) -> String,
+        hide_digits: impl Fn(&str) -> String,
+        hide_name: impl Fn(&str) -> String,
     ) {
         // An operator's ID and that of a key are the end of a SPIFFE ID, which other leaves have as the actor.
         let mut kinds = ["operator/", "key/"].iter();
         if let Some(id) = kinds.find_map(|kind| self.subject.strip_prefix(kind)) {
-            self.subject = name(&format!("spiffe://{trust_domain}{OPERATOR_PREFIX}{id}"));
+            self.subject = hide_name(&format!("spiffe://{trust_domain}{OPERATOR_PREFIX}{id}"));
         }
         let mut numbers = vec![&mut self.request_sha256, &mut self.erased_sha256];
         let mut names = Vec::new();
@@ -303,10 +303,10 @@ impl LeafDocument {
             names.push(&mut part.subject);
         }
         for text in numbers.into_iter().filter(|text| !text.is_empty()) {
-            *text = digits(text);
+            *text = hide_digits(text);
         }
         for text in names.into_iter().filter(|text| !text.is_empty()) {
-            *text = name(text);
+            *text = hide_name(text);
         }
     }
 }

@@ -213,11 +213,15 @@ impl HashStore {
         self.run(prove).await?.map_err(HashesError::Proof)
     }
 
-    /// Proves that the first `old` leaves are the beginning of the first `size`.
+    /// Proves that the first `old_size` leaves are the beginning of the first `size`.
     ///
     /// # Errors
     /// When so many are not recorded.
-    pub async fn prove_consistency(&self, old: u64, size: u64) -> Result<Vec<Hash>, HashesError> {
+    pub async fn prove_consistency(
+        &self,
+        old_size: u64,
+        size: u64,
+    ) -> Result<Vec<Hash>, HashesError> {
         if size > self.size() {
             return Err(HashesError::NotRecorded { size });
         }
@@ -225,7 +229,7 @@ impl HashStore {
         let prove = move || {
             Ok(consistency_proof(
                 &TileNodes(Tiles(database.read()?)),
-                old,
+                old_size,
                 size,
             ))
         };
@@ -312,7 +316,7 @@ impl TreeEdge {
         let damaged = |record: String| StoreError::Damaged {
             file: HASHES_FILE,
             record,
-            damage: RecordDamage::Content,
+            damage: RecordDamage::UndecodableContent,
         };
         let frontier =
             Frontier::decode(&frontier).map_err(|_| damaged(format!("meta/{FRONTIER}")))?;
@@ -374,7 +378,7 @@ fn read_tile(
         let tile = decode_hashes(&bytes).ok_or_else(|| StoreError::Damaged {
             file: HASHES_FILE,
             record: format!("tiles/{key}"),
-            damage: RecordDamage::Content,
+            damage: RecordDamage::UndecodableContent,
         })?;
         found = Some(tile.to_vec());
         Ok(false)
@@ -418,9 +422,9 @@ impl HashRecorder {
         Self { leaves, hashes }
     }
 
-    /// Runs until `ending`, or until the leaves turn out not to be those of the cluster.
-    pub async fn run(self, ending: CancellationToken) {
-        let _ = ending.run_until_cancelled(self.record()).await;
+    /// Runs until `shutdown`, or until the leaves turn out not to be those of the cluster.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let _ = shutdown.run_until_cancelled(self.record()).await;
     }
 
     async fn record(&self) {
@@ -430,7 +434,7 @@ impl HashRecorder {
                     self.leaves.wait_for_growth(self.hashes.size()).await;
                     tokio::time::sleep(LINGER).await;
                 }
-                Err(HashesError::Leaves(LeavesError::Absent(leaf))) => {
+                Err(HashesError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
                     tracing::debug!(leaf, "audit leaves are still being fetched");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }

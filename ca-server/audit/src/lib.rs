@@ -50,7 +50,7 @@ pub struct AuditLog {
     leaves: Arc<dyn CommittedLeaves>,
     hashes: HashStore,
     search: SearchIndex,
-    delivered: DeliveryProgress,
+    delivery_progress: DeliveryProgress,
     sink_problems: SinkProblems,
     room: LogDiskUsage,
 }
@@ -83,7 +83,7 @@ impl AuditLog {
             leaves,
             hashes,
             search,
-            delivered: DeliveryProgress::default(),
+            delivery_progress: DeliveryProgress::default(),
             sink_problems: SinkProblems::default(),
             room: LogDiskUsage::new(Arc::clone(&host.disk), folder, leaves_folder),
         })
@@ -104,7 +104,7 @@ impl AuditLog {
         if let Some(relay) = sink_coordinator {
             task = task.with_coordinator(relay);
         }
-        self.delivered.track_sink(&task);
+        self.delivery_progress.track_sink(&task);
         tasks.spawn("audit sink", task.run(tasks.cancellation_token()));
     }
 
@@ -113,7 +113,7 @@ impl AuditLog {
         let retention = RetentionJob {
             leaves: Arc::clone(&self.leaves),
             search: self.search.clone(),
-            delivered: self.delivered.clone(),
+            delivery_progress: self.delivery_progress.clone(),
             disk: Arc::clone(&host.disk),
             folder: folder.to_owned(),
         };

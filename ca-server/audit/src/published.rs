@@ -86,7 +86,7 @@ impl PublishedLog {
     pub async fn tile(&self, id: TileId, reader: LogClient) -> Result<Vec<u8>, TileError> {
         let last = |state: &State| state.latest_checkpoint().map_or(0, |last| last.size);
         let signed = self.consensus.read(last);
-        let (level, first, width) = id.nodes();
+        let (level, first, width) = id.node_range();
         let end = u128::from(first).saturating_add(width.into()) << level;
         let end = u64::try_from(end).ok().filter(|end| *end <= signed);
         let end = end.ok_or(TileError::NotCheckpointed { signed })?;
@@ -100,7 +100,7 @@ impl PublishedLog {
             }
             TileLevel::Entries => {
                 let leaves = self.leaves(first, end).await.map_err(|error| match error {
-                    LeavesError::Absent(_) => TileError::NotRecorded,
+                    LeavesError::NotFetchedYet(_) => TileError::NotRecorded,
                     error => TileError::Unreadable(error.into()),
                 })?;
                 if reader == LogClient::ThirdParty && leaves.iter().any(|leaf| is_erased(leaf)) {

@@ -90,7 +90,7 @@ pub enum RetentionError {
     Search(#[from] SearchError),
     /// The note of what is done cannot be written.
     #[error("{path} cannot be written")]
-    Progress {
+    ProgressFileWrite {
         path: PathBuf,
         /// The underlying I/O error.
         source: std::io::Error,
@@ -122,7 +122,7 @@ pub struct ErasureResult {
 pub struct RetentionJob {
     pub(super) leaves: Arc<dyn CommittedLeaves>,
     pub(super) search: SearchIndex,
-    pub(super) delivered: DeliveryProgress,
+    pub(super) delivery_progress: DeliveryProgress,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) folder: PathBuf,
 }
@@ -132,7 +132,7 @@ impl RetentionJob {
     pub async fn run(self, consensus: Consensus, mut schedule: PeriodicSchedule) {
         let mut rounds_waited = 0_u32;
         while schedule.next().await {
-            let needed = consensus.first_needed_leaf(self.delivered.first_undelivered());
+            let needed = consensus.first_needed_leaf(self.delivery_progress.first_undelivered());
             let (needed, by) = needed.map_or((u64::MAX, None), |(leaf, by)| (leaf, Some(by)));
             let read = consensus.read(|state| {
                 let settings = state.settings().cloned();
@@ -181,7 +181,7 @@ impl RetentionJob {
         &self,
         settings: &Settings,
         now_ms: i64,
-        needed: u64,
+        first_needed_index: u64,
     ) -> Result<ErasureResult, RetentionError> {
         let mut erased = ErasureResult::default();
         for class in LeafClass::ALL {
@@ -190,7 +190,7 @@ impl RetentionJob {
             };
             let kept_ms = i64::try_from(kept_for.as_millis()).unwrap_or(i64::MAX);
             let over = now_ms.saturating_sub(kept_ms);
-            let of_class = self.erase_class(class, over, needed).await?;
+            let of_class = self.erase_class(class, over, first_needed_index).await?;
             erased.count = erased.count.saturating_add(of_class.count);
             erased.is_waiting_for_readers |= of_class.is_waiting_for_readers;
         }
@@ -209,7 +209,9 @@ impl RetentionJob {
         let size = self.leaves.head().size;
         let end = self.search.first_leaf_since(over, size).await?;
         let is_waiting = start.max(needed) < end;
-        let end = end.min(self.delivered.first_undelivered()).min(needed);
+        let end = end
+            .min(self.delivery_progress.first_undelivered())
+            .min(needed);
         let mut next = start;
         let mut erased = 0_u64;
         while next < end {
@@ -264,7 +266,7 @@ impl RetentionJob {
         let path = self.path();
         let text = serde_json::to_vec(progress).unwrap_or_default();
         let written = self.disk.write_atomic(&path, &text, MODE_SECRET);
-        written.map_err(|source| RetentionError::Progress { path, source })
+        written.map_err(|source| RetentionError::ProgressFileWrite { path, source })
     }
 
     fn path(&self) -> PathBuf {

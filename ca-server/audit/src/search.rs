@@ -95,7 +95,7 @@ pub struct SearchIndex {
     leaves: Arc<dyn CommittedLeaves>,
     disk: Arc<dyn Disk>,
     /// Leaves in a segment.
-    width: u32,
+    leaves_per_segment: u32,
     shared: Arc<Mutex<IndexedLeaves>>,
     size: watch::Sender<u64>,
 }
@@ -109,9 +109,9 @@ struct IndexedLeaves {
 
 impl IndexedLeaves {
     /// The leaves that are in no full segment yet.
-    fn open_leaves(&self, width: u64) -> Range<u64> {
-        let start = (self.summaries.len() as u64).saturating_mul(width);
-        start..start.saturating_add(self.open.leaves().into())
+    fn open_leaves(&self, leaves_per_segment: u64) -> Range<u64> {
+        let start = (self.summaries.len() as u64).saturating_mul(leaves_per_segment);
+        start..start.saturating_add(self.open.leaf_count().into())
     }
 }
 
@@ -124,7 +124,7 @@ impl SearchIndex {
         disk: Arc<dyn Disk>,
         leaves: Arc<dyn CommittedLeaves>,
         folder: &Path,
-        width: u32,
+        leaves_per_segment: u32,
     ) -> Result<(Self, IndexUpdater), StoreError> {
         let (opening, folder) = (Arc::clone(&disk), folder.to_owned());
         let opened = disk.run(move || IndexFile::open(opening, &folder)).await;
@@ -132,7 +132,7 @@ impl SearchIndex {
         let index = Self {
             leaves,
             disk,
-            width,
+            leaves_per_segment,
             shared: Arc::new(Mutex::new(IndexedLeaves {
                 shelf,
                 summaries,
@@ -203,17 +203,17 @@ impl SearchIndex {
     }
 
     fn segments(&self, bounds: &Range<u64>) -> Range<u64> {
-        let width = u64::from(self.width.max(1));
+        let leaves_per_segment = u64::from(self.leaves_per_segment.max(1));
         match bounds.is_empty() {
             true => 0..0,
-            false => bounds.start / width..bounds.end.div_ceil(width),
+            false => bounds.start / leaves_per_segment..bounds.end.div_ceil(leaves_per_segment),
         }
     }
 
     /// The leaves of the time that is asked for. Leaves are in the order of time.
     async fn bounds(&self, query: &LeafQuery, size: u64) -> Result<Range<u64>, SearchError> {
-        let start = self.first_leaf_since(query.since(), size).await?;
-        let end = self.first_leaf_since(query.until(), size).await?;
+        let start = self.first_leaf_since(query.since_ms(), size).await?;
+        let end = self.first_leaf_since(query.until_ms(), size).await?;
         Ok(start..end.max(start))
     }
 
@@ -225,13 +225,13 @@ impl SearchIndex {
         if time == i64::MAX {
             return Ok(size);
         }
-        let width = u64::from(self.width);
+        let leaves_per_segment = u64::from(self.leaves_per_segment);
         let (mut low, mut high) = {
             let indexed = self.indexed();
             // A segment without any time says nothing: it counts as older.
             let older = indexed.summaries.partition_point(|one| one.last_ms < time);
-            let start = width.saturating_mul(older as u64);
-            (start, start.saturating_add(width).min(size))
+            let start = leaves_per_segment.saturating_mul(older as u64);
+            (start, start.saturating_add(leaves_per_segment).min(size))
         };
         while low < high {
             let middle = low.midpoint(high);
@@ -264,8 +264,8 @@ impl SearchIndex {
         terms: &[Vec<SearchTerm>],
         bounds: &Range<u64>,
     ) -> Result<Vec<u64>, SearchError> {
-        let width = u64::from(self.width);
-        let first = number.saturating_mul(width);
+        let leaves_per_segment = u64::from(self.leaves_per_segment);
+        let first = number.saturating_mul(leaves_per_segment);
         let mut left: Option<BTreeSet<LeafOffset>> = None;
         for any_of in terms {
             let mut with = BTreeSet::new();
@@ -276,7 +276,7 @@ impl SearchIndex {
                 Some(left) => left.intersection(&with).copied().collect(),
                 None => with,
             };
-            let is_few = both.len() <= (self.width / SPARSE_CANDIDATE_RATIO) as usize;
+            let is_few = both.len() <= (self.leaves_per_segment / SPARSE_CANDIDATE_RATIO) as usize;
             left = Some(both);
             if is_few {
                 break;
@@ -288,7 +288,7 @@ impl SearchIndex {
                 let indices = left.into_iter().map(|at| first.saturating_add(at.into()));
                 indices.filter(is_within).collect()
             }
-            None => (first..first.saturating_add(width))
+            None => (first..first.saturating_add(leaves_per_segment))
                 .filter(is_within)
                 .collect(),
         })
@@ -344,8 +344,8 @@ impl SearchIndex {
     /// When the disk fails.
     pub(super) async fn reindex_erased(&self, erased: Range<u64>) -> Result<u64, SearchError> {
         for number in self.segments(&erased) {
-            let first = number.saturating_mul(self.width.into());
-            let end = first.saturating_add(self.width.into());
+            let first = number.saturating_mul(self.leaves_per_segment.into());
+            let end = first.saturating_add(self.leaves_per_segment.into());
             let is_full = number < self.indexed().summaries.len() as u64;
             if !is_full || end > erased.end {
                 return Ok(first.max(erased.start));
@@ -372,12 +372,12 @@ impl SearchIndex {
     /// # Errors
     /// When the disk fails.
     pub(super) async fn reindex(&self, leaves: Range<u64>) -> Result<(), SearchError> {
-        let width = u64::from(self.width.max(1));
-        let end = leaves.end.checked_next_multiple_of(width);
+        let leaves_per_segment = u64::from(self.leaves_per_segment.max(1));
+        let end = leaves.end.checked_next_multiple_of(leaves_per_segment);
         let whole = leaves.start..end.unwrap_or(leaves.end);
         loop {
             self.reindex_erased(whole.clone()).await?;
-            let open = self.indexed().open_leaves(width);
+            let open = self.indexed().open_leaves(leaves_per_segment);
             let (mut next, end) = (leaves.start.max(open.start), leaves.end.min(open.end));
             let first = next.saturating_sub(open.start);
             let mut read = Vec::new();
@@ -388,7 +388,7 @@ impl SearchIndex {
             }
             let mut indexed = self.indexed();
             // It may have become full meanwhile.
-            if indexed.open_leaves(width).start == open.start {
+            if indexed.open_leaves(leaves_per_segment).start == open.start {
                 indexed.open.index_leaves_at(first, &read);
                 return Ok(());
             }
@@ -437,9 +437,9 @@ pub struct IndexUpdater {
 }
 
 impl IndexUpdater {
-    /// Runs until `ending`. While the disk refuses writes, searches fail.
-    pub async fn run(self, ending: CancellationToken) {
-        let _ = ending.run_until_cancelled(self.follow()).await;
+    /// Runs until `shutdown`. While the disk refuses writes, searches fail.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let _ = shutdown.run_until_cancelled(self.follow()).await;
     }
 
     /// Takes in what the log has now.
@@ -459,7 +459,7 @@ impl IndexUpdater {
                     self.index.leaves.wait_for_growth(size).await;
                     tokio::time::sleep(LINGER).await;
                 }
-                Err(SearchError::Leaves(LeavesError::Absent(leaf))) => {
+                Err(SearchError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
                     tracing::debug!(leaf, "audit leaves are still being fetched");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -501,10 +501,10 @@ impl IndexUpdater {
             if start >= size {
                 return Ok(start);
             }
-            let width = u64::from(self.index.width);
-            let segment_end = (start / width.max(1))
+            let leaves_per_segment = u64::from(self.index.leaves_per_segment);
+            let segment_end = (start / leaves_per_segment.max(1))
                 .saturating_add(1)
-                .saturating_mul(width);
+                .saturating_mul(leaves_per_segment);
             let end = size
                 .min(start.saturating_add(CHUNK_LEAVES_MAX))
                 .min(segment_end);
@@ -517,16 +517,19 @@ impl IndexUpdater {
     /// length.
     async fn check(&self, last_indexed_leaf: LastIndexedLeaf) -> Result<(), SearchError> {
         let segments = self.index.indexed().summaries.len() as u64;
-        let known = segments.saturating_mul(last_indexed_leaf.width.into());
+        let known = segments.saturating_mul(last_indexed_leaf.leaves_per_segment.into());
         let last = known.saturating_sub(1);
         // A server that restarts is behind until it has replayed its log.
         let replayed =
             tokio::time::timeout(REPLAY_WAIT_MAX, self.index.leaves.wait_for_growth(last)).await;
-        let is_ours = last_indexed_leaf.width == self.index.width && replayed.is_ok() && {
-            let read = read_when_stored(&*self.index.leaves, last, known, CHUNK_BYTES_MAX).await?;
-            read.first()
-                .is_some_and(|leaf| stored_hash(leaf) == last_indexed_leaf.leaf)
-        };
+        let is_ours = last_indexed_leaf.leaves_per_segment == self.index.leaves_per_segment
+            && replayed.is_ok()
+            && {
+                let read =
+                    read_when_stored(&*self.index.leaves, last, known, CHUNK_BYTES_MAX).await?;
+                read.first()
+                    .is_some_and(|leaf| stored_hash(leaf) == last_indexed_leaf.leaf)
+            };
         if is_ours {
             self.index.size.send_replace(known);
             return Ok(());
@@ -542,7 +545,7 @@ impl IndexUpdater {
         let full = {
             let mut indexed = self.index.indexed();
             let count = u32::try_from(leaves.len()).unwrap_or(u32::MAX);
-            if indexed.open.leaves().saturating_add(count) < self.index.width {
+            if indexed.open.leaf_count().saturating_add(count) < self.index.leaves_per_segment {
                 indexed.open.append_leaves(leaves);
                 None
             } else {
@@ -561,7 +564,7 @@ impl IndexUpdater {
         };
         let summary = segment.summary();
         let mark = LastIndexedLeaf {
-            width: self.index.width,
+            leaves_per_segment: self.index.leaves_per_segment,
             leaf: leaves
                 .last()
                 .map(|leaf| stored_hash(leaf))

@@ -78,7 +78,7 @@ pub enum SinkError {
     Document(#[from] DocumentError),
     /// What the sink has is of another log.
     #[error("it holds the log {found}, and this server writes {origin}; give it another place")]
-    OtherLog {
+    LogOriginMismatch {
         /// The log it holds.
         found: String,
         /// Origin of this cluster's log.
@@ -91,21 +91,24 @@ pub enum SinkError {
         index: u64,
     },
     /// What it holds cannot be continued.
-    #[error("{what} cannot be continued: {problem}")]
-    Unusable { what: String, problem: &'static str },
+    #[error("{resource} cannot be continued: {problem}")]
+    Unusable {
+        resource: String,
+        problem: &'static str,
+    },
     /// Somebody else writes to it.
-    #[error("{what} is in use by another process")]
-    InUse { what: String },
+    #[error("{resource} is in use by another process")]
+    InUse { resource: String },
     /// It asks to be left alone for a while.
-    #[error("{what} asks for a pause of {} s", pause.as_secs())]
+    #[error("{resource} asks for a pause of {} s", pause.as_secs())]
     Busy {
-        what: String,
+        resource: String,
         pause: Duration,
         source: Box<dyn Error + Send + Sync>,
     },
-    #[error("{what} cannot be used")]
+    #[error("{resource} cannot be used")]
     Failed {
-        what: String,
+        resource: String,
         source: Box<dyn Error + Send + Sync>,
     },
 }
@@ -113,7 +116,7 @@ pub enum SinkError {
 /// A file that a sink needs fails it.
 fn failed(path: &Path, source: impl Into<Box<dyn Error + Send + Sync>>) -> SinkError {
     SinkError::Failed {
-        what: path.display().to_string(),
+        resource: path.display().to_string(),
         source: source.into(),
     }
 }
@@ -337,11 +340,11 @@ impl SinkTask {
         }
     }
 
-    /// Copies leaves until `ending`.
-    pub async fn run(mut self, ending: CancellationToken) {
+    /// Copies leaves until `shutdown`.
+    pub async fn run(mut self, shutdown: CancellationToken) {
         let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
         loop {
-            let error = match self.copy(&ending, &mut backoff).await {
+            let error = match self.copy(&shutdown, &mut backoff).await {
                 Ok(SinkPause::Ending) => return,
                 Ok(SinkPause::NewEpoch) => continue,
                 Err(error) => error,
@@ -365,7 +368,7 @@ impl SinkTask {
                 pause_ms = pause.as_millis(),
                 "an audit sink does not take leaves; nothing else waits for it"
             );
-            if ending
+            if shutdown
                 .run_until_cancelled(tokio::time::sleep(pause))
                 .await
                 .is_none()

@@ -39,7 +39,7 @@ pub struct LogHead {
 pub enum LeavesError {
     /// They are being fetched from other servers.
     #[error("audit leaf {0} is not on this server yet")]
-    Absent(u64),
+    NotFetchedYet(u64),
     /// The log is shorter.
     #[error("the audit log has {size} leaves")]
     BeyondEnd {
@@ -89,13 +89,13 @@ pub async fn read_when_stored(
     for _ in 0..STORING_TRIES {
         match leaves.read(start, stored, bytes_max).await {
             // Nothing would tell this from the end of the log.
-            Ok(read) if read.is_empty() => return Err(LeavesError::Absent(start)),
+            Ok(read) if read.is_empty() => return Err(LeavesError::NotFetchedYet(start)),
             Err(LeavesError::BeyondEnd { size }) if size > start => stored = size.min(end),
             Err(LeavesError::BeyondEnd { .. }) => tokio::time::sleep(STORING_PAUSE).await,
             read => return read,
         }
     }
-    Err(LeavesError::Absent(start))
+    Err(LeavesError::NotFetchedYet(start))
 }
 
 /// Hashes of leaves as they were recorded when the leaves were appended, kept apart from them.
@@ -158,14 +158,14 @@ pub struct LogReader {
 }
 
 impl LogReader {
-    /// Streams leaves as asked, until the end of the log, the limit or `ending`.
+    /// Streams leaves as asked, until the end of the log, the limit or `shutdown`.
     ///
     /// # Errors
     /// When it should begin beyond the end of the log.
     pub fn tail(
         &self,
         request: TailRequest,
-        ending: CancellationToken,
+        shutdown: CancellationToken,
     ) -> Result<impl Stream<Item = Result<LeafChunk, TailError>> + Send + use<>, TailError> {
         let size = self.leaves.head().size;
         let start = if request.from_end {
@@ -183,7 +183,7 @@ impl LogReader {
         };
         let last = if request.follow { u64::MAX } else { size };
         let end = start.saturating_add(limit).min(last);
-        Ok(self.clone().stream(start, end, ending))
+        Ok(self.clone().stream(start, end, shutdown))
     }
 
     fn stream(

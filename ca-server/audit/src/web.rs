@@ -63,19 +63,19 @@ impl FromStr for AuditTiles {
 
 struct WebLog {
     log: PublishedLog,
-    shown: AuditTiles,
+    served_tiles: AuditTiles,
     reads: Semaphore,
     lines: CallerLogLimiter,
 }
 
 /// The routes, if anything is shown.
-pub fn audit_log_router(log: PublishedLog, shown: AuditTiles) -> Router {
-    if shown == AuditTiles::Off {
+pub fn audit_log_router(log: PublishedLog, served_tiles: AuditTiles) -> Router {
+    if served_tiles == AuditTiles::Off {
         return Router::new();
     }
     let web = WebLog {
         log,
-        shown,
+        served_tiles,
         reads: Semaphore::new(READS_MAX),
         lines: CallerLogLimiter::default(),
     };
@@ -121,14 +121,14 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
             Ok(answer(StatusCode::OK, TEXT, CACHE_BRIEFLY, last.note))
         }
         LogResource::Tile(id) => {
-            if id.level == TileLevel::Entries && web.shown != AuditTiles::Everything {
+            if id.level == TileLevel::Entries && web.served_tiles != AuditTiles::Everything {
                 return Err(WebLogError::Leaves);
             }
             // Never closed.
             let _place = web.reads.acquire().await;
             let tile = web.log.tile(id, LogClient::ThirdParty).await;
             if let Err(TileError::Unreadable(error)) = &tile
-                && web.lines.may_log_repeated("", "unreadable")
+                && web.lines.may_log_deduplicated("", "unreadable")
             {
                 tracing::error!(%error, "a part of the audit log cannot be shown");
             }

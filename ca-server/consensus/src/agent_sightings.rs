@@ -65,7 +65,7 @@ impl AgentSightings {
     ) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
         let (own, status) = (self.peers.sessions().own().node_id, self.status.get());
         let others = status.members.keys().filter(|node| **node != own);
-        let asked = others.filter_map(|node| status.remote(*node));
+        let asked = others.filter_map(|node| status.remote_member(*node));
         let asked = asked.map(|member| async move {
             let answer = self.ask(&member, agents).await;
             (member.node, answer)

@@ -186,8 +186,9 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let status = self.status.get();
         let own = self.peers.sessions().own().node_id;
         let others = status.members.keys().filter(|node| **node != own);
-        let mut members: Vec<RemoteMember> =
-            others.filter_map(|node| status.remote(*node)).collect();
+        let mut members: Vec<RemoteMember> = others
+            .filter_map(|node| status.remote_member(*node))
+            .collect();
         if let Some(first) = turn.checked_rem(members.len()) {
             members.rotate_left(first);
         }
@@ -241,7 +242,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let (size, root) = self
             .machine
             .read(|state| (state.audit_size(), state.audit_root()));
-        let fetched = self.leaves().unverified();
+        let fetched = self.leaves().unverified_ranges();
         let mut fetched = fetched.iter().peekable();
         let mut lost: Option<Range<u64>> = None;
         let mut frontier = Frontier::new();

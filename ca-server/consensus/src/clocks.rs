@@ -95,7 +95,7 @@ impl ClockState {
 pub struct MemberClocks(Arc<Shared>);
 
 struct Shared {
-    wall: Arc<dyn Clock>,
+    wall_clock: Arc<dyn Clock>,
     inner: Mutex<Inner>,
     state: watch::Sender<ClockState>,
 }
@@ -131,9 +131,9 @@ struct ClockMedian {
 impl MemberClocks {
     /// Nothing is known yet.
     #[must_use]
-    pub fn new(own: NodeId, wall: Arc<dyn Clock>) -> Self {
+    pub fn new(own: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
         Self(Arc::new(Shared {
-            wall,
+            wall_clock,
             inner: Mutex::new(Inner {
                 own,
                 voters: BTreeSet::new(),
@@ -165,15 +165,15 @@ impl MemberClocks {
     /// The present, to note before asking for what [`Self::record_reading`] will be told.
     #[must_use]
     pub fn now(&self) -> BootInstant {
-        BootInstant::now(&*self.0.wall)
+        BootInstant::now(&*self.0.wall_clock)
     }
 
-    /// A member's clock showed `wall_ms` somewhere between `sent` and now.
-    pub fn record_reading(&self, node: NodeId, sent: BootInstant, wall_ms: i64) {
+    /// A member's clock showed `wall_ms` somewhere between `sent_at` and now.
+    pub fn record_reading(&self, node: NodeId, sent_at: BootInstant, wall_ms: i64) {
         let now = self.now();
-        let error = now.since(sent) / 2;
+        let error = now.since(sent_at) / 2;
         let reading = ClockReading {
-            at: sent.checked_add(error).unwrap_or(now),
+            at: sent_at.checked_add(error).unwrap_or(now),
             wall_ms,
             error,
         };
@@ -202,7 +202,7 @@ impl MemberClocks {
 
     /// The time, and whether it may be used. Both come from one reading, so that the clock cannot jump in between.
     pub fn read_time(&self) -> (Timestamp, ClockState) {
-        let own = self.0.wall.now();
+        let own = self.0.wall_clock.now();
         let state = self.lock().judge(self.now(), own.unix_millis());
         self.0.state.send_if_modified(|now| {
             let changed = !now.same_kind(state);
@@ -215,7 +215,7 @@ impl MemberClocks {
     /// Whether a member's clock is near enough to the median for it to vote. False if not known.
     #[must_use]
     pub fn may_vote(&self, node: NodeId) -> bool {
-        let own_ms = self.0.wall.now().unix_millis();
+        let own_ms = self.0.wall_clock.now().unix_millis();
         let (inner, now) = (self.lock(), self.now());
         let median = inner.median(now, own_ms);
         let (Some(median), Some(shows)) = (median, inner.shows(node, now, own_ms)) else {
@@ -244,9 +244,9 @@ fn bound(error: Duration) -> Duration {
 impl ClockReading {
     /// What the clock shows now if nobody has set it since.
     fn carried_to(&self, now: BootInstant) -> ClockMedian {
-        let wall = Timestamp::from_unix_millis(self.wall_ms);
+        let wall_clock = Timestamp::from_unix_millis(self.wall_ms);
         ClockMedian {
-            wall_ms: wall.saturating_add(now.since(self.at)).unix_millis(),
+            wall_ms: wall_clock.saturating_add(now.since(self.at)).unix_millis(),
             error: self.error,
         }
     }

@@ -91,7 +91,7 @@ impl MemberComparison {
         self.member_health.retain(|node| members.contains(&node));
         let own = self.peers.sessions().own().node_id;
         let others = members.into_iter().filter(|node| *node != own);
-        let asked = others.filter_map(|node| now.remote(node));
+        let asked = others.filter_map(|node| now.remote_member(node));
         join_all(asked.map(|member| self.ask(member, now.leader))).await;
     }
 

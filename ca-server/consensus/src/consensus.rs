@@ -286,9 +286,9 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     /// Sets where other members learn which agents this server has seen. Only the first call counts.
-    pub fn set_sighting_source(&self, seen: Arc<dyn AgentSightingSource>) {
+    pub fn set_sighting_source(&self, source: Arc<dyn AgentSightingSource>) {
         // A second call comes from the same server.
-        let _ = self.0.agent_sightings.own_sightings.set(seen);
+        let _ = self.0.agent_sightings.own_sightings.set(source);
     }
 
     /// What the members have seen of these agents, and the members that do not say.
@@ -333,7 +333,7 @@ impl<S: ReplicatedState> Consensus<S> {
     /// Lets a learner vote, through the leader.
     ///
     /// # Errors
-    /// [`MembershipError::Behind`] until its log has nearly caught up, [`MembershipError::Leaves`] until
+    /// [`MembershipError::LogTooFarBehind`] until its log has nearly caught up, [`MembershipError::AuditLeavesMissing`] until
     /// it holds the audit leaves; try again then.
     pub async fn promote_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         self.0
@@ -375,10 +375,10 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     /// The first audit leaf whose text another member still needs, and which member that is. The sinks of this
-    /// server have received everything before `delivered`.
+    /// server have received everything before `first_undelivered`.
     #[must_use]
-    pub fn first_needed_leaf(&self, delivered: u64) -> Option<(u64, NodeId)> {
-        self.0.needed_leaves.set_delivered(delivered);
+    pub fn first_needed_leaf(&self, first_undelivered: u64) -> Option<(u64, NodeId)> {
+        self.0.needed_leaves.set_delivered(first_undelivered);
         let (own, members) = (self.0.config.node_id, self.0.status.get().members);
         let others = members.into_keys().filter(|node| *node != own);
         self.0.needed_leaves.first_needed_by(others)
@@ -502,14 +502,14 @@ impl<S: ReplicatedState> Consensus<S> {
             why = expelled.wait_for(Option::is_some) => match why.map(|why| *why) {
                 Ok(Some(ExpulsionReason::RolledBack)) => RaftFault::RolledBack,
                 Ok(Some(ExpulsionReason::Removed)) => RaftFault::Removed,
-                _ => RaftFault::Wiped,
+                _ => RaftFault::DiskWiped,
             },
             fault = inner.machine.leaves().wait_for_failure() => RaftFault::Store(fault),
             stopped = metrics.wait_for(|now| now.running_state.is_err()) => {
                 let why = stopped.ok().and_then(|now| now.running_state.clone().err());
                 match (inner.log.fault(), inner.machine.fault()) {
                     (Some(fault), _) => RaftFault::Store(fault),
-                    (None, Some(fault)) => RaftFault::Machine(fault),
+                    (None, Some(fault)) => RaftFault::StateMachine(fault),
                     (None, None) => RaftFault::Stopped(
                         why.map_or_else(|| "it ended".to_owned(), |why| why.to_string()),
                     ),

@@ -19,17 +19,17 @@ use super::type_config::{Entry, LogId, Membership, NodeId, StoredMembership, Typ
 pub enum ConvertError {
     /// A field that must be present is not.
     #[error("field {0} is missing")]
-    Missing(&'static str),
+    MissingField(&'static str),
     /// A membership without voters, with more than two configurations, or with a voter
     /// that has no address.
     #[error("the membership is not valid")]
-    Membership,
+    InvalidMembership,
     /// Entries of one request have to follow each other.
     #[error("log entries are not consecutive")]
-    Gap,
+    NonConsecutiveEntries,
     /// An answer whose outcome this server does not know.
     #[error("the outcome is unknown")]
-    Outcome,
+    UnknownOutcome,
 }
 
 pub fn leader_to_pb(leader: &openraft::LeaderId<NodeId>) -> pb::LeaderId {
@@ -51,7 +51,7 @@ pub fn log_id_to_pb(log_id: &LogId) -> pb::LogId {
 }
 
 pub fn log_id_from_pb(log_id: pb::LogId) -> Result<LogId, ConvertError> {
-    let leader = log_id.leader.ok_or(ConvertError::Missing("leader"))?;
+    let leader = log_id.leader.ok_or(ConvertError::MissingField("leader"))?;
     Ok(LogId {
         leader_id: leader_from_pb(leader),
         index: log_id.index,
@@ -70,8 +70,8 @@ pub fn vote_to_pb(vote: &Vote) -> pb::Vote {
 }
 
 pub fn vote_from_pb(vote: Option<pb::Vote>) -> Result<Vote, ConvertError> {
-    let vote = vote.ok_or(ConvertError::Missing("vote"))?;
-    let leader = vote.leader.ok_or(ConvertError::Missing("leader"))?;
+    let vote = vote.ok_or(ConvertError::MissingField("vote"))?;
+    let leader = vote.leader.ok_or(ConvertError::MissingField("leader"))?;
     Ok(Vote {
         leader_id: leader_from_pb(leader),
         committed: vote.committed,
@@ -110,7 +110,7 @@ pub fn membership_from_pb(membership: pb::Membership) -> Result<Membership, Conv
         .collect();
     let voters_are_known = configs.iter().flatten().all(|id| nodes.contains_key(id));
     if configs.len() > 2 || configs.iter().any(BTreeSet::is_empty) || !voters_are_known {
-        return Err(ConvertError::Membership);
+        return Err(ConvertError::InvalidMembership);
     }
     Ok(Membership::new(configs, nodes))
 }
@@ -125,10 +125,10 @@ pub fn stored_membership_to_pb(stored: &StoredMembership) -> pb::StoredMembershi
 pub fn stored_membership_from_pb(
     stored: Option<pb::StoredMembership>,
 ) -> Result<StoredMembership, ConvertError> {
-    let stored = stored.ok_or(ConvertError::Missing("last_membership"))?;
+    let stored = stored.ok_or(ConvertError::MissingField("last_membership"))?;
     let membership = stored
         .membership
-        .ok_or(ConvertError::Missing("membership"))?;
+        .ok_or(ConvertError::MissingField("membership"))?;
     Ok(StoredMembership::new(
         optional_log_id_from_pb(stored.log_id)?,
         membership_from_pb(membership)?,
@@ -151,7 +151,7 @@ pub fn entry_to_pb(entry: &Entry) -> pb::LogEntry {
 
 pub fn entry_from_pb(entry: pb::LogEntry) -> Result<Entry, ConvertError> {
     use pb::log_entry::Payload;
-    let log_id = log_id_from_pb(entry.log_id.ok_or(ConvertError::Missing("log_id"))?)?;
+    let log_id = log_id_from_pb(entry.log_id.ok_or(ConvertError::MissingField("log_id"))?)?;
     let payload: EntryPayload<TypeConfig> = match entry.payload {
         None => EntryPayload::Blank,
         Some(Payload::Batch(encoded)) => EntryPayload::Normal(LogBatch::from_encoded(encoded)),
@@ -189,7 +189,7 @@ pub fn append_request_from_pb(
     let mut next = prev_log_id.map_or(0, |prev| prev.index.saturating_add(1));
     for entry in &entries {
         if entry.log_id.index != next {
-            return Err(ConvertError::Gap);
+            return Err(ConvertError::NonConsecutiveEntries);
         }
         next = next.saturating_add(1);
     }
@@ -235,7 +235,7 @@ pub fn append_response_from_pb(
         }
         Outcome::Conflict => Answer::Conflict,
         Outcome::HigherVote => Answer::HigherVote(vote_from_pb(response.vote)?),
-        Outcome::Unspecified => return Err(ConvertError::Outcome),
+        Outcome::Unspecified => return Err(ConvertError::UnknownOutcome),
     })
 }
 
@@ -326,7 +326,7 @@ mod tests {
         for (configs, nodes) in refused {
             assert_eq!(
                 membership_from_pb(pb::Membership { configs, nodes }),
-                Err(ConvertError::Membership)
+                Err(ConvertError::InvalidMembership)
             );
         }
     }
@@ -345,10 +345,13 @@ mod tests {
         };
         let send = |entries| append_request_from_pb(append_request_to_pb(&request(entries), 7, 1));
         assert!(send(vec![entry(5), entry(6)]).is_ok());
-        assert_eq!(send(vec![entry(6)]).unwrap_err(), ConvertError::Gap);
+        assert_eq!(
+            send(vec![entry(6)]).unwrap_err(),
+            ConvertError::NonConsecutiveEntries
+        );
         assert_eq!(
             send(vec![entry(5), entry(7)]).unwrap_err(),
-            ConvertError::Gap
+            ConvertError::NonConsecutiveEntries
         );
     }
 }

@@ -26,7 +26,7 @@ use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader};
 use tokio::sync::{mpsc, oneshot};
 
-use self::log_view::LogView;
+use self::log_view::InMemoryLogState;
 pub use self::tables::LogOwner;
 use self::tables::{LOG_FILE, OpenedLog};
 pub use self::writer::LogWriter;
@@ -53,7 +53,7 @@ struct Shared {
     database: Arc<ChecksummedDatabase>,
     disk: Arc<dyn Disk>,
     owner: LogOwner,
-    view: Mutex<LogView>,
+    view: Mutex<InMemoryLogState>,
     jobs: mpsc::Sender<WriteJob>,
 }
 
@@ -192,8 +192,8 @@ impl LogStore {
     /// Number of transactions that reached the disk since it was opened.
     #[must_use]
     #[cfg(test)]
-    pub fn commits(&self) -> u64 {
-        self.shared.view().commits()
+    pub fn commit_count(&self) -> u64 {
+        self.shared.view().commit_count()
     }
 
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<Entry>, StoreError> {
@@ -232,7 +232,7 @@ impl LogStore {
 }
 
 impl Shared {
-    fn view(&self) -> MutexGuard<'_, LogView> {
+    fn view(&self) -> MutexGuard<'_, InMemoryLogState> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

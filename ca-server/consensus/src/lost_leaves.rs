@@ -66,7 +66,7 @@ pub struct LostLeaves {
     /// Set once they can be read.
     pub hashes: Arc<OnceLock<Arc<dyn LeafHashes>>>,
     /// The leaves that were found lost last.
-    pub found: watch::Sender<Range<u64>>,
+    pub last_lost_range: watch::Sender<Range<u64>>,
     /// Since when something is missing, and what became of it.
     pub missing_period: Option<MissingPeriod>,
 }
@@ -133,7 +133,7 @@ impl LostLeaves {
             "the text of audit leaves is lost: no server has it any more; the log keeps their hashes, and \
              `mintmark audit list --action audit.lost` shows which"
         );
-        self.found.send_replace(lost);
+        self.last_lost_range.send_replace(lost);
     }
 }
 

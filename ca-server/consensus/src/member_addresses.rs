@@ -95,38 +95,40 @@ impl MemberAddresses {
     }
 
     /// The member answered there.
-    pub fn record_working_address(&self, at: RemoteMember) {
-        self.known().entry(at.node).or_default().certain = Some(at.address);
+    pub fn record_working_address(&self, member: RemoteMember) {
+        self.known().entry(member.node).or_default().certain = Some(member.address);
     }
 
     /// The address to call a member at. What the member itself said is newer than what the log says.
     #[must_use]
-    pub fn address_of(&self, to: &RemoteMember) -> String {
+    pub fn address_of(&self, member: &RemoteMember) -> String {
         let known = self.known();
-        let certain = known.get(&to.node).and_then(|known| known.certain.as_ref());
-        certain.unwrap_or(&to.address).clone()
+        let certain = known
+            .get(&member.node)
+            .and_then(|known| known.certain.as_ref());
+        certain.unwrap_or(&member.address).clone()
     }
 
     /// Everywhere that a member may be, the likeliest first.
     #[must_use]
-    pub fn candidates(&self, to: &RemoteMember) -> Vec<RemoteMember> {
+    pub fn candidates(&self, member: &RemoteMember) -> Vec<RemoteMember> {
         let all = self.known();
-        let known = all.get(&to.node);
+        let known = all.get(&member.node);
         let is_taken = |address: &String| {
-            let others = all.iter().filter(|(node, _)| **node != to.node);
+            let others = all.iter().filter(|(node, _)| **node != member.node);
             let mut taken = others.filter_map(|(_, known)| known.certain.as_ref());
             *address == self.0.own.address || taken.any(|taken| taken == address)
         };
         let places = [
             known.and_then(|known| known.certain.clone()),
-            Some(to.address.clone()),
+            Some(member.address.clone()),
             known.and_then(|known| known.hearsay.clone()),
-            self.at_configured_host(&to.address),
+            self.at_configured_host(&member.address),
         ];
         let mut candidates: Vec<RemoteMember> = Vec::new();
         for address in places.into_iter().flatten() {
             let remote = RemoteMember {
-                node: to.node,
+                node: member.node,
                 address,
             };
             if !is_taken(&remote.address) && !candidates.contains(&remote) {

@@ -28,8 +28,8 @@ struct KnownHealth {
 
 impl MemberHealth {
     /// Sets the health of this member.
-    pub fn set_own(&self, own: Health) {
-        self.lock().own = bounded(own);
+    pub fn set_own(&self, health: Health) {
+        self.lock().own = bounded(health);
     }
 
     /// This member's own.

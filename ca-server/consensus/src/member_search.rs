@@ -27,7 +27,7 @@ pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, statu
         }
         let now = status.get();
         let others = now.members.keys().filter(|node| **node != own);
-        let remotes = others.filter_map(|node| now.remote(*node));
+        let remotes = others.filter_map(|node| now.remote_member(*node));
         let looks = remotes.map(|remote| {
             let peers = peers.clone();
             async move { peers.find_member(&remote, PROBE_TIMEOUT).await }

@@ -57,14 +57,14 @@ pub enum MembershipError {
     UnknownNode,
     /// Its log has to catch up first.
     #[error("the log of the member is too far behind")]
-    Behind,
+    LogTooFarBehind,
     /// Audit leaves have to be fetched first, by the learner that is to vote or by the voters that would stay. Also
     /// if a member does not say whether it has them.
     #[error("audit leaves have to be fetched first")]
-    Leaves,
+    AuditLeavesMissing,
     /// Its clock, or the leader's, is too far from the voters'.
     #[error("the member's clock is too far from the voters' clocks, or not known yet")]
-    Clock,
+    ClockNotInSync,
     /// A cluster without voters cannot go on.
     #[error("the last voter cannot be removed")]
     LastVoter,
@@ -73,7 +73,7 @@ pub enum MembershipError {
     NoQuorum,
     /// It may have happened.
     #[error("the outcome of the change is unknown")]
-    Unknown,
+    OutcomeUnknown,
 }
 
 /// Changes the membership. A clone shares the turn.
@@ -144,12 +144,12 @@ impl MembershipChanges {
             if let MembershipChange::Promote { node } = change {
                 // Its clock would move the median, and could part the voters for good.
                 if !self.clocks.may_vote(node) {
-                    return Err(MembershipError::Clock);
+                    return Err(MembershipError::ClockNotInSync);
                 }
                 // It may be all that is left soon, and a snapshot brought it no leaves. What
                 // the leader lacks too may be lost for good: that must not end all growth.
                 if self.leaves.is_complete() && !self.holds_leaves(node).await {
-                    return Err(MembershipError::Leaves);
+                    return Err(MembershipError::AuditLeavesMissing);
                 }
             }
             if let MembershipChange::Remove { node } = change {
@@ -159,7 +159,7 @@ impl MembershipChanges {
         };
         tokio::time::timeout(CHANGE_TIMEOUT, changing)
             .await
-            .unwrap_or(Err(MembershipError::Unknown))
+            .unwrap_or(Err(MembershipError::OutcomeUnknown))
     }
 
     /// Whether a member holds every audit leaf, as it says.
@@ -195,7 +195,7 @@ impl MembershipChanges {
         let hold = join_all(staying.into_iter().map(|voter| self.holds_leaves(voter))).await;
         // It is the only voter with all leaves, and would take them along.
         if !hold.contains(&true) && self.holds_leaves(node).await {
-            return Err(MembershipError::Leaves);
+            return Err(MembershipError::AuditLeavesMissing);
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl MembershipChanges {
 
     /// How a member stands, if it answers.
     async fn ask(&self, node: NodeId) -> Option<pb::CompareResponse> {
-        let member = self.status.get().remote(node)?;
+        let member = self.status.get().remote_member(node)?;
         let asked = self.peers.call(
             &member,
             ANSWER_TIMEOUT,
@@ -234,7 +234,7 @@ impl MembershipChanges {
             let _turn = self.turn.lock().await;
             // An entry that a later leader's snapshot took the place of is never answered.
             let finished = tokio::time::timeout(CHANGE_TIMEOUT, self.finish_joint()).await;
-            if let Err(error) = finished.unwrap_or(Err(MembershipError::Unknown)) {
+            if let Err(error) = finished.unwrap_or(Err(MembershipError::OutcomeUnknown)) {
                 tracing::debug!(%error, "a membership change waits to be finished");
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
@@ -264,9 +264,9 @@ impl MembershipChanges {
             }
             // Also after the entry was written, so nothing is certain.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(MembershipError::Unknown)
+                Err(MembershipError::OutcomeUnknown)
             }
-            Err(RaftError::Fatal(_)) => Err(MembershipError::Unknown),
+            Err(RaftError::Fatal(_)) => Err(MembershipError::OutcomeUnknown),
         }
     }
 
@@ -288,7 +288,7 @@ impl MembershipChanges {
             Ok(answer) => outcome_from_pb(&answer),
             Err(error) => {
                 tracing::debug!(%error, "a membership change could not be forwarded");
-                Err(MembershipError::Unknown)
+                Err(MembershipError::OutcomeUnknown)
             }
         }
     }
@@ -314,7 +314,7 @@ fn steps(
                 return Err(MembershipError::UnknownNode);
             }
             if !status.has_caught_up(*node) {
-                return Err(MembershipError::Behind);
+                return Err(MembershipError::LogTooFarBehind);
             }
             Ok(Some(ChangeMembers::AddVoterIds(BTreeSet::from([*node]))))
         }
@@ -378,12 +378,12 @@ pub fn outcome_to_pb(outcome: Result<(), MembershipError>) -> pb::ChangeMembersh
         Err(MembershipError::NoLeader) => Outcome::NotLeader,
         Err(MembershipError::InProgress) => Outcome::InProgress,
         Err(MembershipError::UnknownNode) => Outcome::UnknownNode,
-        Err(MembershipError::Behind) => Outcome::Behind,
-        Err(MembershipError::Clock) => Outcome::Clock,
-        Err(MembershipError::Leaves) => Outcome::Leaves,
+        Err(MembershipError::LogTooFarBehind) => Outcome::Behind,
+        Err(MembershipError::ClockNotInSync) => Outcome::Clock,
+        Err(MembershipError::AuditLeavesMissing) => Outcome::Leaves,
         Err(MembershipError::LastVoter) => Outcome::LastVoter,
         Err(MembershipError::NoQuorum) => Outcome::NoQuorum,
-        Err(MembershipError::Unknown) => Outcome::Unknown,
+        Err(MembershipError::OutcomeUnknown) => Outcome::Unknown,
     });
     answer
 }
@@ -395,11 +395,11 @@ fn outcome_from_pb(answer: &pb::ChangeMembershipResponse) -> Result<(), Membersh
         Outcome::NotLeader => Err(MembershipError::NoLeader),
         Outcome::InProgress => Err(MembershipError::InProgress),
         Outcome::UnknownNode => Err(MembershipError::UnknownNode),
-        Outcome::Behind => Err(MembershipError::Behind),
-        Outcome::Clock => Err(MembershipError::Clock),
-        Outcome::Leaves => Err(MembershipError::Leaves),
+        Outcome::Behind => Err(MembershipError::LogTooFarBehind),
+        Outcome::Clock => Err(MembershipError::ClockNotInSync),
+        Outcome::Leaves => Err(MembershipError::AuditLeavesMissing),
         Outcome::LastVoter => Err(MembershipError::LastVoter),
         Outcome::NoQuorum => Err(MembershipError::NoQuorum),
-        Outcome::Unknown | Outcome::Unspecified => Err(MembershipError::Unknown),
+        Outcome::Unknown | Outcome::Unspecified => Err(MembershipError::OutcomeUnknown),
     }
 }

@@ -22,9 +22,9 @@ struct FirstNeededLeaves {
 }
 
 impl NeededLeaves {
-    /// The sinks of this member have all leaves before `next`.
-    pub fn set_delivered(&self, next: u64) {
-        self.lock().own_sinks = next;
+    /// The sinks of this member have all leaves before `first_undelivered`.
+    pub fn set_delivered(&self, first_undelivered: u64) {
+        self.lock().own_sinks = first_undelivered;
     }
 
     /// The first leaf that this member needs.

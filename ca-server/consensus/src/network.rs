@@ -151,7 +151,7 @@ impl PeerLink {
     }
 
     fn understood<T>(&self, answer: Result<T, convert::ConvertError>) -> Result<T, CallError> {
-        answer.map_err(|source| CallError::Answer {
+        answer.map_err(|source| CallError::InvalidResponse {
             node: self.to.node,
             source,
         })

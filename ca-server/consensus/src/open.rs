@@ -35,7 +35,7 @@ pub enum OpenError {
     Locked { folder: PathBuf },
     /// The folder belongs to another cluster. Nothing in it was changed.
     #[error("the data folder {} belongs to cluster {found}, not to {expected}", folder.display())]
-    ForeignCluster {
+    ClusterIdMismatch {
         folder: PathBuf,
         /// Whose it is.
         found: String,
@@ -44,7 +44,7 @@ pub enum OpenError {
     },
     /// The folder belongs to another member. Nothing in it was changed.
     #[error("the data folder {} belongs to member {found}, not to {expected}", folder.display())]
-    ForeignNode {
+    NodeIdMismatch {
         folder: PathBuf,
         /// Whose it is.
         found: NodeId,
@@ -66,7 +66,7 @@ pub enum OpenError {
     },
     /// The folder cannot be used.
     #[error("the data folder {} cannot be used", folder.display())]
-    Folder {
+    FolderUnusable {
         folder: PathBuf,
         /// What the system says.
         source: io::Error,
@@ -76,13 +76,13 @@ pub enum OpenError {
     Store(#[from] StoreError),
     /// The state cannot be restored.
     #[error("the state cannot be restored")]
-    Machine(#[from] StateMachineError),
+    StateMachine(#[from] StateMachineError),
     /// The log cannot be applied.
     #[error("the log cannot be applied")]
     Replay(#[source] Arc<StateMachineError>),
     /// The times do not fit together.
     #[error("heartbeat and election times do not fit together: {0}")]
-    Timing(String),
+    InvalidTiming(String),
     /// Consensus did not start.
     #[error("consensus did not start: {0}")]
     Consensus(String),
@@ -101,7 +101,7 @@ pub struct MemberStores {
 pub async fn open_stores(host: &Host, config: &RaftConfig) -> Result<MemberStores, OpenError> {
     let (its_host, its_config) = (host.clone(), config.clone());
     let opened = host.disk.run(move || open(&its_host, &its_config)).await;
-    opened.map_err(|source| OpenError::Folder {
+    opened.map_err(|source| OpenError::FolderUnusable {
         folder: config.folder.clone(),
         source,
     })?
@@ -171,14 +171,14 @@ fn read_owner(disk: &dyn Disk, paths: &StorePaths) -> Result<Option<LogOwner>, O
 
 fn check_owner(owner: &LogOwner, config: &RaftConfig) -> Result<(), OpenError> {
     if owner.cluster_id != config.cluster_id.as_bytes() {
-        return Err(OpenError::ForeignCluster {
+        return Err(OpenError::ClusterIdMismatch {
             folder: config.folder.clone(),
             found: hex::encode(&owner.cluster_id),
             expected: config.cluster_id,
         });
     }
     if owner.node_id != config.node_id {
-        return Err(OpenError::ForeignNode {
+        return Err(OpenError::NodeIdMismatch {
             folder: config.folder.clone(),
             found: owner.node_id,
             expected: config.node_id,
@@ -193,7 +193,7 @@ fn exists(disk: &dyn Disk, paths: &StorePaths, path: PathBuf) -> Result<bool, Op
 }
 
 fn folder_error(paths: &StorePaths, source: io::Error) -> OpenError {
-    OpenError::Folder {
+    OpenError::FolderUnusable {
         folder: paths.folder().to_owned(),
         source,
     }

@@ -43,7 +43,7 @@ pub type Client = PeerClient<Channel>;
 pub enum CallError {
     /// The membership has something that is not an address.
     #[error("the address of member {node} is not valid")]
-    Address {
+    InvalidAddress {
         node: NodeId,
         /// What is wrong with it.
         source: AddressError,
@@ -63,7 +63,7 @@ pub enum CallError {
     Refused { node: NodeId, source: PeerRefusal },
     /// The answer makes no sense.
     #[error("member {node} sent an answer that makes no sense")]
-    Answer {
+    InvalidResponse {
         node: NodeId,
         /// What is wrong with it.
         source: ConvertError,
@@ -139,7 +139,7 @@ impl PeerClients {
     /// When there is no acceptable answer in `time`.
     pub async fn call<M, A, F>(
         &self,
-        to: &RemoteMember,
+        target: &RemoteMember,
         time: Duration,
         message: impl Fn() -> M,
         rpc: impl Fn(Client, Request<M>) -> F,
@@ -150,24 +150,24 @@ impl PeerClients {
         let calling = async {
             let mut greeted = false;
             loop {
-                let session = match self.sessions().peer_instance(to.node) {
+                let session = match self.sessions().peer_instance(target.node) {
                     Some(session) => session,
-                    None => self.say_hello(to, time).await?,
+                    None => self.say_hello(target, time).await?,
                 };
                 let request = self.request(message(), time, Some(session));
-                match rpc(self.client(to)?, request).await {
-                    Ok(answer) => return self.check(to, answer, false),
+                match rpc(self.client(target)?, request).await {
+                    Ok(answer) => return self.check(target, answer, false),
                     Err(status) if asks_for_hello(&status) && !greeted => {
                         greeted = true;
-                        self.say_hello(to, time).await?;
+                        self.say_hello(target, time).await?;
                     }
-                    Err(status) => return Err(self.refused(to, status)),
+                    Err(status) => return Err(self.refused(target, status)),
                 }
             }
         };
         tokio::time::timeout(time, calling)
             .await
-            .unwrap_or(Err(CallError::Timeout { node: to.node }))
+            .unwrap_or(Err(CallError::Timeout { node: target.node }))
     }
 
     /// Says Hello, and checks who answers.
@@ -176,10 +176,10 @@ impl PeerClients {
     /// When the peer does not answer, refuses us, or is refused.
     pub async fn say_hello(
         &self,
-        to: &RemoteMember,
+        target: &RemoteMember,
         time: Duration,
     ) -> Result<InstanceId, CallError> {
-        self.greet_over(self.client(to)?, to, time).await
+        self.greet_over(self.client(target)?, target, time).await
     }
 
     /// Says Hello at each address where a member may be, until it answers.
@@ -316,7 +316,7 @@ impl PeerClients {
     }
 
     fn dial(&self, to: &RemoteMember) -> Result<Channel, CallError> {
-        let address = Address::parse(&to.address).map_err(|source| CallError::Address {
+        let address = Address::parse(&to.address).map_err(|source| CallError::InvalidAddress {
             node: to.node,
             source,
         })?;

@@ -28,7 +28,7 @@ pub struct MemberPresence(Arc<Shared>);
 
 struct Shared {
     own: NodeId,
-    wall: Arc<dyn Clock>,
+    wall_clock: Arc<dyn Clock>,
     seen: Mutex<BTreeMap<NodeId, LastContact>>,
 }
 
@@ -45,9 +45,13 @@ struct LastContact {
 impl MemberPresence {
     /// Nobody was asked yet.
     #[must_use]
-    pub fn new(own: NodeId, wall: Arc<dyn Clock>) -> Self {
+    pub fn new(own: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
         let seen = Mutex::default();
-        Self(Arc::new(Shared { own, wall, seen }))
+        Self(Arc::new(Shared {
+            own,
+            wall_clock,
+            seen,
+        }))
     }
 
     /// Members that answer, and this one.
@@ -106,7 +110,7 @@ impl MemberPresence {
     }
 
     fn now(&self) -> BootInstant {
-        BootInstant::now(&*self.0.wall)
+        BootInstant::now(&*self.0.wall_clock)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, LastContact>> {
@@ -137,12 +141,16 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn two() -> (MemberPresence, RemoteMember, Arc<ManualClock>) {
-        let wall = Arc::new(ManualClock::default());
+        let wall_clock = Arc::new(ManualClock::default());
         let member = RemoteMember {
             node: 2,
             address: "two:8082".to_owned(),
         };
-        (MemberPresence::new(1, wall.clone()), member, wall)
+        (
+            MemberPresence::new(1, wall_clock.clone()),
+            member,
+            wall_clock,
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -179,9 +187,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn members_may_be_gone_after_this_machine_slept() {
-        let (presence, member, wall) = two();
+        let (presence, member, wall_clock) = two();
         presence.record_answer(&member);
-        wall.sleep(SECOND * 60);
+        wall_clock.sleep(SECOND * 60);
         assert_eq!(presence.reachable_members(), [1].into());
     }
 }

@@ -49,7 +49,7 @@ pub enum ProposeError {
     /// It may have been applied, or may be yet. A retry with the same idempotency key
     /// returns its result.
     #[error("the outcome of the command is unknown")]
-    Unknown,
+    OutcomeUnknown,
     /// No leader took it in time; it changes nothing.
     #[error("the cluster has no leader")]
     NoLeader,
@@ -194,7 +194,7 @@ impl Proposer {
         };
         match tokio::time::timeout_at(deadline, attempt.drive(&mut waiting)).await {
             Ok(outcome) => outcome,
-            Err(_) if attempt.may_be_accepted => Err(ProposeError::Unknown),
+            Err(_) if attempt.may_be_accepted => Err(ProposeError::OutcomeUnknown),
             Err(_) => Err(ProposeError::NoLeader),
         }
     }

@@ -24,7 +24,7 @@ pub struct QuorumTracker(Arc<Mutex<Inner>>);
 struct Inner {
     clock: Arc<dyn Clock>,
     start: BootInstant,
-    own: NodeId,
+    own_node_id: NodeId,
     /// The leadership that the answers below belong to.
     vote: Vote,
     leading: bool,
@@ -38,11 +38,11 @@ struct Inner {
 impl QuorumTracker {
     /// Nothing is known yet.
     #[must_use]
-    pub fn new(own: NodeId, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(own_node_id: NodeId, clock: Arc<dyn Clock>) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             start: BootInstant::now(&*clock),
             clock,
-            own,
+            own_node_id,
             vote: Vote::default(),
             leading: false,
             configs: Vec::new(),
@@ -52,7 +52,7 @@ impl QuorumTracker {
     }
 
     /// Takes over who leads and who votes.
-    pub fn update_leadership(&self, vote: Vote, leading: bool, configs: &[BTreeSet<NodeId>]) {
+    pub fn update_leadership(&self, vote: Vote, is_leader: bool, voter_sets: &[BTreeSet<NodeId>]) {
         let mut inner = self.lock();
         if inner.vote.leader_id != vote.leader_id {
             inner.vote = vote;
@@ -60,12 +60,12 @@ impl QuorumTracker {
             inner.answered.clear();
             inner.told = None;
         }
-        if inner.leading != leading {
-            inner.leading = leading;
+        if inner.leading != is_leader {
+            inner.leading = is_leader;
             inner.told = None;
         }
-        if inner.configs != configs {
-            inner.configs = configs.to_vec();
+        if inner.configs != voter_sets {
+            inner.configs = voter_sets.to_vec();
         }
     }
 
@@ -75,12 +75,12 @@ impl QuorumTracker {
         self.lock().now()
     }
 
-    /// A voter answered, as to its leader, what was sent at `sent` under `vote`.
-    pub fn record_answer(&self, node: NodeId, vote: &Vote, sent: BootInstant) {
+    /// A voter answered, as to its leader, what was sent at `sent_at` under `vote`.
+    pub fn record_answer(&self, node: NodeId, vote: &Vote, sent_at: BootInstant) {
         let mut inner = self.lock();
         if inner.vote.leader_id == vote.leader_id {
-            let last = inner.answered.entry(node).or_insert(sent);
-            *last = (*last).max(sent);
+            let last = inner.answered.entry(node).or_insert(sent_at);
+            *last = (*last).max(sent_at);
         }
     }
 
@@ -141,7 +141,7 @@ impl Inner {
         let mut times: Vec<BootInstant> = voters
             .iter()
             .filter_map(|node| {
-                if *node == self.own {
+                if *node == self.own_node_id {
                     Some(now)
                 } else {
                     self.answered.get(node).copied()
@@ -161,9 +161,9 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn of(own: NodeId) -> (QuorumTracker, Arc<ManualClock>) {
+    fn of(own_node_id: NodeId) -> (QuorumTracker, Arc<ManualClock>) {
         let wall = Arc::new(ManualClock::default());
-        (QuorumTracker::new(own, wall.clone()), wall)
+        (QuorumTracker::new(own_node_id, wall.clone()), wall)
     }
 
     fn voters(ids: &[NodeId]) -> BTreeSet<NodeId> {

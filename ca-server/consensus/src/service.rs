@@ -80,7 +80,11 @@ impl PeerService {
         let checked = self.check_caller(request.metadata(), request.extensions(), is_hello);
         checked.map_err(|refusal| {
             let is_passing = matches!(refusal, PeerRefusal::NoSession { .. });
-            if !is_passing && self.log_limiter.may_log_repeated("", &refusal.to_string()) {
+            if !is_passing
+                && self
+                    .log_limiter
+                    .may_log_deduplicated("", &refusal.to_string())
+            {
                 tracing::warn!(error = %refusal, "a caller on the peers' port is refused");
             }
             refusal.into_status()
@@ -122,7 +126,7 @@ impl PeerService {
             return Err(Status::invalid_argument("a snapshot begins with its head"));
         };
         let vote = convert::vote_from_pb(begin.vote).map_err(malformed)?;
-        let head = begin.meta.ok_or(ConvertError::Missing("meta"));
+        let head = begin.meta.ok_or(ConvertError::MissingField("meta"));
         let head = head.map_err(malformed)?;
         if head.length > SNAPSHOT_LEN_MAX {
             return Err(Status::resource_exhausted("the snapshot is too long"));
@@ -191,7 +195,10 @@ impl Peer for PeerService {
         let met = self.sessions.accept_hello(node, hello).await;
         met.map_err(|error| match error {
             HelloError::Refused(refusal) => {
-                if self.log_limiter.may_log_repeated("", &refusal.to_string()) {
+                if self
+                    .log_limiter
+                    .may_log_deduplicated("", &refusal.to_string())
+                {
                     tracing::error!(error = %refusal, "a member of the cluster is refused");
                 }
                 refusal.into_status()
@@ -372,7 +379,7 @@ impl Peer for PeerService {
 
 fn absent(error: ReadLeavesError) -> Status {
     match error {
-        ReadLeavesError::Absent { .. } | ReadLeavesError::BeyondEnd { .. } => {
+        ReadLeavesError::NotFetchedYet { .. } | ReadLeavesError::BeyondEnd { .. } => {
             Status::out_of_range(error.to_string())
         }
         ReadLeavesError::Store(error) => {

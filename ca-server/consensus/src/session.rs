@@ -53,7 +53,7 @@ pub enum PeerRefusal {
     },
     /// It belongs to another cluster.
     #[error("member {node} belongs to another cluster")]
-    ForeignCluster {
+    ClusterIdMismatch {
         /// Who it says it is.
         node: NodeId,
     },
@@ -70,7 +70,7 @@ pub enum PeerRefusal {
         "member {node} has another store than before: its disk was wiped or replaced; \
          remove it and admit it under a new id"
     )]
-    Wiped { node: NodeId },
+    DiskWiped { node: NodeId },
     /// The log is shorter than what it acknowledged.
     #[error(
         "member {node} has lost log entries that it had acknowledged: its disk was rolled \
@@ -79,7 +79,7 @@ pub enum PeerRefusal {
     RolledBack { node: NodeId },
     /// It speaks another version of the protocol.
     #[error("member {node} speaks version {found} of the peers' protocol")]
-    Protocol {
+    ProtocolVersionMismatch {
         node: NodeId,
         /// Protocol version of the other member.
         found: u32,
@@ -98,11 +98,11 @@ impl PeerRefusal {
         let (code, name) = match &self {
             Self::NotAuthorized { .. } => (Code::PermissionDenied, "not-authorized"),
             Self::Removed { .. } => (Code::PermissionDenied, "removed"),
-            Self::ForeignCluster { .. } => (Code::FailedPrecondition, "foreign-cluster"),
+            Self::ClusterIdMismatch { .. } => (Code::FailedPrecondition, "foreign-cluster"),
             Self::WrongNode { .. } => (Code::FailedPrecondition, "wrong-node"),
-            Self::Wiped { .. } => (Code::FailedPrecondition, "wiped"),
+            Self::DiskWiped { .. } => (Code::FailedPrecondition, "wiped"),
             Self::RolledBack { .. } => (Code::FailedPrecondition, "rolled-back"),
-            Self::Protocol { .. } => (Code::FailedPrecondition, "protocol"),
+            Self::ProtocolVersionMismatch { .. } => (Code::FailedPrecondition, "protocol"),
             Self::NoSession { .. } => (Code::Aborted, "no-session"),
             Self::Malformed(_) => (Code::InvalidArgument, "malformed"),
         };
@@ -125,7 +125,7 @@ pub fn asks_for_hello(status: &Status) -> bool {
 /// What the other side says about us.
 pub fn parse_expulsion(status: &Status) -> Option<ExpulsionReason> {
     if refused_as(status, "wiped") {
-        Some(ExpulsionReason::Wiped)
+        Some(ExpulsionReason::DiskWiped)
     } else if refused_as(status, "rolled-back") {
         Some(ExpulsionReason::RolledBack)
     } else if refused_as(status, "removed") {
@@ -139,7 +139,7 @@ pub fn parse_expulsion(status: &Status) -> Option<ExpulsionReason> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpulsionReason {
     /// Its disk is another one.
-    Wiped,
+    DiskWiped,
     /// Its disk has forgotten what it had acknowledged.
     RolledBack,
     /// An operator removed it.
@@ -250,7 +250,7 @@ impl PeerSessions {
     ) -> Result<(), HelloError> {
         if hello.protocol != PROTOCOL_VERSION {
             let found = hello.protocol;
-            return Err(PeerRefusal::Protocol { node, found }.into());
+            return Err(PeerRefusal::ProtocolVersionMismatch { node, found }.into());
         }
         let boot = mark(&hello.boot, "boot")?;
         let incarnation = mark(&hello.incarnation, "incarnation")?;
@@ -411,7 +411,7 @@ impl PeerSessions {
             .ok_or(PeerRefusal::Malformed(NODE))?;
         let cluster = binary(metadata, CLUSTER)?;
         if cluster != self.0.instance.cluster_id.0 {
-            return Err(PeerRefusal::ForeignCluster { node });
+            return Err(PeerRefusal::ClusterIdMismatch { node });
         }
         if node == self.0.instance.node_id {
             // We call ourselves: an address is wrong, and openraft would panic on it.
@@ -425,7 +425,7 @@ impl PeerSessions {
             && !peer.memory.incarnation.is_empty()
             && peer.memory.incarnation != incarnation
         {
-            return Err(PeerRefusal::Wiped { node });
+            return Err(PeerRefusal::DiskWiped { node });
         }
         Ok(node)
     }
@@ -506,7 +506,7 @@ impl KnownPeer {
         vote: Option<Vote>,
     ) -> Result<(), PeerRefusal> {
         if self.memory.incarnation != incarnation {
-            return Err(PeerRefusal::Wiped { node });
+            return Err(PeerRefusal::DiskWiped { node });
         }
         // A process that was met before cannot have lost anything, and may well have
         // acknowledged more than it knew of when it wrote this Hello, also to our last run:

@@ -17,22 +17,22 @@ pub const SINKS_MAX: usize = 16;
 pub struct SharedSinkProgress(Arc<Mutex<BTreeMap<(String, String), u64>>>);
 
 impl SharedSinkProgress {
-    /// A sink has all leaves before `next`.
-    pub fn record(&self, sink: &str, log: &str, next: u64) {
+    /// A sink has all leaves before `next_leaf_index`.
+    pub fn record(&self, sink: &str, log_origin: &str, next_leaf_index: u64) {
         let mut known = self.lock();
-        let key = (sink.to_owned(), log.to_owned());
+        let key = (sink.to_owned(), log_origin.to_owned());
         // Positions in earlier logs are useless now.
-        known.retain(|(name, of), _| name != sink || of == log);
+        known.retain(|(name, of), _| name != sink || of == log_origin);
         if known.len() < SINKS_MAX || known.contains_key(&key) {
             let place = known.entry(key).or_default();
-            *place = next.max(*place);
+            *place = next_leaf_index.max(*place);
         }
     }
 
-    /// The first leaf of `log` that a sink does not have, as far as known.
+    /// The first leaf of `log_origin` that a sink does not have, as far as known.
     #[must_use]
-    pub fn next_leaf(&self, sink: &str, log: &str) -> u64 {
-        let key = (sink.to_owned(), log.to_owned());
+    pub fn next_leaf(&self, sink: &str, log_origin: &str) -> u64 {
+        let key = (sink.to_owned(), log_origin.to_owned());
         self.lock().get(&key).copied().unwrap_or(0)
     }
 

@@ -125,7 +125,7 @@ struct MemberDigests {
 pub struct StateDigests(Arc<Shared>);
 
 struct Shared {
-    digest_every: u64,
+    full_digest_interval: u64,
     inner: Mutex<Inner>,
     fault: watch::Sender<Option<Divergence>>,
 }
@@ -139,11 +139,11 @@ struct Inner {
 }
 
 impl StateDigests {
-    /// Nothing is applied yet. `digest_every` entries lie between two digests of the whole state.
+    /// Nothing is applied yet. `full_digest_interval` entries lie between two digests of the whole state.
     #[must_use]
-    pub fn new(own: NodeId, digest_every: u64) -> Self {
+    pub fn new(own: NodeId, full_digest_interval: u64) -> Self {
         Self(Arc::new(Shared {
-            digest_every,
+            full_digest_interval,
             inner: Mutex::new(Inner {
                 own,
                 voters: BTreeSet::new(),
@@ -160,13 +160,16 @@ impl StateDigests {
     /// and from there on every other, so that the state is encoded once for both.
     #[must_use]
     pub fn wants_full_digest(&self, log_index: u64) -> bool {
-        log_index.saturating_add(1).checked_rem(self.0.digest_every) == Some(0)
+        log_index
+            .saturating_add(1)
+            .checked_rem(self.0.full_digest_interval)
+            == Some(0)
     }
 
     /// Entries between two digests.
     #[must_use]
-    pub fn digest_every(&self) -> u64 {
-        self.0.digest_every
+    pub fn full_digest_interval(&self) -> u64 {
+        self.0.full_digest_interval
     }
 
     /// Takes over who votes.
@@ -214,9 +217,9 @@ impl StateDigests {
     }
 
     /// What another member says of itself.
-    pub fn record_member_digests(&self, node: NodeId, marks: &[StateDigest]) {
+    pub fn record_member_digests(&self, node: NodeId, digests: &[StateDigest]) {
         let mut inner = self.lock();
-        for mark in marks.iter().take(DIGESTS_PER_MESSAGE_MAX) {
+        for mark in digests.iter().take(DIGESTS_PER_MESSAGE_MAX) {
             inner.heard(node, *mark);
         }
         drop(inner);

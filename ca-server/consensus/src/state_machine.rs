@@ -42,7 +42,7 @@ pub enum StateMachineError {
     Store(#[from] StoreError),
     /// A log entry that no leader of ours would write.
     #[error("log entry {0} holds no commands that can be decoded")]
-    Entry(LogId),
+    UndecodableEntry(LogId),
     /// A newer server wrote it. Applying it in our way would part us from the others.
     #[error("log entry {0} holds a command that only a newer version of the server knows")]
     WrittenByNewerServer(LogId),
@@ -55,10 +55,10 @@ pub enum StateMachineError {
     },
     /// The state is not saved, because an entry was applied in part.
     #[error("the state is in the middle of a log entry")]
-    Broken,
+    EntryPartlyApplied,
     /// A checkpoint or snapshot cannot be decoded.
     #[error("the snapshot cannot be decoded")]
-    Snapshot(#[source] Box<dyn std::error::Error + Send + Sync>),
+    UndecodableSnapshot(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// The state machine of one member. A clone shares it.
@@ -278,7 +278,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         let saved = self.0.saved.try_lock();
         saved.is_ok_and(|saved| {
             let since = index.saturating_sub(saved.map_or(0, |id| id.index));
-            since > self.0.digests.digest_every() / 2
+            since > self.0.digests.full_digest_interval() / 2
         })
     }
 
@@ -293,7 +293,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             let applied = self.with_core(|core| core.applied).map(|id| id.index);
             let digested = meta.last_log_id.map(|id| id.index);
             let lag = applied.unwrap_or(0).saturating_sub(digested.unwrap_or(0));
-            lag < self.0.digests.digest_every() / 2
+            lag < self.0.digests.full_digest_interval() / 2
         });
         match lately {
             Some(digested) => Ok(digested),
@@ -380,7 +380,8 @@ fn replace<T: PartialEq>(now: &mut T, next: T) -> bool {
 impl<S: ReplicatedState> MachineState<S> {
     fn from_checkpoint(checkpoint: Checkpoint) -> Result<Self, StateMachineError> {
         let head = checkpoint.head;
-        let invalid = |error: convert::ConvertError| StateMachineError::Snapshot(error.into());
+        let invalid =
+            |error: convert::ConvertError| StateMachineError::UndecodableSnapshot(error.into());
         let applied = convert::optional_log_id_from_pb(head.applied).map_err(invalid)?;
         let membership = convert::stored_membership_from_pb(head.membership).map_err(invalid)?;
         Self::from_content(applied, membership, checkpoint.content)
@@ -392,10 +393,10 @@ impl<S: ReplicatedState> MachineState<S> {
         content: Bytes,
     ) -> Result<Self, StateMachineError> {
         let content = pb::SnapshotContent::decode(content)
-            .map_err(|error| StateMachineError::Snapshot(error.into()))?;
-        let state = S::decode(&content.state).map_err(StateMachineError::Snapshot)?;
+            .map_err(|error| StateMachineError::UndecodableSnapshot(error.into()))?;
+        let state = S::decode(&content.state).map_err(StateMachineError::UndecodableSnapshot)?;
         if state.audit_size() != content.leaf_count {
-            return Err(StateMachineError::Snapshot(
+            return Err(StateMachineError::UndecodableSnapshot(
                 "the number of leaves differs from the manifest".into(),
             ));
         }
@@ -420,7 +421,7 @@ impl<S: ReplicatedState> MachineState<S> {
 
     fn snapshot(&self) -> Result<(SnapshotMeta, Bytes), StateMachineError> {
         if !self.whole {
-            return Err(StateMachineError::Broken);
+            return Err(StateMachineError::EntryPartlyApplied);
         }
         let content = pb::SnapshotContent {
             command_index: self.command_index,
@@ -463,7 +464,7 @@ impl<S: ReplicatedState> MachineState<S> {
     ) -> Result<EntryApplied, StateMachineError> {
         let commands = batch
             .decode()
-            .map_err(|_| StateMachineError::Entry(log_id))?;
+            .map_err(|_| StateMachineError::UndecodableEntry(log_id))?;
         let mut done = EntryApplied::default();
         for command in commands {
             // Its proposer may have proposed it again since, in this term.
@@ -565,7 +566,7 @@ impl<S: ReplicatedState> RaftStateMachine<TypeConfig> for StateMachine<S> {
             return Ok(None);
         };
         let meta = meta_of(checkpoint.head)
-            .map_err(|error| unreadable(StateMachineError::Snapshot(error.into())))?;
+            .map_err(|error| unreadable(StateMachineError::UndecodableSnapshot(error.into())))?;
         Ok(Some(Snapshot {
             meta,
             snapshot: Box::new(SnapshotBytes(checkpoint.content)),

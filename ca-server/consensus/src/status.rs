@@ -61,14 +61,14 @@ pub struct RaftStatus {
     /// True once this member has applied the entry that made the membership what it is.
     pub is_membership_applied: bool,
     /// On the leader: through which entry each member has the log.
-    pub replicated: BTreeMap<NodeId, Option<u64>>,
+    pub replicated_through: BTreeMap<NodeId, Option<u64>>,
 }
 
 impl RaftStatus {
     /// On the leader: whether a member has nearly all of the log.
     #[must_use]
     pub fn has_caught_up(&self, node: NodeId) -> bool {
-        let has = self.replicated.get(&node).copied().flatten();
+        let has = self.replicated_through.get(&node).copied().flatten();
         let wanted = self.last_log_index.unwrap_or(0);
         has.is_some_and(|has| wanted.saturating_sub(has) <= LAG_MAX)
     }
@@ -81,7 +81,7 @@ impl RaftStatus {
 
     /// A member and its address.
     #[must_use]
-    pub fn remote(&self, node: NodeId) -> Option<RemoteMember> {
+    pub fn remote_member(&self, node: NodeId) -> Option<RemoteMember> {
         let address = self.members.get(&node)?.clone();
         Some(RemoteMember { node, address })
     }
@@ -107,7 +107,7 @@ impl RaftStatus {
             is_joint_consensus: membership.get_joint_config().len() > 1,
             is_membership_applied: metrics.membership_config.log_id().is_some()
                 && metrics.last_applied >= *metrics.membership_config.log_id(),
-            replicated: metrics
+            replicated_through: metrics
                 .replication
                 .iter()
                 .flatten()
@@ -128,10 +128,10 @@ pub struct VoterTrackers {
 impl VoterTrackers {
     /// Nothing is known yet.
     #[must_use]
-    pub fn new(config: &RaftConfig, wall: &Arc<dyn Clock>) -> Self {
+    pub fn new(config: &RaftConfig, wall_clock: &Arc<dyn Clock>) -> Self {
         Self {
-            quorum: QuorumTracker::new(config.node_id, Arc::clone(wall)),
-            clocks: MemberClocks::new(config.node_id, Arc::clone(wall)),
+            quorum: QuorumTracker::new(config.node_id, Arc::clone(wall_clock)),
+            clocks: MemberClocks::new(config.node_id, Arc::clone(wall_clock)),
             digests: StateDigests::new(config.node_id, config.snapshot_every),
         }
     }
@@ -160,7 +160,7 @@ impl StatusWatch {
     pub fn from_metrics(
         mut metrics: watch::Receiver<RaftMetrics>,
         position: watch::Receiver<StatePosition>,
-        agreement: VoterTrackers,
+        trackers: VoterTrackers,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let sender = watch::Sender::new(RaftStatus::default());
         let status = sender.subscribe();
@@ -168,7 +168,7 @@ impl StatusWatch {
             loop {
                 let now = metrics.borrow_and_update().clone();
                 // Before the status changes: whoever acts on a new role must not meet readings of the last one.
-                agreement.update_trackers(&now);
+                trackers.update_trackers(&now);
                 let next = RaftStatus::of(&now);
                 sender.send_if_modified(|status| {
                     let changed = *status != next;
@@ -207,7 +207,7 @@ impl StatusWatch {
         loop {
             let known = {
                 let now = status.borrow_and_update();
-                let leader = now.leader.and_then(|leader| now.remote(leader));
+                let leader = now.leader.and_then(|leader| now.remote_member(leader));
                 leader.map(|leader| (leader, now.term))
             };
             if let Some(leader) = known {

@@ -77,11 +77,11 @@ impl CommandWaiters {
     }
 
     /// Tells whoever waits for this ticket, if it is one of ours.
-    pub fn notify_applied(&self, ticket: &[u8], applied: impl FnOnce() -> LocallyApplied) {
-        let Ok(ticket) = CommandId::try_from(ticket) else {
+    pub fn notify_applied(&self, command_id: &[u8], applied: impl FnOnce() -> LocallyApplied) {
+        let Ok(command_id) = CommandId::try_from(command_id) else {
             return;
         };
-        let waiter = self.lock().waiting.remove(&ticket);
+        let waiter = self.lock().waiting.remove(&command_id);
         if let Some(waiter) = waiter {
             // A proposer that gave up has said "unknown" already.
             let _ = waiter.send(applied());

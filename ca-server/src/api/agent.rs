@@ -30,7 +30,7 @@ use self::filter::AgentFilter;
 use self::token::NewJoinToken;
 use super::filter::PageRequest;
 use super::svid::x509_to_wire;
-use crate::issuance::svid_requests::SvidRequests;
+use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::policy::{Action, Caller, Permit};
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::{RequestGuard, parse_idempotency_key};
@@ -46,7 +46,7 @@ pub struct AgentService {
     /// What every request passes.
     pub guard: RequestGuard,
     /// Where SVIDs are asked for.
-    pub svid_requests: SvidRequests,
+    pub svid_requests: SvidRequestHandler,
     pub attestors: Attestors,
 }
 
@@ -291,7 +291,7 @@ impl AgentService {
         let consensus = &self.guard.consensus;
         if consensus.read(|state| state.agent_record(&id).is_none()) {
             let read = consensus.read_index().await;
-            read.map_err(|_| ApiError::Stale)?;
+            read.map_err(|_| ApiError::StaleState)?;
             let now = self.guard.host.clock.now();
             if consensus.read(|state| state.has_unused_token_in_path(&id, now)) {
                 let what = format!("agent {id}");

@@ -145,7 +145,7 @@ impl AgentService {
         let verified = verified.unwrap_or_else(|_| {
             let limit = EXCHANGE_MAX.as_secs();
             let problem = format!("the attestation took more than {limit} s: try again");
-            Err(AttestationError::Unconfirmed(problem))
+            Err(AttestationError::VerifierUnavailable(problem))
         });
         if let Err(AttestationError::Refused(_)) = &verified {
             self.guard

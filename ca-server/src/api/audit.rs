@@ -274,7 +274,7 @@ fn watched_search(
 
 fn tile_error(path: &str, error: TileError) -> ApiError {
     match error {
-        TileError::NotCheckpointed { signed } => ApiError::AuditRange {
+        TileError::NotCheckpointed { signed } => ApiError::OutsideAuditLog {
             what: path.to_owned(),
             size: signed,
         },
@@ -307,13 +307,13 @@ fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiE
         asked => asked,
     };
     if chosen > size {
-        return Err(ApiError::AuditRange {
+        return Err(ApiError::OutsideAuditLog {
             what: format!("a tree of {chosen} leaves"),
             size,
         });
     }
     if leaf >= chosen {
-        return Err(ApiError::AuditRange {
+        return Err(ApiError::OutsideAuditLog {
             what: format!("leaf {leaf}"),
             size: chosen,
         });
@@ -385,8 +385,8 @@ fn run_to_wire(chunk: &LeafChunk, run: Range<usize>) -> wire::TailResponse {
 impl From<LeavesError> for ApiError {
     fn from(error: LeavesError) -> Self {
         match error {
-            LeavesError::Absent(leaf) => Self::LeavesMissing(leaf),
-            LeavesError::BeyondEnd { size } => Self::AuditRange {
+            LeavesError::NotFetchedYet(leaf) => Self::LeavesMissing(leaf),
+            LeavesError::BeyondEnd { size } => Self::OutsideAuditLog {
                 what: "the end".to_owned(),
                 size,
             },
@@ -410,7 +410,7 @@ impl From<SearchError> for ApiError {
 impl From<TailError> for ApiError {
     fn from(error: TailError) -> Self {
         match error {
-            TailError::OutOfRange { start, size } => Self::AuditRange {
+            TailError::OutOfRange { start, size } => Self::OutsideAuditLog {
                 what: format!("leaf {start}"),
                 size,
             },

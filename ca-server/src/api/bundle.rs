@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use self::federated::{BundleChange, BundleOutcome, delete_bundle, put_bundles};
 use super::federated_domains::{
-    bundle_not_found_error, check_length, ok_status, parse_other_domain,
+    bundle_not_found_error, check_batch_size, ok_status, parse_other_domain,
 };
 use super::filter::PageRequest;
 use crate::policy::{Action, CallerIdentity};
@@ -242,7 +242,7 @@ impl wire::bundle_server::Bundle for BundleService {
         let action = Action::BatchDeleteFederatedBundle;
         let (_, permit) = self.0.authorize(&request, action).await?;
         let request = request.get_ref();
-        check_length(request.trust_domains.len())?;
+        check_batch_size(request.trust_domains.len())?;
         let mode = Mode::try_from(request.mode);
         let mode = mode.map_err(|_| ApiError::invalid("mode", "means nothing"))?;
         let mut results = Vec::new();

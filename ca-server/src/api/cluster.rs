@@ -421,7 +421,7 @@ impl ClusterService {
             reachable_members: consensus.reachable_members(),
             differing_members: consensus.diverged_member_count(),
             understood_format: format::common_format(consensus),
-            formats: format::format_of_each_server(consensus),
+            format_by_server: format::format_of_each_server(consensus),
             backup_problem: self.job_failures.backup_problem(),
             other_parts: self.job_failures.servers_in_other_epochs(),
             started_at: self.started_at,

@@ -24,7 +24,7 @@ use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::types;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::batch::{EntryIdSource, ItemOutcome, check_length};
+use self::batch::{EntryIdSource, ItemOutcome, check_batch_size};
 use self::filter::EntryFilter;
 use self::origin::EntryOrigin;
 use super::filter::PageRequest;
@@ -123,7 +123,7 @@ impl wire::entry_server::Entry for EntryService {
         let key = parse_idempotency_key(&request)?;
         let origin = EntryOrigin::from_request(&request)?;
         let request = request.get_ref();
-        check_length(request.entries.len())?;
+        check_batch_size(request.entries.len())?;
         let ids = EntryIdSource {
             now: self.0.host.clock.now(),
             entropy: self.0.host.entropy.as_ref(),
@@ -158,7 +158,7 @@ impl wire::entry_server::Entry for EntryService {
     ) -> Result<Response<wire::BatchUpdateEntryResponse>, Status> {
         let (_, permit) = self.0.authorize(&request, Action::BatchUpdateEntry).await?;
         let request = request.get_ref();
-        check_length(request.entries.len())?;
+        check_batch_size(request.entries.len())?;
         let outcomes = self.update(&permit, request).await?;
         let mask = request.output_mask.as_ref();
         let result = |outcome: ItemOutcome| {
@@ -179,7 +179,7 @@ impl wire::entry_server::Entry for EntryService {
         let (_, permit) = self.0.authorize(&request, Action::BatchDeleteEntry).await?;
         let key = parse_idempotency_key(&request)?;
         let ids = &request.get_ref().ids;
-        check_length(ids.len())?;
+        check_batch_size(ids.len())?;
         let asked = ids
             .iter()
             .map(|id| parse_id(id).map(|id| id.to_string()))
@@ -320,7 +320,7 @@ impl EntryService {
             // Another server may have acknowledged an entry, or a revision of it, that has not arrived here yet:
             // what was acknowledged anywhere is not said to be absent.
             let read = self.0.consensus.read_index().await;
-            read.map_err(|_| ApiError::Stale)?;
+            read.map_err(|_| ApiError::StaleState)?;
         }
         let asked = request.entries.iter();
         let asked = asked

@@ -28,7 +28,7 @@ use mintmark_runtime::metrics::svids::SvidKind;
 use tonic::{Request, Response, Status};
 
 use crate::issuance::subject::SvidSubject;
-use crate::issuance::svid_requests::SvidRequests;
+use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::policy::{Action, Caller, Permit};
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
@@ -44,7 +44,7 @@ const AUDIENCES_MAX: usize = 16;
 #[derive(Debug, Clone)]
 pub struct ExchangeService {
     guard: RequestGuard,
-    svid_requests: SvidRequests,
+    svid_requests: SvidRequestHandler,
     verifier: ProgramTokenVerifier,
 }
 
@@ -242,7 +242,7 @@ impl ExchangeService {
         let mut verified = self.verifier.verify(token, &issuers(), now).await;
         if matches!(verified, Err(ProgramTokenError::UnknownIssuer { .. })) {
             let read = self.guard.consensus.read_index().await;
-            read.map_err(|_| ApiError::Stale)?;
+            read.map_err(|_| ApiError::StaleState)?;
             verified = self.verifier.verify(token, &issuers(), now).await;
         }
         verified.map_err(|error| {
@@ -275,14 +275,14 @@ impl ExchangeService {
         let mut found = consensus.read(look);
         if found.is_empty() {
             let read = consensus.read_index().await;
-            read.map_err(|_| ApiError::Stale)?;
+            read.map_err(|_| ApiError::StaleState)?;
             found = consensus.read(look);
         }
         match found.as_slice() {
             [(id, revision, _)] => Ok((id.clone(), *revision)),
             [] => {
                 let detail = without_entry(&evidence.issuer, &evidence.selectors, spiffe_id);
-                Err(ProgramTokenError::NoEntry(detail).into())
+                Err(ProgramTokenError::NoMatchingEntry(detail).into())
             }
             several => {
                 let ids: Vec<&str> = several.iter().map(|(_, _, id)| &**id).collect();

@@ -33,8 +33,8 @@ pub(super) fn error_status(error: ApiError) -> Result<types::Status, ApiError> {
 }
 
 /// Refuses a batch that is too long.
-pub(super) fn check_length(items: usize) -> Result<(), ApiError> {
-    match items > FEDERATED_DOMAINS_MAX {
+pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
+    match item_count > FEDERATED_DOMAINS_MAX {
         true => Err(ApiError::TooLarge {
             what: "the batch",
             limit: FEDERATED_DOMAINS_MAX,
@@ -63,10 +63,10 @@ pub(super) fn parse_other_domain(
 pub(super) async fn save_federation(
     guard: &RequestGuard,
     actor: &Actor,
-    wanted: PutFederation,
+    federation: PutFederation,
 ) -> Result<(), ApiError> {
     guard.check_format(FORMAT_WITHDRAWALS)?;
-    let body = command::Body::PutFederation(wanted);
+    let body = command::Body::PutFederation(federation);
     guard.propose(actor.clone(), body, None).await.map(drop)
 }
 

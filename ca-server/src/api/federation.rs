@@ -47,7 +47,7 @@ impl wire::federation_server::Federation for FederationService {
         let endpoint = endpoint.ok_or(ApiError::NoBundleEndpoint)?;
         // Its authorities have to be those that the endpoint will show.
         let read = self.guard.consensus.read_index().await;
-        read.map_err(|_| ApiError::Stale)?;
+        read.map_err(|_| ApiError::StaleState)?;
         let invitation = |state: &State| build_invitation(state, endpoint);
         let invitation = self.guard.consensus.read(invitation);
         let invitation = invitation.ok_or(ApiError::NotReady("no authority yet"))?;

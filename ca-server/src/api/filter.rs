@@ -50,14 +50,14 @@ impl SetMatch {
         }
     }
 
-    /// Whether a record with the set `have` passes a filter with the set `asked`.
+    /// Whether a record with the set `actual` passes a filter with the set `requested`.
     #[must_use]
-    pub fn matches<T: Ord>(self, have: &BTreeSet<T>, asked: &BTreeSet<T>) -> bool {
+    pub fn matches<T: Ord>(self, actual: &BTreeSet<T>, requested: &BTreeSet<T>) -> bool {
         match self {
-            Self::Exact => have == asked,
-            Self::Subset => !have.is_empty() && have.is_subset(asked),
-            Self::Superset => have.is_superset(asked),
-            Self::Any => !have.is_disjoint(asked),
+            Self::Exact => actual == requested,
+            Self::Subset => !actual.is_empty() && actual.is_subset(requested),
+            Self::Superset => actual.is_superset(requested),
+            Self::Any => !actual.is_disjoint(requested),
         }
     }
 }

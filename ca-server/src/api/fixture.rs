@@ -274,7 +274,7 @@ fn initialize_with_keys(host: &Host, vault: &Vault) -> InitializeCluster {
     let entropy = host.entropy.as_ref();
     let mut body = initialize();
     let cluster_id: [u8; 16] = body.cluster_id.clone().try_into().unwrap();
-    let data_key = SealKey::draw(entropy);
+    let data_key = SealKey::generate(entropy);
     let seal = |name: &str, bytes: &[u8]| {
         seal_record(&data_key, 1, &cluster_id, name, bytes, entropy).unwrap()
     };

@@ -115,7 +115,7 @@ impl LocalAuthorityService {
         let (_, permit) = self.guard.authorize(request, action).await?;
         // The order may be about what another server said a moment ago.
         let read = self.guard.consensus.read_index().await;
-        read.map_err(|_| ApiError::Stale)?;
+        read.map_err(|_| ApiError::StaleState)?;
         let slots = |state: &State| AuthoritySlots::from_state(state, kind);
         let slots = self.guard.consensus.read(slots);
         match slots.active {
@@ -225,7 +225,7 @@ impl LocalAuthorityService {
         }
         let actor = permit.actor().clone();
         let is_old = slots.old.iter().any(|old| old.id == id);
-        if !is_old && !self.guard.repeats_request(&actor, &body) {
+        if !is_old && !self.guard.continues_approval_request(&actor, &body) {
             return Err(ApiError::invalid("authority_id", "is not an old one"));
         }
         self.guard.propose(actor, body, None).await?;

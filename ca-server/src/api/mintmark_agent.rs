@@ -30,7 +30,7 @@ use crate::authority::statement::{StatementCache, StatementDraft};
 use crate::fanout::{PushStreams, update};
 use crate::issuance::batch::LeafPosition;
 use crate::issuance::release::SignedX509;
-use crate::issuance::svid_requests::{RequestedEntry, SvidRequests};
+use crate::issuance::svid_requests::{RequestedEntry, SvidRequestHandler};
 use crate::policy::{Action, Caller};
 use crate::request::RequestGuard;
 use crate::request::error::{ApiError, missing_agent_error};
@@ -48,7 +48,7 @@ pub struct MintmarkAgentService {
     pub guard: RequestGuard,
     pub attestors: Attestors,
     /// Where SVIDs are asked for.
-    pub svid_requests: SvidRequests,
+    pub svid_requests: SvidRequestHandler,
     pub keyring: Arc<Keyring>,
     pub push_streams: PushStreams,
     /// They end with it.
@@ -122,7 +122,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             .await?;
         self.attempt(&caller, &request.get_ref().agent_id)?;
         let exporter = exporter(&request);
-        let exporter = exporter.ok_or(ApiError::ResumeProof(
+        let exporter = exporter.ok_or(ApiError::InvalidResumeProof(
             "the connection has no TLS session".into(),
         ))?;
         let agent = self.parse_agent_id(&request.get_ref().agent_id)?;
@@ -249,7 +249,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         }
         // This server may be behind the one that issued it.
         if position.leaf_index >= size {
-            Err(ApiError::AuditRange {
+            Err(ApiError::OutsideAuditLog {
                 what: format!("leaf {}", position.leaf_index),
                 size,
             })?;
@@ -351,7 +351,10 @@ fn answered(
     let is_of_server = |outcome: &Result<SignedX509, ApiError>| {
         let error = outcome.as_ref().err();
         error.is_some_and(|error| {
-            matches!(error.codes().1, Code::Unavailable | Code::DeadlineExceeded)
+            matches!(
+                error.error_and_grpc_codes().1,
+                Code::Unavailable | Code::DeadlineExceeded
+            )
         })
     };
     if outcomes.iter().all(is_of_server)

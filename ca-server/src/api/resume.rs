@@ -83,16 +83,17 @@ impl ResumeNonces {
         exporter: &[u8; 32],
         now: BootInstant,
     ) -> Result<(), ApiError> {
-        let nonce: [u8; NONCE_BYTES] = nonce.try_into().map_err(|_| ApiError::ResumeNonce)?;
+        let nonce: [u8; NONCE_BYTES] =
+            nonce.try_into().map_err(|_| ApiError::InvalidResumeNonce)?;
         let mut nonces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = nonces.remove(&nonce).ok_or(ApiError::ResumeNonce)?;
+        let found = nonces.remove(&nonce).ok_or(ApiError::InvalidResumeNonce)?;
         let fits = found.agent == *agent
             && found.exporter == *exporter
             && now.since(found.made_at) < NONCE_LIFE;
         if fits {
             Ok(())
         } else {
-            Err(ApiError::ResumeNonce)
+            Err(ApiError::InvalidResumeNonce)
         }
     }
 }
@@ -125,7 +126,7 @@ impl MintmarkAgentService {
         exporter: Option<[u8; 32]>,
         request: &ResumeRequest,
     ) -> Result<SignedX509, ApiError> {
-        let exporter = exporter.ok_or(ApiError::ResumeProof(
+        let exporter = exporter.ok_or(ApiError::InvalidResumeProof(
             "the connection has no TLS session".into(),
         ))?;
         let agent = self.parse_agent_id(&request.agent_id)?;
@@ -141,7 +142,7 @@ impl MintmarkAgentService {
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         let message = resume_proof_message(&exporter, &request.nonce, &request.csr);
         verify_signature(&request.public_key_spki, &message, &request.signature)
-            .map_err(|_| ApiError::ResumeProof("the signature does not verify".into()))?;
+            .map_err(|_| ApiError::InvalidResumeProof("the signature does not verify".into()))?;
         let proven: [u8; 32] = Sha256::digest(&request.public_key_spki).into();
         let next = csr.spki_sha256();
         let body = command::Body::RecordResume(RecordResume {
@@ -188,7 +189,7 @@ fn of_resume(error: ApiError) -> ApiError {
         ApiError::Refused {
             refusal: Refusal::NotAuthorized,
             detail,
-        } => ApiError::ResumeProof(detail.into()),
+        } => ApiError::InvalidResumeProof(detail.into()),
         other => other,
     }
 }

@@ -280,7 +280,7 @@ impl SecretsService {
             let wrapped = state.wrapped_data_key(node_id).cloned();
             Some((state.cluster_id()?, wrapped?))
         });
-        let (cluster_id, wrapped) = keys.ok_or(KeyringError::NotAdmitted)?;
+        let (cluster_id, wrapped) = keys.ok_or(KeyringError::NoWrappedDataKey)?;
         let sealed = self.keyring.seal_record(
             &cluster_id,
             &wrapped,
@@ -318,7 +318,7 @@ impl SecretsService {
         }
         // What was allowed a moment ago, on another server, may not have arrived here yet.
         let read = consensus.read_index().await;
-        read.map_err(|_| ApiError::Stale)?;
+        read.map_err(|_| ApiError::StaleState)?;
         consensus.read(find)
     }
 

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use self::verifier::{SignInVerifier, VerifiedSignIn};
 use crate::config::checked::SignInSettings;
-use crate::issuance::svid_requests::SvidRequests;
+use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::policy::{Action, Caller, CallerIdentity, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -30,7 +30,7 @@ use crate::server_context::ServerContext;
 #[derive(Debug, Clone)]
 pub struct SignInService {
     guard: RequestGuard,
-    svid_requests: SvidRequests,
+    svid_requests: SvidRequestHandler,
     keyring: Arc<Keyring>,
     verifier: SignInVerifier,
     settings: SignInSettings,
@@ -115,7 +115,7 @@ impl wire::sign_in_server::SignIn for SignInService {
             CallerIdentity::Svid {
                 id,
                 key,
-                powers: Some(Ok(_)),
+                scoped_roles: Some(Ok(_)),
                 ..
             } => id.operator().map(|operator| (id, key, operator)),
             _ => None,

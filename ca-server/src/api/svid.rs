@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use crate::issuance::release::{SignedJwt, SignedX509};
 use crate::issuance::subject::SvidSubject;
-use crate::issuance::svid_requests::{RequestedEntry, SvidRequests};
+use crate::issuance::svid_requests::{RequestedEntry, SvidRequestHandler};
 use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -33,7 +33,7 @@ pub struct SvidService {
     /// What every request passes.
     pub guard: RequestGuard,
     /// Where SVIDs are asked for.
-    pub svid_requests: SvidRequests,
+    pub svid_requests: SvidRequestHandler,
 }
 
 impl From<&ServerContext> for SvidService {
@@ -54,7 +54,7 @@ impl wire::svid_server::Svid for SvidService {
         let (_, permit) = self.guard.authorize(&request, Action::MintX509Svid).await?;
         let request = request.get_ref();
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
-        let names = csr.requested().clone();
+        let names = csr.requested_names().clone();
         // The administrator names the identity in the request, as SPIRE's does.
         let [id] = names.uris.as_slice() else {
             return Err(ApiError::invalid("csr", "must name exactly one URI").into());

@@ -14,7 +14,7 @@ use mintmark_proto::spire::types;
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{
-    check_length, error_status, ok_status, parse_other_domain, relationship_not_found_error,
+    check_batch_size, error_status, ok_status, parse_other_domain, relationship_not_found_error,
     remove, save_federation,
 };
 use super::filter::PageRequest;
@@ -88,7 +88,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let action = Action::BatchCreateFederationRelationship;
         let (_, permit) = self.guard.authorize(&request, action).await?;
         let request = request.get_ref();
-        check_length(request.federation_relationships.len())?;
+        check_batch_size(request.federation_relationships.len())?;
         let mask = request.output_mask.as_ref();
         let mut results = Vec::new();
         for wanted in &request.federation_relationships {
@@ -113,7 +113,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let action = Action::BatchUpdateFederationRelationship;
         let (_, permit) = self.guard.authorize(&request, action).await?;
         let request = request.get_ref();
-        check_length(request.federation_relationships.len())?;
+        check_batch_size(request.federation_relationships.len())?;
         let (input, output) = (request.input_mask.as_ref(), request.output_mask.as_ref());
         let mut results = Vec::new();
         for wanted in &request.federation_relationships {
@@ -138,7 +138,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let action = Action::BatchDeleteFederationRelationship;
         let (_, permit) = self.guard.authorize(&request, action).await?;
         let trust_domains = &request.get_ref().trust_domains;
-        check_length(trust_domains.len())?;
+        check_batch_size(trust_domains.len())?;
         let mut results = Vec::new();
         for trust_domain in trust_domains {
             let deleted = self.delete(&permit, trust_domain).await;
@@ -167,7 +167,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
         let domain = parse_other_domain(&self.guard, &request.get_ref().trust_domain)?;
         // One that was made a moment ago, on another server, may not have arrived here yet.
         let read = self.guard.consensus.read_index().await;
-        read.map_err(|_| ApiError::Stale)?;
+        read.map_err(|_| ApiError::StaleState)?;
         let refreshed = self.refresher.refresh(&domain).await;
         refreshed.map_err(ApiError::RefreshBundle)?;
         Ok(Response::new(()))

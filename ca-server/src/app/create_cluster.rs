@@ -98,7 +98,7 @@ impl NewCluster {
         let authority = CaCertificate::parse(&key_certificate).map_err(|error| failed(&error))?;
         let pin = trust_domain_key_pin(&authority).map_err(|error| failed(&error))?;
 
-        let data_key = SealKey::draw(entropy);
+        let data_key = SealKey::generate(entropy);
         let seal = |name: &str, bytes: &[u8]| {
             seal_record(
                 &data_key,

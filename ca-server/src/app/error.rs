@@ -39,13 +39,13 @@ pub enum StartError {
     #[error(
         "{}: data directory {} is in use by another server", code::DATA_DIR_LOCKED, path.display()
     )]
-    Locked { path: PathBuf },
+    DataDirLocked { path: PathBuf },
     /// The data directory is not this server's.
     #[error(
         "{}: data directory {} belongs to {found}, and the configuration says {expected}; nothing \
          was changed", code::DATA_DIR_FOREIGN, path.display()
     )]
-    Foreign {
+    TrustDomainMismatch {
         path: PathBuf,
         /// Trust domain and cluster that the directory belongs to.
         found: String,
@@ -57,7 +57,7 @@ pub enum StartError {
         "{}: the keys in {} are another server's: data directory {} belongs to {owner}; nothing was \
          changed", code::DATA_DIR_FOREIGN, keys.display(), data.display()
     )]
-    ForeignKeys {
+    KeysOfAnotherServer {
         keys: PathBuf,
         data: PathBuf,
         /// Whose data they are.
@@ -90,13 +90,13 @@ pub enum StartError {
     Join(#[from] JoinError),
     /// The cluster gave an answer that cannot be right.
     #[error("{code}: the cluster's answer cannot be used: {0}", code = code::JOIN_FAILED)]
-    JoinAnswer(String),
+    InvalidJoinResponse(String),
     /// Kubernetes does not say which cluster this server belongs to.
     #[error("{code}: {0}", code = code::JOIN_FAILED)]
     UnknownCluster(String),
     /// TLS or reflection could not be set up.
     #[error("{code}: {0}", code = code::TASK_FAILED)]
-    Defect(String),
+    Internal(String),
 }
 
 impl From<LogKeyError> for StartError {
@@ -107,13 +107,13 @@ impl From<LogKeyError> for StartError {
 
 impl From<ReflectionError> for StartError {
     fn from(error: ReflectionError) -> Self {
-        Self::Defect(error.to_string())
+        Self::Internal(error.to_string())
     }
 }
 
 impl From<mintmark_identity::tls::TlsConfigError> for StartError {
     fn from(error: mintmark_identity::tls::TlsConfigError) -> Self {
-        Self::Defect(error.to_string())
+        Self::Internal(error.to_string())
     }
 }
 
@@ -136,7 +136,7 @@ fn store_code(error: &StoreError) -> Code {
 
 fn vault_code(error: &OpenVaultError) -> Code {
     match error {
-        OpenVaultError::Kek(KekError::Wrong { .. }) => code::WRONG_KEK,
+        OpenVaultError::Kek(KekError::WrongKey { .. }) => code::WRONG_KEK,
         _ => code_unless_full(code::VAULT_UNUSABLE, error),
     }
 }
@@ -144,8 +144,10 @@ fn vault_code(error: &OpenVaultError) -> Code {
 fn open_code(error: &OpenError) -> Code {
     match error {
         OpenError::Locked { .. } => code::DATA_DIR_LOCKED,
-        OpenError::ForeignCluster { .. } | OpenError::ForeignNode { .. } => code::DATA_DIR_FOREIGN,
-        OpenError::Folder { .. } => code_unless_full(code::DIRECTORY, error),
+        OpenError::ClusterIdMismatch { .. } | OpenError::NodeIdMismatch { .. } => {
+            code::DATA_DIR_FOREIGN
+        }
+        OpenError::FolderUnusable { .. } => code_unless_full(code::DIRECTORY, error),
         _ => code_unless_full(code::STORE, error),
     }
 }
@@ -155,7 +157,7 @@ fn fault_code(fault: &RaftFault) -> Code {
         RaftFault::Diverged(_) => code::DIVERGED,
         RaftFault::Removed => code::REMOVED,
         RaftFault::Store(error) if is_refused_by_disk(error) => code::STORE_FAILED,
-        RaftFault::Machine(error) => match &**error {
+        RaftFault::StateMachine(error) => match &**error {
             StateMachineError::Store(error) if is_refused_by_disk(error) => code::STORE_FAILED,
             _ => code::STORE,
         },
@@ -174,16 +176,20 @@ impl StartError {
         match self {
             Self::Config(_) | Self::Log(_) => code::CONFIG_INVALID,
             Self::Directory { source, .. } => directory_code(source),
-            Self::Locked { .. } => code::DATA_DIR_LOCKED,
-            Self::Foreign { .. } | Self::ForeignKeys { .. } => code::DATA_DIR_FOREIGN,
+            Self::DataDirLocked { .. } => code::DATA_DIR_LOCKED,
+            Self::TrustDomainMismatch { .. } | Self::KeysOfAnotherServer { .. } => {
+                code::DATA_DIR_FOREIGN
+            }
             Self::File { .. } => code::VAULT_UNUSABLE,
             Self::Listen { .. } => code::CANNOT_LISTEN,
             Self::Vault(error) => vault_code(error),
             Self::Consensus(error) => open_code(error),
             Self::Store(error) => store_code(error),
             Self::Init(_) => code::INIT_FAILED,
-            Self::Join(_) | Self::JoinAnswer(_) | Self::UnknownCluster(_) => code::JOIN_FAILED,
-            Self::Defect(_) => code::TASK_FAILED,
+            Self::Join(_) | Self::InvalidJoinResponse(_) | Self::UnknownCluster(_) => {
+                code::JOIN_FAILED
+            }
+            Self::Internal(_) => code::TASK_FAILED,
         }
     }
 

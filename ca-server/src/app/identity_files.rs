@@ -201,7 +201,7 @@ impl IdentityFiles {
             .lock_exclusive(&data.join(LOCK_FILE))
             .map_err(|source| {
                 if source.kind() == io::ErrorKind::WouldBlock {
-                    StartError::Locked { path: data.clone() }
+                    StartError::DataDirLocked { path: data.clone() }
                 } else {
                     StartError::Directory {
                         path: data.clone(),
@@ -356,7 +356,7 @@ impl IdentityFiles {
         if certificate.parts.tbs.spki == key.verified_csr().public_key_spki() {
             return Ok(());
         }
-        Err(StartError::ForeignKeys {
+        Err(StartError::KeysOfAnotherServer {
             keys: self.keys.clone(),
             data: self.data_dir.clone(),
             owner: format!("node {} of cluster {}", member.node_id, member.cluster_id),
@@ -413,7 +413,7 @@ fn check_owner(
     if file.trust_domain == trust_domain.as_str() {
         return Ok(());
     }
-    Err(StartError::Foreign {
+    Err(StartError::TrustDomainMismatch {
         path: data.to_owned(),
         found: format!("trust domain {}", file.trust_domain),
         expected: format!("trust domain {trust_domain}"),

@@ -38,8 +38,8 @@ fn schedule(context: &ServerContext, period: Duration) -> PeriodicSchedule {
     PeriodicSchedule::new(period, LoopWaker::new(), context.tasks.cancellation_token())
 }
 
-/// Looks for an absent KEK until it is there. A wrong one goes to `fatal`.
-pub async fn unseal_when_kek_appears(context: ServerContext, fatal: mpsc::Sender<KekError>) {
+/// Looks for an absent KEK until it is there. A wrong one goes to `fatal_errors`.
+pub async fn unseal_when_kek_appears(context: ServerContext, fatal_errors: mpsc::Sender<KekError>) {
     let vault = context.keyring.vault();
     if !vault.is_sealed() {
         return;
@@ -58,9 +58,9 @@ pub async fn unseal_when_kek_appears(context: ServerContext, fatal: mpsc::Sender
                 return;
             }
             // A half-written file is no reason to end the server, but a wrong key is.
-            Err(error @ KekError::Wrong { .. }) => {
+            Err(error @ KekError::WrongKey { .. }) => {
                 // Nobody listens any more when the server is ending already.
-                let _ = fatal.send(error).await;
+                let _ = fatal_errors.send(error).await;
                 return;
             }
             Err(error) => {
@@ -171,13 +171,19 @@ impl QuorumContact {
 }
 
 /// Closes readiness while no quorum answers. The gate is closed from the start, until the first answer.
-pub async fn watch_quorum(context: ServerContext, readiness: Readiness, quorum: PendingCondition) {
-    let (mut quorum, mut touch) = (Some(quorum), QuorumContact::default());
+pub async fn watch_quorum(
+    context: ServerContext,
+    readiness: Readiness,
+    quorum_condition: PendingCondition,
+) {
+    let (mut quorum_condition, mut touch) = (Some(quorum_condition), QuorumContact::default());
     let mut schedule = schedule(&context, Duration::from_millis(100));
     while schedule.next().await {
-        let was_lost = quorum.is_some();
+        let was_lost = quorum_condition.is_some();
         let lost = touch.is_lost(context.consensus.now(), context.consensus.quorum_age());
-        hold(&mut quorum, lost, || readiness.add_condition("quorum"));
+        hold(&mut quorum_condition, lost, || {
+            readiness.add_condition("quorum")
+        });
         context.metrics.set_quorum_reachable(!lost);
         match (was_lost, lost) {
             (false, true) => tracing::warn!(
@@ -192,7 +198,7 @@ pub async fn watch_quorum(context: ServerContext, readiness: Readiness, quorum: 
 
 /// Holds back readiness until an authority of each kind signs for the first time. Later there is nothing
 /// that another server would do better: all of them have the same authorities.
-pub async fn watch_authorities(context: ServerContext, authority: PendingCondition) {
+pub async fn watch_authorities(context: ServerContext, authority_condition: PendingCondition) {
     let mut schedule = schedule(&context, Duration::from_millis(100));
     while schedule.next().await {
         let now = context.host.clock.now();
@@ -203,7 +209,7 @@ pub async fn watch_authorities(context: ServerContext, authority: PendingConditi
             active.count() >= ROTATED_KINDS.len()
         });
         if signs {
-            authority.complete();
+            authority_condition.complete();
             return;
         }
     }
@@ -298,7 +304,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
         sealed: context.keyring.vault().is_sealed(),
         clock: context.consensus.check_clock(),
         differing_members: context.consensus.diverged_member_count(),
-        split_servers: context.job_failures.servers_in_other_epochs().len(),
+        servers_in_other_epochs: context.job_failures.servers_in_other_epochs().len(),
         ..GaugeReadings::default()
     };
     let now = context.host.clock.now();
@@ -327,7 +333,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
         readings.grant_review_due = next_review.map_or(0, Timestamp::unix_secs);
         let next_rotation = state
             .secrets()
-            .filter_map(WorkloadSecret::rotation_due)
+            .filter_map(WorkloadSecret::rotation_due_at)
             .min();
         readings.secret_rotation_due = next_rotation.map_or(0, Timestamp::unix_secs);
         readings.is_issuance_held = state.issuance_hold().is_some();

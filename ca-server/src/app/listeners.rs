@@ -17,7 +17,7 @@ use mintmark_runtime::drain::DrainWatch;
 use mintmark_runtime::grpc::{ConnectionLimits, GrpcLimits, GrpcServer};
 use mintmark_runtime::hardening::cap_connections_to_fd_limit;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::http::{HttpServer, probes};
+use mintmark_runtime::http::{HttpServer, probe_router};
 use mintmark_runtime::network::{Address, Listener, UnixMode};
 use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
@@ -188,7 +188,7 @@ impl ClientListeners {
         let places = cap_connections_to_fd_limit(defaults.max_connections);
         let limits = GrpcLimits {
             max_concurrent_streams: STREAMS_MAX,
-            window: HTTP2_WINDOW_BYTES,
+            flow_control_window_bytes: HTTP2_WINDOW_BYTES,
             connections: ConnectionLimits {
                 max_connections: places,
                 max_anonymous: defaults.max_anonymous.min(places / 4).max(1),
@@ -227,7 +227,7 @@ impl ClientListeners {
             });
         }
         if let Some(listener) = self.http {
-            let router = probes(readiness, drain.clone(), metrics.registry()).merge(pages);
+            let router = probe_router(readiness, drain.clone(), metrics.registry()).merge(pages);
             let own_tasks = tasks.clone();
             tasks.spawn("http listener", async move {
                 HttpServer::new(router)
@@ -245,7 +245,7 @@ impl ClientListeners {
 pub fn api_tls(
     host: &Host,
     consensus: Consensus,
-    own: OwnSvid,
+    own_svid: OwnSvid,
 ) -> Result<ServerConfigSource, StartError> {
     let trust = BundleTrustPolicy {
         bundles: Arc::new(CurrentBundle::new(consensus)),
@@ -255,7 +255,7 @@ pub fn api_tls(
     let clock = Arc::clone(&host.clock);
     let config = Arc::new(server_config(
         clock,
-        Arc::new(own),
+        Arc::new(own_svid),
         trust,
         ClientAuth::Optional,
     )?);

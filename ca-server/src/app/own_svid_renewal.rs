@@ -73,7 +73,7 @@ impl BundleSource for CurrentBundle {
 /// Keeps the identity fresh until the server ends. `gate` opens with the first one.
 pub async fn keep_own_svid_fresh(
     context: ServerContext,
-    own: OwnSvid,
+    own_svid: OwnSvid,
     pending_condition: PendingCondition,
 ) {
     let mut gate = Some(pending_condition);
@@ -106,7 +106,7 @@ pub async fn keep_own_svid_fresh(
                 context
                     .metrics
                     .set_own_svid_expiry(svid.validity().not_after.unix_secs());
-                own.set(svid);
+                own_svid.set(svid);
                 backoff.reset();
                 if let Some(gate) = gate.take() {
                     gate.complete();

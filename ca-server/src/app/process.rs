@@ -66,7 +66,7 @@ impl From<ProcessError> for StartError {
         match error {
             ProcessError::Logging(error) => Self::Log(error),
             ProcessError::Signals(error) => {
-                Self::Defect(format!("signals cannot be handled: {error}"))
+                Self::Internal(format!("signals cannot be handled: {error}"))
             }
         }
     }

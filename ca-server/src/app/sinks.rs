@@ -24,9 +24,14 @@ use crate::own_svid::OwnSvid;
 use crate::server_context::ServerContext;
 
 /// Starts to copy the log to all of them.
-pub fn start_audit_sinks(context: &ServerContext, config: &Config, own: &OwnSvid, tasks: &Tasks) {
+pub fn start_audit_sinks(
+    context: &ServerContext,
+    config: &Config,
+    own_svid: &OwnSvid,
+    tasks: &Tasks,
+) {
     for sink in &config.sinks {
-        let (sink, relay) = build(context, config, own, sink);
+        let (sink, relay) = build(context, config, own_svid, sink);
         let metrics = &context.metrics.audit_sinks;
         context
             .audit

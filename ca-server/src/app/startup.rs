@@ -82,7 +82,7 @@ impl ServerStartup {
     /// Asks a member to admit this server.
     pub(super) async fn join_cluster(
         &mut self,
-        how: &JoinConfig,
+        join_config: &JoinConfig,
         record: &OwnServerRecord,
     ) -> Result<(), StartError> {
         let read = |path: &PathBuf| {
@@ -92,7 +92,7 @@ impl ServerStartup {
                 problem: error.to_string(),
             })
         };
-        let token = match &how.token {
+        let token = match &join_config.token {
             JoinSecret::Value(token) => token.expose().to_vec(),
             JoinSecret::File(path) => {
                 self.host.disk.warn_if_exposed(path);
@@ -102,8 +102,8 @@ impl ServerStartup {
         };
         let token = String::from_utf8_lossy(token.trim_ascii()).into_owned();
         let door = JoinTarget {
-            address: how.address.clone(),
-            pin: how.pin,
+            address: join_config.address.clone(),
+            pin: join_config.pin,
             trust_domain: self.config.trust_domain.clone(),
         };
         let request = JoinRequest {
@@ -115,11 +115,12 @@ impl ServerStartup {
             api_address: record.api_address.clone(),
             vault_public_key: self.vault.public_key().as_bytes().to_vec(),
             format: FORMAT_NEWEST,
-            is_pod_token: matches!(how.token, JoinSecret::PodToken(_)),
+            is_pod_token: matches!(join_config.token, JoinSecret::PodToken(_)),
         };
         let answer = self.admitted(&door, request).await?;
-        let cluster_id = <[u8; 16]>::try_from(answer.cluster_id.as_slice())
-            .map_err(|_| StartError::JoinAnswer("cluster_id is not 16 bytes".to_owned()))?;
+        let cluster_id = <[u8; 16]>::try_from(answer.cluster_id.as_slice()).map_err(|_| {
+            StartError::InvalidJoinResponse("cluster_id is not 16 bytes".to_owned())
+        })?;
         tracing::info!(node_id = answer.node_id, "admitted to the cluster");
         self.identity_files.save_membership(ClusterMembership::new(
             answer.node_id,

@@ -70,7 +70,7 @@ impl DataKeyStepDraft {
             cluster_id: state.cluster_id().map(Vec::from).unwrap_or_default(),
             present: present
                 .filter(|key| key.version == state.data_key_version())
-                .ok_or(KeyringError::NotAdmitted)?
+                .ok_or(KeyringError::NoWrappedDataKey)?
                 .clone(),
             recipients: state
                 .vault_members()
@@ -98,7 +98,7 @@ impl DataKeyStepDraft {
                 key: self.wrapped(&present, version, entropy)?.pop(),
             }),
             DataKeyStep::ReplaceKey => {
-                let next = SealKey::draw(entropy);
+                let next = SealKey::generate(entropy);
                 let keys = self.wrapped(&next, version.saturating_add(1), entropy)?;
                 command::Body::ReplaceDataKey(ReplaceDataKey { keys })
             }

@@ -41,10 +41,10 @@ pub enum LifecycleError {
     Certificate(#[from] SelfSignError),
     /// A certificate that cannot be read back.
     #[error("the authority's certificate cannot be read")]
-    Unreadable(#[from] CaCertificateError),
+    UnreadableCertificate(#[from] CaCertificateError),
     /// A key that does not belong to the authority.
     #[error("the opened key is not that of authority {0}")]
-    OtherKey(String),
+    KeyMismatch(String),
     /// The authority above.
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
@@ -52,7 +52,7 @@ pub enum LifecycleError {
     #[error(
         "an upstream authority does not sign with ML-DSA-65: set `settings.pq` to off, or use no upstream authority"
     )]
-    UpstreamIsClassical,
+    UpstreamNotPostQuantum,
     /// A kind that is not made here.
     #[error("authorities of this kind are not made")]
     UnsupportedKind,
@@ -82,26 +82,26 @@ pub struct NewAuthoritySpec<'a> {
 /// # Errors
 /// When a key or certificate cannot be made.
 pub fn create_authority(
-    plan: &NewAuthoritySpec<'_>,
+    spec: &NewAuthoritySpec<'_>,
     entropy: &dyn Entropy,
 ) -> Result<NewAuthority, LifecycleError> {
-    let life = new_authority_lifetime(plan.settings, plan.kind);
-    let validity = Validity::issued_at(plan.now, life);
-    let hybrid = plan.kind == AuthorityKind::X509 && plan.settings.pq() == PqMode::Hybrid;
-    let key = match (plan.kind, plan.settings.jwt_key()) {
+    let life = new_authority_lifetime(spec.settings, spec.kind);
+    let validity = Validity::issued_at(spec.now, life);
+    let hybrid = spec.kind == AuthorityKind::X509 && spec.settings.pq() == PqMode::Hybrid;
+    let key = match (spec.kind, spec.settings.jwt_key()) {
         (AuthorityKind::Jwt, JwtKey::Rs256) => AuthorityKey::generate_rsa()?,
         _ => AuthorityKey::generate(hybrid)?,
     };
-    let (id, certificate) = match plan.kind {
+    let (id, certificate) = match spec.kind {
         AuthorityKind::X509 => {
-            let subject = if plan.settings.development {
+            let subject = if spec.settings.development {
                 CaSubject::development()
             } else {
                 CaSubject::default()
             };
             let serial = Serial::draw(entropy);
             let certificate =
-                self_signed_authority(plan.trust_domain, &key, serial, validity, &subject)?;
+                self_signed_authority(spec.trust_domain, &key, serial, validity, &subject)?;
             (
                 CaCertificate::parse(&certificate)?.id().to_owned(),
                 certificate,
@@ -115,7 +115,7 @@ pub fn create_authority(
     let authority = Authority {
         vault_record: format!("authority-{id}"),
         id,
-        kind: plan.kind.into(),
+        kind: spec.kind.into(),
         not_before_ms: validity.not_before.unix_millis(),
         not_after_ms: validity.not_after.unix_millis(),
         certificate,
@@ -134,31 +134,31 @@ pub fn create_authority(
 /// # Errors
 /// When the one above does not sign, or not what others would accept.
 pub async fn create_intermediate_authority(
-    plan: &NewAuthoritySpec<'_>,
+    spec: &NewAuthoritySpec<'_>,
     upstream: &dyn UpstreamAuthority,
     entropy: &dyn Entropy,
 ) -> Result<NewAuthority, LifecycleError> {
-    if plan.settings.pq() == PqMode::Hybrid {
-        return Err(LifecycleError::UpstreamIsClassical);
+    if spec.settings.pq() == PqMode::Hybrid {
+        return Err(LifecycleError::UpstreamNotPostQuantum);
     }
     let key = AuthorityKey::generate(false)?;
     let request = IntermediateRequest {
-        trust_domain: plan.trust_domain.clone(),
+        trust_domain: spec.trust_domain.clone(),
         public_key_spki: key.native().spki_der().to_vec(),
         alternative_spki: None,
         serial: Serial::draw(entropy),
-        validity: Validity::issued_at(plan.now, Duration::from_secs(plan.settings.ca_ttl_seconds)),
-        subject: match plan.settings.development {
+        validity: Validity::issued_at(spec.now, Duration::from_secs(spec.settings.ca_ttl_seconds)),
+        subject: match spec.settings.development {
             true => CaSubject::development(),
             false => CaSubject::default(),
         },
     };
-    let signed = upstream::sign(upstream, request, &key, entropy, plan.now).await?;
+    let signed = upstream::sign(upstream, request, &key, entropy, spec.now).await?;
     let parsed = CaCertificate::parse(&signed.certificate)?;
     let authority = Authority {
         vault_record: format!("authority-{}", parsed.id()),
         id: parsed.id().to_owned(),
-        kind: plan.kind.into(),
+        kind: spec.kind.into(),
         not_before_ms: parsed.validity().not_before.unix_millis(),
         not_after_ms: parsed.validity().not_after.unix_millis(),
         certificate: signed.certificate,
@@ -187,7 +187,7 @@ pub fn prove_key_usable(
     key: &AuthorityKey,
     node_id: u64,
 ) -> Result<Vec<u8>, LifecycleError> {
-    let other = || LifecycleError::OtherKey(authority.id.clone());
+    let other = || LifecycleError::KeyMismatch(authority.id.clone());
     if key.is_hybrid() != authority.hybrid {
         return Err(other());
     }
@@ -260,7 +260,7 @@ mod tests {
             );
             let proven = prove_key_usable(&other.authority, &key, 1);
             assert!(
-                matches!(proven, Err(LifecycleError::OtherKey(id)) if id == other.authority.id)
+                matches!(proven, Err(LifecycleError::KeyMismatch(id)) if id == other.authority.id)
             );
         }
     }

@@ -47,7 +47,7 @@ pub fn generate_log_key<E: From<LogKeyError>>(
 }
 
 fn public_key(origin: &str, seed: &[u8]) -> Result<Vec<u8>, SignError> {
-    let seed: &[u8; SEED_BYTES] = seed.try_into().map_err(|_| SignError::Seed)?;
+    let seed: &[u8; SEED_BYTES] = seed.try_into().map_err(|_| SignError::InvalidSeed)?;
     let signer = NoteSigner::from_seed(origin, seed)?;
     Ok(signer.verifier().public_key().to_vec())
 }

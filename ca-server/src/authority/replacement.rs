@@ -45,7 +45,7 @@ pub async fn start_replacement(
     guard: &RequestGuard,
     actor: Actor,
     replacement_request: ReplacementRequest,
-    idempotency: Option<[u8; 16]>,
+    idempotency_key: Option<[u8; 16]>,
 ) -> Result<bool, ApiError> {
     guard.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     let running = |state: &State| {
@@ -59,7 +59,7 @@ pub async fn start_replacement(
     match guard.consensus.read(running) {
         Some((true, false)) => return Ok(false),
         Some((true, true)) => {
-            control_replacement(guard, actor, Order::Continue, idempotency).await?;
+            control_replacement(guard, actor, Order::Continue, idempotency_key).await?;
             return Ok(false);
         }
         // The state refuses a different one, and says which there is.
@@ -73,7 +73,7 @@ pub async fn start_replacement(
             .collect(),
         keep_old: replacement_request.keep_old,
     });
-    guard.propose(actor, body, idempotency).await?;
+    guard.propose(actor, body, idempotency_key).await?;
     Ok(true)
 }
 
@@ -85,11 +85,11 @@ pub async fn control_replacement(
     guard: &RequestGuard,
     actor: Actor,
     order: Order,
-    idempotency: Option<[u8; 16]>,
+    idempotency_key: Option<[u8; 16]>,
 ) -> Result<(), ApiError> {
     guard.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     let order = order.into();
     let body = command::Body::ControlReplacement(ControlReplacement { order });
-    guard.propose(actor, body, idempotency).await?;
+    guard.propose(actor, body, idempotency_key).await?;
     Ok(())
 }

@@ -345,7 +345,7 @@ impl RotationJob {
                 }
             })
             .ok_or(RotationError::NotInitialized)?;
-        let wrapped = wrapped.ok_or(KeyringError::NotAdmitted)?;
+        let wrapped = wrapped.ok_or(KeyringError::NoWrappedDataKey)?;
         // A sealed server finds out before it makes keys in vain.
         self.keyring.data_key(&cluster_id, &wrapped)?;
         let (trust_domain, settings) = (&trust_domain, &settings);
@@ -363,7 +363,7 @@ impl RotationJob {
             // A self-signed authority would change the root that relying parties trust. Only `upstream.none` allows
             // that.
             (UpstreamSetting::Unset, AuthorityKind::X509) if self.is_below_another() => {
-                return Err(LifecycleError::from(UpstreamError::Missing).into());
+                return Err(LifecycleError::from(UpstreamError::NotConfigured).into());
             }
             _ => create_authority(&plan, entropy)?,
         };

@@ -48,7 +48,7 @@ impl TrustDomainKeyDraft {
             trust_domain: state.trust_domain().ok_or_else(missing)?.clone(),
             epoch: state.epoch(),
             cluster_id: state.cluster_id().ok_or_else(missing)?,
-            data_key: data_key.ok_or(KeyringError::NotAdmitted)?.clone(),
+            data_key: data_key.ok_or(KeyringError::NoWrappedDataKey)?.clone(),
             servers: servers.collect(),
         })
     }

@@ -52,7 +52,7 @@ pub enum UpstreamError {
         "the cluster's authorities are signed by an upstream authority, and this server's configuration names none: add \
          `upstream.disk`, or set `upstream.none` to leave it for good"
     )]
-    Missing,
+    NotConfigured,
     /// What it signed would not be accepted.
     #[error("what the upstream authority {name} signed does not verify: {problem}")]
     Rejected {

@@ -30,31 +30,31 @@ const FILE_KEY_BYTES: usize = 16;
 pub enum AgeError {
     /// It does not begin like one.
     #[error("it is not a file that was encrypted with age")]
-    NotAge,
+    NotAgeFile,
     /// Its head breaks the format.
     #[error("its head is damaged: {0}")]
     InvalidHeader(&'static str),
     /// It is for others.
     #[error("it is not encrypted for this key")]
-    OtherKey,
+    NoMatchingKey,
     /// It is for whoever knows a passphrase.
     #[error("it is encrypted with a passphrase, not for a key")]
-    Passphrase,
+    NeedsPassphrase,
     /// It is for a key.
     #[error("it is encrypted for a key, not with a passphrase")]
-    Key,
+    NeedsKey,
     /// The passphrase is another one.
     #[error("the passphrase is wrong")]
-    OtherPassphrase,
+    WrongPassphrase,
     /// Trying a passphrase would take too much memory.
-    #[error("its passphrase needs a work factor of {0}, and more than {max} is refused", max = passphrase::SCRYPT_WORK_MAX)]
-    TooMuchWork(u32),
+    #[error("its passphrase needs a work factor of {0}, and more than {max} is refused", max = passphrase::SCRYPT_WORK_FACTOR_MAX)]
+    WorkFactorTooHigh(u32),
     /// Bytes were changed, or the end is missing.
     #[error("it is damaged or cut off after {0} bytes of content")]
     Damaged(u64),
     /// The cryptographic library refuses.
     #[error("the cryptographic library refused")]
-    Refused,
+    CryptoFailure,
     /// It cannot be read.
     #[error("it cannot be read")]
     Io(#[from] io::Error),
@@ -67,7 +67,7 @@ fn derive(secret: &[u8], salt: &[u8], info: &[u8]) -> Result<Zeroizing<[u8; KEY_
     extracted
         .expand(&[info], HKDF_SHA256)
         .and_then(|okm| okm.fill(key.as_mut_slice()))
-        .map_err(|_| AgeError::Refused)?;
+        .map_err(|_| AgeError::CryptoFailure)?;
     Ok(key)
 }
 

@@ -39,16 +39,16 @@ pub enum BackupContentError {
     Io(#[from] io::Error),
     /// It is something else, or of a newer release.
     #[error("the file holds no backup that this release knows")]
-    Unknown,
+    UnknownFormat,
     /// A frame is not where it belongs, or too long.
     #[error("the backup is damaged: {0}")]
-    Form(&'static str),
+    Malformed(&'static str),
     /// The seal does not fit.
     #[error("the backup is not sealed by the trust-domain key that it names")]
-    Seal(#[from] StatementError),
+    InvalidSignature(#[from] StatementError),
     /// The key is not the one that was asked for.
     #[error("the backup is of the trust domain with the pin {}", hex::encode(.found))]
-    OtherPin {
+    PinMismatch {
         /// Pin of the key that sealed it.
         found: TrustDomainKeyPin,
     },
@@ -125,15 +125,15 @@ pub struct VerifiedBackup {
 /// returns.
 ///
 /// # Errors
-/// Whatever is wrong with the file, and what `take` fails with.
+/// Whatever is wrong with the file, and what `on_leaves` fails with.
 pub async fn read_backup<E: From<BackupContentError>>(
     input: &mut impl Read,
-    pinned: Option<&TrustDomainKeyPin>,
-    mut take: impl AsyncFnMut(u64, Vec<Vec<u8>>) -> Result<(), E>,
+    expected_pin: Option<&TrustDomainKeyPin>,
+    mut on_leaves: impl AsyncFnMut(u64, Vec<Vec<u8>>) -> Result<(), E>,
 ) -> Result<VerifiedBackup, E> {
     let mut frames = FrameReader::begin(input)?;
     let Part::Head(head) = frames.next()? else {
-        return Err(BackupContentError::Form("it has no head").into());
+        return Err(BackupContentError::Malformed("it has no head").into());
     };
     let mut state = Vec::new();
     let mut tree = Frontier::new();
@@ -142,25 +142,25 @@ pub async fn read_backup<E: From<BackupContentError>>(
             Part::State(piece) if tree.size() == 0 => {
                 state.extend(piece);
                 if state.len() as u64 > head.state_length {
-                    return Err(BackupContentError::Form("its state is too long").into());
+                    return Err(BackupContentError::Malformed("its state is too long").into());
                 }
             }
             Part::Leaves(part) if part.first_index == tree.size() => {
                 for leaf in &part.leaves {
                     tree.push(stored_hash(leaf));
                 }
-                take(part.first_index, part.leaves).await?;
+                on_leaves(part.first_index, part.leaves).await?;
             }
             Part::Seal(seal) => break seal,
-            _ => return Err(BackupContentError::Form("a frame is out of place").into()),
+            _ => return Err(BackupContentError::Malformed("a frame is out of place").into()),
         }
     };
-    let pin = check_seal(&frames.before, &seal, pinned)?;
+    let pin = check_seal(&frames.before, &seal, expected_pin)?;
     frames.end()?;
     let state = State::decode(&state).map_err(BackupContentError::from)?;
     let fits = state.audit_size() == tree.size() && state.audit_root() == tree.root();
     if !fits || tree.size() != head.audit_size {
-        return Err(BackupContentError::Form("its audit log is not that of its state").into());
+        return Err(BackupContentError::Malformed("its audit log is not that of its state").into());
     }
     Ok(VerifiedBackup { head, state, pin })
 }
@@ -174,7 +174,7 @@ fn check_seal(
     let key = CaCertificate::parse(certificate).map_err(StatementError::from)?;
     let found = trust_domain_key_pin(&key)?;
     if pinned.is_some_and(|pinned| *pinned != found) {
-        return Err(BackupContentError::OtherPin { found });
+        return Err(BackupContentError::PinMismatch { found });
     }
     let signatures = StatementSignatures {
         native: seal.native_signature.clone(),
@@ -196,7 +196,7 @@ impl<'a, R: Read> FrameReader<'a, R> {
         let mut magic = [0; MAGIC.len()];
         input.read_exact(&mut magic)?;
         if magic != MAGIC {
-            return Err(BackupContentError::Unknown);
+            return Err(BackupContentError::UnknownFormat);
         }
         Ok(Self {
             input,
@@ -210,7 +210,7 @@ impl<'a, R: Read> FrameReader<'a, R> {
         self.input.read_exact(&mut length)?;
         let bytes = u32::from_be_bytes(length);
         if bytes > FRAME_MAX {
-            return Err(BackupContentError::Form("a frame is too long"));
+            return Err(BackupContentError::Malformed("a frame is too long"));
         }
         let mut frame = Vec::new();
         (&mut *self.input)
@@ -223,14 +223,14 @@ impl<'a, R: Read> FrameReader<'a, R> {
         self.hash.update(length);
         self.hash.update(&frame);
         let frame = Frame::decode(frame.as_slice());
-        let part = frame.map_err(|_| BackupContentError::Form("a frame cannot be decoded"))?;
-        part.part.ok_or(BackupContentError::Unknown)
+        let part = frame.map_err(|_| BackupContentError::Malformed("a frame cannot be decoded"))?;
+        part.part.ok_or(BackupContentError::UnknownFormat)
     }
 
     fn end(self) -> Result<(), BackupContentError> {
         match self.input.read(&mut [0])? {
             0 => Ok(()),
-            _ => Err(BackupContentError::Form("something follows its seal")),
+            _ => Err(BackupContentError::Malformed("something follows its seal")),
         }
     }
 }

@@ -35,7 +35,7 @@ const QUEUED_PIECES_MAX: usize = 4;
 pub enum CreateBackupError {
     /// For nobody, or too many.
     #[error("a backup is for 1 to {BACKUP_RECIPIENTS_MAX} keys")]
-    Recipients,
+    InvalidRecipientCount,
     /// The log does not take it.
     #[error(transparent)]
     Log(#[from] ApiError),
@@ -44,18 +44,18 @@ pub enum CreateBackupError {
     Keyring(#[from] KeyringError),
     /// Some leaves are not on this server.
     #[error("the audit log cannot be read")]
-    Leaves(#[from] LeavesError),
+    ReadAuditLog(#[from] LeavesError),
     /// It cannot be encrypted.
     #[error("the backup cannot be encrypted")]
     Age(#[from] AgeError),
     /// It cannot be signed.
     #[error("the backup cannot be sealed")]
-    Seal(#[from] StatementError),
+    Sign(#[from] StatementError),
 }
 
 /// A part of the file, and how much of the content is in the file by then.
 #[derive(Debug)]
-pub struct BackupPiece {
+pub struct BackupChunk {
     /// Bytes of the file.
     pub data: Vec<u8>,
     /// Bytes of content, about.
@@ -65,7 +65,7 @@ pub struct BackupPiece {
 }
 
 /// Pieces in order; a failure is the last one. Without a failure the file is whole when no other comes.
-pub type BackupPieces = mpsc::Receiver<Result<BackupPiece, CreateBackupError>>;
+pub type BackupChunks = mpsc::Receiver<Result<BackupChunk, CreateBackupError>>;
 
 /// What a backup is made from.
 #[derive(Debug, Clone)]
@@ -90,9 +90,9 @@ impl BackupSource {
         &self,
         actor: Actor,
         recipients: Vec<AgeRecipient>,
-    ) -> Result<BackupPieces, CreateBackupError> {
+    ) -> Result<BackupChunks, CreateBackupError> {
         if recipients.is_empty() || recipients.len() > BACKUP_RECIPIENTS_MAX {
-            return Err(CreateBackupError::Recipients);
+            return Err(CreateBackupError::InvalidRecipientCount);
         }
         let copy = self.context.consensus.read(|state| {
             // Not even the state is encoded while the keys cannot be opened.
@@ -189,7 +189,7 @@ impl SealedVaultKeys {
 struct BackupInProgress {
     source: BackupSource,
     encryptor: Encryptor,
-    send: mpsc::Sender<Result<BackupPiece, CreateBackupError>>,
+    send: mpsc::Sender<Result<BackupChunk, CreateBackupError>>,
     done: u64,
     total: u64,
 }
@@ -228,7 +228,7 @@ impl BackupInProgress {
         let data = self.encryptor.finish()?;
         let (done, total) = (self.total, self.total);
         // The reader has gone, so it gets no more pieces.
-        let _ = self.send.send(Ok(BackupPiece { data, done, total })).await;
+        let _ = self.send.send(Ok(BackupChunk { data, done, total })).await;
         Ok(())
     }
 
@@ -241,7 +241,7 @@ impl BackupInProgress {
             return Ok(());
         }
         let (done, total) = (self.done, self.total);
-        let sent = self.send.send(Ok(BackupPiece { data, done, total })).await;
+        let sent = self.send.send(Ok(BackupChunk { data, done, total })).await;
         sent.map_err(|_| {
             CreateBackupError::Age(AgeError::Io(std::io::ErrorKind::BrokenPipe.into()))
         })

@@ -64,13 +64,13 @@ impl BackupNames {
 
     /// Whether a server of this cluster gave this name.
     #[must_use]
-    pub fn is_of_cluster(&self, name: &str) -> bool {
+    pub fn belongs_to_cluster(&self, name: &str) -> bool {
         self.parts(name).is_some()
     }
 
     /// Whether this server gave it.
     #[must_use]
-    pub fn is_of_server(&self, name: &str) -> bool {
+    pub fn belongs_to_server(&self, name: &str) -> bool {
         let own = self.node_id.to_string();
         self.parts(name).is_some_and(|(_, node_id)| node_id == own)
     }
@@ -131,7 +131,7 @@ impl LegacyBackups {
     }
 
     /// Whether this cluster made it, by a leaf of that time.
-    pub async fn is_own(&mut self, name: &str) -> bool {
+    pub async fn belongs_to_cluster(&mut self, name: &str) -> bool {
         let Some(made_at) = older_time(name) else {
             return false;
         };
@@ -174,10 +174,10 @@ mod tests {
         let name = own.name_at(at);
         assert_eq!(name, "mintmark-example.org-1f2e3d4c-20270115T080000Z-1.age");
         assert_eq!(own.parse_time(&name), Some(at));
-        assert!(own.is_of_cluster(&name) && own.is_of_server(&name));
-        assert!(!other.is_of_cluster(&name));
+        assert!(own.belongs_to_cluster(&name) && own.belongs_to_server(&name));
+        assert!(!other.belongs_to_cluster(&name));
         let colleague = names("example.org", 2);
-        assert!(colleague.is_of_cluster(&name) && !colleague.is_of_server(&name));
+        assert!(colleague.belongs_to_cluster(&name) && !colleague.belongs_to_server(&name));
         assert_ne!(colleague.name_at(at), name);
     }
 
@@ -189,7 +189,7 @@ mod tests {
             names.parse_time(older),
             Some(Timestamp::from_unix_secs(1_800_000_000))
         );
-        assert!(!names.is_of_cluster(older));
+        assert!(!names.belongs_to_cluster(older));
         for other in [
             "mintmark-.age",
             "notes.age",

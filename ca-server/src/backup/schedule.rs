@@ -106,7 +106,7 @@ async fn own(
 ) -> Vec<String> {
     let mut own = Vec::new();
     for name in disk.list(folder).unwrap_or_default() {
-        if naming.is_of_cluster(&name) || older.is_own(&name).await {
+        if naming.belongs_to_cluster(&name) || older.belongs_to_cluster(&name).await {
             own.push(name);
         }
     }
@@ -123,7 +123,7 @@ fn cut_off<'a>(
     let files = disk.list(folder).unwrap_or_default().into_iter();
     files.filter(|file| {
         let name = file.strip_suffix(PARTIAL_SUFFIX);
-        name.is_some_and(|name| naming.is_of_server(name))
+        name.is_some_and(|name| naming.belongs_to_server(name))
     })
 }
 

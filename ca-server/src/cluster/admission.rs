@@ -172,7 +172,7 @@ impl AdmissionContext {
 pub async fn admit_server(
     guard: &RequestGuard,
     keyring: &Keyring,
-    pods: Option<&ServerPodVerifier>,
+    pod_verifier: Option<&ServerPodVerifier>,
     caller: &Caller,
     request: wire::JoinRequest,
 ) -> Result<wire::JoinResponse, ApiError> {
@@ -201,7 +201,7 @@ pub async fn admit_server(
     // Fails before anything changes: a server that cannot hand out the keys must not use up the token.
     read()?;
     let admitted = match is_pod_token {
-        true => admit_pod(guard, own, pods, &candidate.server, &token).await?,
+        true => admit_pod(guard, own, pod_verifier, &candidate.server, &token).await?,
         false => {
             let admit = AdmitServer {
                 server: Some(candidate.server.clone()),

@@ -57,11 +57,11 @@ pub struct JoinTarget {
 #[non_exhaustive]
 pub enum JoinError {
     /// A request failed.
-    #[error("{address} does not answer {doing}: {}", .status.message())]
+    #[error("{address} does not answer {operation}: {}", .status.message())]
     Request {
         address: String,
         /// What the request was for.
-        doing: &'static str,
+        operation: &'static str,
         status: Box<tonic::Status>,
     },
     /// TLS cannot be set up.
@@ -79,7 +79,7 @@ pub enum JoinError {
     InvalidMembership { address: String, reason: String },
     /// The statement is signed well and is not an answer to us.
     #[error("the statement of {address} cannot be trusted: {reason}")]
-    Answer { address: String, reason: String },
+    UnexpectedStatement { address: String, reason: String },
 }
 
 impl JoinError {
@@ -227,7 +227,7 @@ fn believe(
             cause,
         },
     )?;
-    let refused = |reason: String| JoinError::Answer {
+    let refused = |reason: String| JoinError::UnexpectedStatement {
         address: target.address.to_string(),
         reason,
     };
@@ -271,7 +271,7 @@ fn connection(host: &Host, join_target: &JoinTarget, tls: ClientConfig) -> Chann
 
 async fn request_within<T>(
     target: &JoinTarget,
-    doing: &'static str,
+    operation: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, JoinError> {
     let late = || Err(tonic::Status::deadline_exceeded("no answer in time"));
@@ -282,7 +282,7 @@ async fn request_within<T>(
         .map(tonic::Response::into_inner)
         .map_err(|status| JoinError::Request {
             address: target.address.to_string(),
-            doing,
+            operation,
             status: Box::new(status),
         })
 }
@@ -455,7 +455,7 @@ mod tests {
         assert!(matches!(
             believe(&f.target, &answer(&other, |_| {}), &[7; 32], NOW),
             Err(JoinError::Statement {
-                cause: StatementError::OtherKey { .. },
+                cause: StatementError::KeyPinMismatch { .. },
                 ..
             })
         ));

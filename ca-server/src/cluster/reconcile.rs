@@ -58,45 +58,49 @@ pub struct CurrentMembership {
 }
 
 /// The next step; one at a time, because Raft changes its membership one step at a time. Who could not be
-/// taken out or promoted just now (`stuck`) holds up no other.
+/// taken out or promoted just now (`stuck_node_ids`) holds up no other.
 #[must_use]
 pub fn next_step(
     wanted_membership: &WantedMembership,
-    present: &CurrentMembership,
-    stuck: &BTreeSet<u64>,
+    current_membership: &CurrentMembership,
+    stuck_node_ids: &BTreeSet<u64>,
 ) -> Option<MembershipStep> {
     let mut leaving = wanted_membership.leaving.iter();
-    let has_left =
-        |node: &&u64| present.is_membership_applied && !present.members.contains_key(node);
+    let has_left = |node: &&u64| {
+        current_membership.is_membership_applied && !current_membership.members.contains_key(node)
+    };
     if let Some(node) = leaving.find(has_left) {
         return Some(MembershipStep::Forget(*node));
     }
     let wanted = &wanted_membership.servers;
-    let mut members = present.members.keys();
-    let stranger = members.find(|node| !wanted.contains_key(node) && !stuck.contains(node));
+    let mut members = current_membership.members.keys();
+    let stranger =
+        members.find(|node| !wanted.contains_key(node) && !stuck_node_ids.contains(node));
     // A state that lists no server is that of a new cluster, which must not remove its only member.
     if let Some(stranger) = stranger.filter(|_| !wanted.is_empty()) {
         return Some(MembershipStep::Remove(*stranger));
     }
     let missing = wanted
         .iter()
-        .find(|(node, _)| !present.members.contains_key(node));
+        .find(|(node, _)| !current_membership.members.contains_key(node));
     if let Some((node, address)) = missing {
         return Some(MembershipStep::Add(*node, address.clone()));
     }
     let moved = wanted
         .iter()
-        .find(|(node, address)| present.members.get(node) != Some(address));
+        .find(|(node, address)| current_membership.members.get(node) != Some(address));
     if let Some((node, address)) = moved {
         return Some(MembershipStep::ChangeAddress(*node, address.clone()));
     }
-    if present.voters.len() >= VOTERS_MAX {
+    if current_membership.voters.len() >= VOTERS_MAX {
         return None;
     }
-    let mut learners = wanted.keys().filter(|node| !present.voters.contains(node));
+    let mut learners = wanted
+        .keys()
+        .filter(|node| !current_membership.voters.contains(node));
     let first = learners.clone().next()?;
     // If all are stuck, the first gets another try.
-    let ready = learners.find(|node| !stuck.contains(node));
+    let ready = learners.find(|node| !stuck_node_ids.contains(node));
     Some(MembershipStep::Promote(*ready.unwrap_or(first)))
 }
 

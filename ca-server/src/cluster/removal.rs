@@ -30,14 +30,14 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn remove_server(
     guard: &RequestGuard,
     actor: Actor,
-    asked: &RemoveServerRequest,
-    idempotency: Option<[u8; 16]>,
+    request: &RemoveServerRequest,
+    idempotency_key: Option<[u8; 16]>,
 ) -> Result<bool, ApiError> {
     let RemoveServerRequest {
         node_id,
         compromised,
         ..
-    } = *asked;
+    } = *request;
     if is_voter(guard, node_id) && remaining_voters(guard, node_id).is_empty() {
         return Err(ApiError::Refused {
             refusal: Refusal::Conflict,
@@ -47,13 +47,13 @@ pub async fn remove_server(
     if compromised {
         guard.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     }
-    check_quorum(guard, asked).await?;
+    check_quorum(guard, request).await?;
     let body = RemoveServer {
         node_id,
         compromised,
     };
     let body = command::Body::RemoveServer(body);
-    guard.propose(actor, body, idempotency).await?;
+    guard.propose(actor, body, idempotency_key).await?;
     let left = wait_until_forgotten(&guard.consensus, node_id);
     Ok(tokio::time::timeout(REMOVAL_TIMEOUT, left).await.is_ok())
 }
@@ -99,7 +99,7 @@ async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Resu
         return Err(ApiError::QuorumAtRisk { silent });
     }
     let read = consensus.read_index().await;
-    read.map_err(|_| ApiError::Stale)
+    read.map_err(|_| ApiError::StaleState)
 }
 
 fn is_majority_there(voters: &BTreeSet<u64>, silent: &BTreeSet<u64>) -> bool {

@@ -124,7 +124,7 @@ impl TryFrom<&ChangeSettingsRequest> for SettingsUpdate {
                 x509_svid: wire.x509_svid_ttl_seconds.map(Duration::from_secs),
                 jwt_svid: wire.jwt_svid_ttl_seconds.map(Duration::from_secs),
                 agent_svid: wire.agent_svid_ttl_seconds.map(Duration::from_secs),
-                upstream: None,
+                upstream_remaining: None,
             },
             pq: pq.map_err(|_| ApiError::invalid("pq", "is unknown"))?,
             jwt_issuer: wire.jwt_issuer.clone(),
@@ -169,7 +169,7 @@ impl SettingsUpdate {
             x509_svid: or_kept(self.ttl.x509_svid, settings.x509_svid_ttl_seconds),
             jwt_svid: or_kept(self.ttl.jwt_svid, settings.jwt_svid_ttl_seconds),
             agent_svid: or_kept(self.ttl.agent_svid, settings.agent_svid_ttl_seconds),
-            upstream: None,
+            upstream_remaining: None,
         })?;
         let jwt_issuer = self.jwt_issuer.as_ref().unwrap_or(&settings.jwt_issuer);
         let jwt_key = self.jwt_key.unwrap_or(settings.jwt_key());
@@ -224,7 +224,7 @@ pub async fn update_settings(
     settings_update: &SettingsUpdate,
 ) -> Result<(Settings, Settings), ApiError> {
     let read = guard.consensus.read_index().await;
-    read.map_err(|_| ApiError::Stale)?;
+    read.map_err(|_| ApiError::StaleState)?;
     let before = guard.consensus.read(|state| state.settings().cloned());
     let before = before.ok_or(ApiError::NotReady("no cluster yet"))?;
     let after = settings_update
@@ -346,7 +346,7 @@ impl ConfigDrift {
                 x509_svid: Some(made.x509_svid),
                 jwt_svid: Some(made.jwt_svid),
                 agent_svid: Some(made.agent_svid),
-                upstream: None,
+                upstream_remaining: None,
             };
             SettingsUpdate { ttl, ..wanted }.applied_to(cluster)
         });

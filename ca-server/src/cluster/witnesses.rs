@@ -8,7 +8,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{ChangeWitnessesRequest, Witnesses};
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangeWitnesses, command};
 use mintmark_proto::mintmark::state::v1::WitnessSettings;
-use mintmark_runtime::http::address::WebFolder;
+use mintmark_runtime::http::address::BaseUrl;
 use mintmark_tlog::witness_policy::WitnessPolicy;
 
 use crate::request::RequestGuard;
@@ -22,20 +22,20 @@ use crate::state::{MISSING_QUORUM_LIMIT, RENEWAL_GRACE, State};
 pub async fn change_witnesses(
     guard: &RequestGuard,
     actor: Actor,
-    asked: ChangeWitnessesRequest,
+    request: ChangeWitnessesRequest,
 ) -> Result<(), ApiError> {
-    if let Some(policy) = &asked.policy {
+    if let Some(policy) = &request.policy {
         check_addresses(policy)?;
     }
-    if asked == ChangeWitnessesRequest::default() {
+    if request == ChangeWitnessesRequest::default() {
         let read = guard.consensus.read_index().await;
-        return read.map(drop).map_err(|_| ApiError::Stale);
+        return read.map(drop).map_err(|_| ApiError::StaleState);
     }
     let body = command::Body::ChangeWitnesses(ChangeWitnesses {
-        mode: asked.mode,
-        policy: asked.policy,
-        limit_seconds: asked.limit_seconds,
-        grace_seconds: asked.grace_seconds,
+        mode: request.mode,
+        policy: request.policy,
+        limit_seconds: request.limit_seconds,
+        grace_seconds: request.grace_seconds,
     });
     guard.propose(actor, body, None).await.map(drop)
 }
@@ -45,7 +45,7 @@ fn check_addresses(policy: &[u8]) -> Result<(), ApiError> {
         WitnessPolicy::parse(policy).map_err(|error| ApiError::invalid("policy", error))?;
     for witness in policy.witnesses() {
         let url = witness.url.as_deref().unwrap_or_default();
-        if let Err(error) = url.parse::<WebFolder>() {
+        if let Err(error) = url.parse::<BaseUrl>() {
             let problem = format!("names the witness {} with a URL that {error}", witness.name);
             return Err(ApiError::invalid("policy", problem));
         }

@@ -204,14 +204,14 @@ pub struct BackupConfig {
 }
 
 /// Gives the value of an environment variable.
-pub type ReadVariable<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl RawConfig {
     /// Checks every value.
     ///
     /// # Errors
     /// All faults together.
-    pub fn check(&self, environment: ReadVariable<'_>) -> Result<Config, ConfigErrors> {
+    pub fn check(&self, environment: EnvLookup<'_>) -> Result<Config, ConfigErrors> {
         let mut faults = ConfigFaults::default();
         let trust_domain = faults.ok_or_add(
             "trust_domain",
@@ -361,7 +361,7 @@ impl RawConfig {
             x509_svid: duration("ttl.x509_svid", &self.ttl.x509_svid),
             jwt_svid: duration("ttl.jwt_svid", &self.ttl.jwt_svid),
             agent_svid: duration("ttl.agent_svid", &self.ttl.agent_svid),
-            upstream: None,
+            upstream_remaining: None,
         };
         let policy = TtlPolicy::resolve(request);
         faults.ok_or_add(
@@ -556,7 +556,7 @@ fn check_join(join: &RawJoin, faults: &mut ConfigFaults) -> Option<JoinConfig> {
 fn check_kek(
     raw: &RawKek,
     keys_dir: &Path,
-    environment: ReadVariable<'_>,
+    environment: EnvLookup<'_>,
     faults: &mut ConfigFaults,
 ) -> KekSource {
     let credentials = environment("CREDENTIALS_DIRECTORY").map(PathBuf::from);

@@ -37,7 +37,7 @@ pub struct ServedVersion {
     /// The bundle that it serves.
     pub bundle_sequence: u64,
     /// Whatever was tainted up to here, it holds no SVID of it any more; `None` when it may.
-    pub replaced: Option<StatePosition>,
+    pub tainted_replaced_up_to: Option<StatePosition>,
 }
 
 /// Collects acknowledgements and proposes them in batches.
@@ -73,7 +73,9 @@ impl AcknowledgementQueue {
                 streams: true,
                 version: short(&begin.version, VERSION_MAX),
                 host: host_name(begin),
-                replaced_sequence: served.replaced.map_or(0, StatePosition::to_sequence_number),
+                replaced_sequence: served
+                    .tainted_replaced_up_to
+                    .map_or(0, StatePosition::to_sequence_number),
                 configured_pin: begin.configured_pin.clone(),
                 ..Default::default()
             },
@@ -126,7 +128,7 @@ impl AcknowledgementQueue {
             let body = command::Body::AcknowledgeBundle(body);
             if let Err(error) = consensus.propose(body, actor, None).await {
                 tracing::debug!(%error, "acknowledgements are not recorded yet");
-                self.put_back(gathered, matches!(error, ProposeError::Unknown));
+                self.put_back(gathered, matches!(error, ProposeError::OutcomeUnknown));
             }
         }
     }
@@ -254,7 +256,7 @@ mod tests {
             acknowledgements.record_bundle_polled(&agent("a"), 5);
             let served = ServedVersion {
                 bundle_sequence: 5,
-                replaced: None,
+                tainted_replaced_up_to: None,
             };
             acknowledgements.record_from_stream(&agent("b"), served, &Begin::default());
             let gathered = std::mem::take(&mut *acknowledgements.lock());

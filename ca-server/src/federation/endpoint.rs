@@ -31,10 +31,10 @@ use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 /// Never in practice.
 pub fn start_bundle_endpoint(
     context: &ServerContext,
-    offered: &OfferedEndpoint,
+    offered_endpoint: &OfferedEndpoint,
     url: &EndpointUrl,
 ) -> Result<HttpServer, TlsConfigError> {
-    let certificate: Arc<dyn ResolvesServerCert> = match &offered.certificate {
+    let certificate: Arc<dyn ResolvesServerCert> = match &offered_endpoint.certificate {
         None => server_certificate_resolver(Arc::new(context.own_svid.clone())),
         Some(files) => {
             let host = url.as_str().parse::<WebAddress>();

@@ -24,9 +24,9 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 /// The trust domain that tests federate with.
-pub(crate) const PARTNER: &str = "partner.test";
+pub(crate) const PARTNER_TRUST_DOMAIN: &str = "partner.test";
 /// The years in which certificates are valid, unless a test wants others.
-pub(crate) const YEARS: (i32, i32) = (2_020, 2_040);
+pub(crate) const VALIDITY_YEARS: (i32, i32) = (2_020, 2_040);
 
 /// An authority that signs whatever a test wants.
 pub(crate) struct FakeAuthority(CertifiedIssuer<'static, KeyPair>);
@@ -82,18 +82,18 @@ impl FakeAuthority {
 
 /// How an endpoint behaves now, and how often it was asked.
 #[derive(Debug)]
-pub(crate) struct Behaviour {
+pub(crate) struct FakeEndpointBehaviour {
     pub(crate) certificate: Arc<CertifiedKey>,
     pub(crate) status: u16,
     /// Where it leads, if anywhere.
     pub(crate) location: Option<String>,
     pub(crate) body: Vec<u8>,
-    pub(crate) asked: u32,
+    pub(crate) request_count: u32,
 }
 
 /// An endpoint that runs; a clone is the same.
 #[derive(Debug, Clone)]
-pub(crate) struct FakeEndpoint(Arc<Mutex<Behaviour>>);
+pub(crate) struct FakeEndpoint(Arc<Mutex<FakeEndpointBehaviour>>);
 
 impl ResolvesServerCert for FakeEndpoint {
     fn resolve(&self, _client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
@@ -109,12 +109,12 @@ impl FakeEndpoint {
         certificate: Arc<CertifiedKey>,
         bundle: &Bundle,
     ) -> Self {
-        let endpoint = Self(Arc::new(Mutex::new(Behaviour {
+        let endpoint = Self(Arc::new(Mutex::new(FakeEndpointBehaviour {
             certificate,
             status: 200,
             location: None,
             body: bundle.to_document(),
-            asked: 0,
+            request_count: 0,
         })));
         let shown = Arc::new(endpoint.clone());
         let tls = Arc::new(public_server_config(Arc::clone(&host.clock), shown).unwrap());
@@ -135,13 +135,13 @@ impl FakeEndpoint {
         endpoint
     }
 
-    pub(crate) fn behaviour(&self) -> MutexGuard<'_, Behaviour> {
+    pub(crate) fn behaviour(&self) -> MutexGuard<'_, FakeEndpointBehaviour> {
         self.0.lock().unwrap()
     }
 
     fn answer(&self) -> axum::response::Response {
         let mut behaviour = self.behaviour();
-        behaviour.asked += 1;
+        behaviour.request_count += 1;
         let status = StatusCode::from_u16(behaviour.status).unwrap();
         let mut answer = (status, behaviour.body.clone()).into_response();
         if let Some(location) = &behaviour.location {

@@ -127,7 +127,7 @@ impl BundleFetcher {
             if redirects.len() >= REDIRECTS_MAX {
                 return Err(FetchError::TooManyRedirects(endpoint.url.clone()));
             }
-            let next = url.redirected(location);
+            let next = url.resolve_redirect(location);
             url = next.map_err(|source| FetchError::Redirect { url, source })?;
             redirects.push(url.clone());
         }

@@ -50,7 +50,7 @@ pub enum RefreshError {
         "the endpoint offers an older bundle than there was before: number {fetched} after {known}. If {trust_domain} \
          began again with a new cluster, federate with it again: `mintmark federation accept`"
     )]
-    Older {
+    SequenceRollback {
         trust_domain: TrustDomain,
         known: u64,
         fetched: u64,
@@ -147,7 +147,7 @@ impl BundleRefresher {
                 Vec::new()
             }
             BundleFreshness::Older => {
-                return Err(RefreshError::Older {
+                return Err(RefreshError::SequenceRollback {
                     trust_domain: trust_domain.clone(),
                     known: known.and_then(|known| known.sequence).unwrap_or_default(),
                     fetched: bundle.sequence.unwrap_or_default(),

@@ -101,17 +101,19 @@ pub struct ConfiguredDomain {
 }
 
 impl RawFederation {
-    /// Checks every value, and tells `fault` the key and the problem of each that cannot be used.
-    pub fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> FederationSettings {
+    /// Checks every value, and tells `report_fault` the key and the problem of each that cannot be used.
+    pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> FederationSettings {
         let domains = self.domain.iter();
         FederationSettings {
-            offered_endpoint: self.check_endpoint(fault),
+            offered_endpoint: self.check_endpoint(report_fault),
             fetch_settings: FetchSettings {
                 ca: self.ca.clone(),
                 allows_private_addresses: self.private_addresses,
                 allows_redirects: self.redirects.unwrap_or(true),
             },
-            domains: domains.filter_map(|domain| domain.check(fault)).collect(),
+            domains: domains
+                .filter_map(|domain| domain.check(report_fault))
+                .collect(),
         }
     }
 
@@ -172,9 +174,12 @@ impl RawFederation {
 }
 
 impl RawDomain {
-    fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> Option<ConfiguredDomain> {
+    fn check(
+        &self,
+        report_fault: &mut dyn FnMut(&'static str, String),
+    ) -> Option<ConfiguredDomain> {
         let mut of = |key, problem: String| {
-            fault(
+            report_fault(
                 key,
                 format!("{problem} (trust domain {:?})", self.trust_domain),
             );

@@ -111,7 +111,7 @@ pub enum CommitError {
     ShuttingDown,
     /// The result does not fit the command.
     #[error("the replicated state gave {got} results for {sent} intents")]
-    Mismatch {
+    ResultCountMismatch {
         /// Intents in the command.
         sent: usize,
         /// Number of results received.
@@ -360,7 +360,7 @@ fn check(result: CommandResult, sent: usize) -> Result<CommandResult, CommitErro
         });
     }
     if result.items.len() != sent {
-        return Err(CommitError::Mismatch {
+        return Err(CommitError::ResultCountMismatch {
             sent,
             got: result.items.len(),
         });

@@ -41,14 +41,14 @@ pub const JWT_PER_ENTRY_RATE: Rate = Rate {
     per_second: 50,
 };
 
-/// How many leaves an agent with this many entries may cause per second in the long run; `least` if it has none.
+/// How many leaves an agent with this many entries may cause per second in the long run; `base_rate` if it has none.
 /// Each stays in a log that is never cut.
 #[must_use]
-pub fn sustained_rate(entries: usize, least: u32) -> u32 {
+pub fn sustained_rate(entries: usize, base_rate: u32) -> u32 {
     let entries = u32::try_from(entries).unwrap_or(u32::MAX);
     let lasting = entries
         .saturating_mul(SUSTAINED_RATE_PER_ENTRY)
-        .saturating_add(least);
+        .saturating_add(base_rate);
     lasting.min(X509_PER_AGENT_RATE.per_second)
 }
 

@@ -37,10 +37,10 @@ pub const ACCEPTANCE_AGE_MAX: Duration = Duration::from_secs(5);
 pub enum ReleaseError {
     /// The quorum has not answered lately.
     #[error("the quorum has not answered for {}", .0.map_or_else(|| "long".to_owned(), |age| format!("{} ms", age.as_millis())))]
-    QuorumSilent(Option<Duration>),
+    NoRecentQuorumContact(Option<Duration>),
     /// Too much time passed since the acceptance.
     #[error("{} ms passed since the intent was accepted", .0.as_millis())]
-    TooLate(Duration),
+    AcceptanceTooOld(Duration),
     /// This server's clock is wrong.
     #[error("this server's clock is {0}, so it does not sign")]
     ClockSkew(ClockOffset),
@@ -126,7 +126,9 @@ pub fn check_still_allowed<P: PreparedSvid>(
         .quorum_age
         .is_none_or(|age| age > QUORUM_AGE_MAX)
     {
-        return Err(ReleaseError::QuorumSilent(quorum_status.quorum_age));
+        return Err(ReleaseError::NoRecentQuorumContact(
+            quorum_status.quorum_age,
+        ));
     }
     match quorum_status.clock {
         ClockState::Good(_) => {}
@@ -135,7 +137,7 @@ pub fn check_still_allowed<P: PreparedSvid>(
     }
     let age = quorum_status.now.since(committed.accepted_at());
     if age > ACCEPTANCE_AGE_MAX {
-        return Err(ReleaseError::TooLate(age));
+        return Err(ReleaseError::AcceptanceTooOld(age));
     }
     check_subject(committed.prepared().intent(), state, quorum_status.time)
 }
@@ -277,7 +279,7 @@ pub fn sign_jwt(
         ));
     }
     let claims = prepared.claims;
-    let token = prepared.input.attach(&signature);
+    let token = prepared.input.into_signed_token(&signature);
     let verified = verify_jwt_svid(&token, &claims.audience, bundles, now, Duration::ZERO)
         .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
     if verified.spiffe_id != claims.spiffe_id {

@@ -23,7 +23,7 @@ use crate::state::{
 };
 
 /// Kubernetes accepts no certificate of a pod that lives for less, the time before its issue included.
-pub const POD_SVID_LIFE_MIN: Duration = Duration::from_hours(1);
+pub const POD_SVID_TTL_MIN: Duration = Duration::from_hours(1);
 
 /// What a request names.
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ pub enum SvidSubject {
     Agent {
         id: SpiffeId,
         /// Serial number of the SVID it came with; `None` at attestation and resume.
-        presented: Option<Serial>,
+        presented_serial: Option<Serial>,
     },
     /// This server's API identity.
     Server { node_id: u64 },
@@ -59,7 +59,7 @@ pub enum SvidSubject {
     Pod {
         pod: PodOnNode,
         /// The longest life that the pod accepts.
-        life_max: Duration,
+        ttl_max: Duration,
     },
     /// Whatever an administrator says.
     Mint {
@@ -128,7 +128,7 @@ impl SvidSubject {
                     .entry(id)
                     .ok_or_else(|| IssueError::NoEntry(id.clone()))?;
                 if revision.is_some_and(|seen| seen > entry.revision) {
-                    return Err(IssueError::Behind);
+                    return Err(IssueError::ServerBehindCaller);
                 }
                 let validity = Validity::issued_at(now, ttl_of(entry));
                 let resolved = ResolvedSubject::of_entry(entry, agent, validity, now);
@@ -137,28 +137,27 @@ impl SvidSubject {
                     None => resolved,
                 })
             }
-            Self::Agent { id, presented } => {
+            Self::Agent {
+                id,
+                presented_serial,
+            } => {
                 let validity = Validity::issued_at(now, policy.agent_svid);
-                Ok(ResolvedSubject::of_agent(id, *presented, validity))
+                Ok(ResolvedSubject::of_agent(id, *presented_serial, validity))
             }
             Self::Server { node_id } => {
                 let id = SpiffeId::server_id(state.trust_domain().ok_or(IssueError::NotReady)?);
                 let validity = Validity::issued_at(now, policy.x509_svid);
-                let subject = intent::ServerSubject { node_id: *node_id };
-                Ok(ResolvedSubject::new(
-                    id,
-                    validity,
-                    intent::Subject::Server(subject),
-                ))
+                let subject = intent::Subject::Server(intent::ServerSubject { node_id: *node_id });
+                Ok(ResolvedSubject::new(id, validity, subject))
             }
             Self::Operator { id, until } => {
                 let ttl = policy.x509_svid_for(Some(OPERATOR_SVID_TTL));
-                let validity = Validity::issued_at(now, ttl).ending_by(until.floor_to_second());
+                let validity = Validity::issued_at(now, ttl).capped_at(until.floor_to_second());
                 ResolvedSubject::of_operator(id, state, validity)
             }
             Self::Token { sha256 } => {
                 let entry = state.entry_of_spent_token(sha256);
-                let entry = entry.ok_or(IssueError::NoExchange)?;
+                let entry = entry.ok_or(IssueError::ExchangeEntryGone)?;
                 let ttl = ttl_of(entry).min(EXCHANGED_SVID_TTL_MAX);
                 let validity = Validity::issued_at(now, ttl);
                 let subject = intent::Subject::Token(intent::TokenSubject {
@@ -168,12 +167,12 @@ impl SvidSubject {
                     entry, subject, validity, now,
                 ))
             }
-            Self::Pod { pod, life_max } => {
+            Self::Pod { pod, ttl_max } => {
                 let entry = state.entry_for_pod(pod, now);
                 let entry = entry.ok_or(IssueError::NoPodEntry)?;
                 let validity = Validity::issued_at(now, ttl_of(entry));
-                let end = validity.not_before.saturating_add(*life_max);
-                ResolvedSubject::of_pod(entry, pod, validity.ending_by(end), now)
+                let end = validity.not_before.saturating_add(*ttl_max);
+                ResolvedSubject::of_pod(entry, pod, validity.capped_at(end), now)
             }
             Self::Mint {
                 spiffe_id,
@@ -191,8 +190,8 @@ impl SvidSubject {
 }
 
 impl ResolvedSubject {
-    fn of_agent(id: &SpiffeId, presented: Option<Serial>, validity: Validity) -> Self {
-        let presented_serial = presented.map(|serial| serial.as_bytes().to_vec());
+    fn of_agent(id: &SpiffeId, presented_serial: Option<Serial>, validity: Validity) -> Self {
+        let presented_serial = presented_serial.map(|serial| serial.as_bytes().to_vec());
         let subject = intent::AgentSubject {
             agent_id: id.to_string(),
             presented_serial: presented_serial.unwrap_or_default(),
@@ -208,7 +207,7 @@ impl ResolvedSubject {
         let subject = intent::OperatorSubject { id: id.to_string() };
         Ok(Self::new(
             SpiffeId::operator_id(domain, id),
-            validity.ending_by(end),
+            validity.capped_at(end),
             intent::Subject::Operator(subject),
         ))
     }
@@ -222,7 +221,7 @@ impl ResolvedSubject {
     ) -> Self {
         // An entry that has ended is refused by `apply()`, which leaves a leaf.
         let end = entry.expires_at.filter(|end| now < *end);
-        let validity = end.map_or(validity, |end| validity.ending_by(end.floor_to_second()));
+        let validity = end.map_or(validity, |end| validity.capped_at(end.floor_to_second()));
         Self {
             dns_names: entry.dns_names.clone(),
             include_jti: true,
@@ -247,10 +246,10 @@ impl ResolvedSubject {
             requesting_agent: pod.agent_id.to_string(),
             ..Self::without_agent(entry, subject, validity, now)
         };
-        let life = resolved.validity.lifetime();
-        if life < POD_SVID_LIFE_MIN {
+        let ttl = resolved.validity.lifetime();
+        if ttl < POD_SVID_TTL_MIN {
             let id = entry.id.clone();
-            return Err(IssueError::PodLifeTooShort { id, life });
+            return Err(IssueError::PodTtlTooShort { id, ttl });
         }
         Ok(resolved)
     }
@@ -282,7 +281,7 @@ impl ResolvedSubject {
         let session = operator.map(|operator| operator.session_until);
         let end = session.filter(|end| now < *end).unwrap_or(latest);
         Self {
-            validity: self.validity.ending_by(latest.min(end).floor_to_second()),
+            validity: self.validity.capped_at(latest.min(end).floor_to_second()),
             on_behalf_of: Some(person.clone()),
             include_jti: true,
             ..self

@@ -90,7 +90,7 @@ impl RequestedEntry<'_> {
 
 /// The way to issuance for all callers of this server, with their rate limits. A clone shares the limits.
 #[derive(Debug, Clone)]
-pub struct SvidRequests {
+pub struct SvidRequestHandler {
     issuer: Arc<SvidIssuer>,
     metrics: Metrics,
     /// Certificates, by agent.
@@ -101,7 +101,7 @@ pub struct SvidRequests {
     entries: Arc<EntryCounts>,
 }
 
-impl SvidRequests {
+impl SvidRequestHandler {
     /// Passes requests on to this issuer. No caller has used up anything of its limits.
     #[must_use]
     pub fn new(issuer: Arc<SvidIssuer>, metrics: Metrics) -> Self {
@@ -193,7 +193,7 @@ impl SvidRequests {
         let csr = VerifiedCsr::verify(csr)?;
         let subject = SvidSubject::Agent {
             id: agent.id,
-            presented: Some(agent.serial),
+            presented_serial: Some(agent.serial),
         };
         self.mint_x509(permit, subject, csr).await
     }
@@ -210,7 +210,7 @@ impl SvidRequests {
     ) -> Result<SignedX509, IssueError> {
         let subject = SvidSubject::Agent {
             id: agent,
-            presented: None,
+            presented_serial: None,
         };
         self.issuer
             .issue_one_x509(permit, X509Request { subject, csr })

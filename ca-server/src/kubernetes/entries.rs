@@ -36,7 +36,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::settings::EntrySettings;
 use self::statuses::ResourceStatuses;
-use self::view::{EntryOutcome, KubernetesView, OwnerPlan, ViewChange};
+use self::view::{DesiredEntries, EntryOutcome, KubernetesView, ViewChange};
 use super::object_stream::stream_objects;
 use super::settings::ClusterName;
 use crate::server_context::ServerContext;
@@ -119,7 +119,7 @@ impl EntryReconciler {
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         let mut is_checked = false;
-        while !view.spiffe_ids.is_listed || view.needs_services() == with_services {
+        while !view.spiffe_ids.has_initial_list || view.needs_services() == with_services {
             tokio::select! {
                 Some(change) = changes.next() => {
                     view.update(change);
@@ -139,7 +139,7 @@ impl EntryReconciler {
                 is_checked = true;
                 self.mark_all_dirty(&mut view);
             }
-            while !view.dirty.is_empty() {
+            while !view.dirty_owners.is_empty() {
                 self.bring_in_line(&mut view, &mut outcomes).await;
             }
         }
@@ -185,7 +185,7 @@ impl EntryReconciler {
     async fn bring_in_line(&self, view: &mut KubernetesView, outcomes: &mut OutcomesByOwner) {
         let mut plans = BTreeMap::new();
         while plans.len() < OWNERS_PER_BATCH
-            && let Some(owner) = view.dirty.pop_first()
+            && let Some(owner) = view.dirty_owners.pop_first()
         {
             let plan = view.plan(&owner);
             plans.insert(owner, plan);
@@ -206,7 +206,7 @@ impl EntryReconciler {
             Err(error) => {
                 let error = describe_with_causes(&error);
                 tracing::debug!(error, "entries of Kubernetes resources are not changed yet");
-                view.dirty.extend(plans.into_keys());
+                view.dirty_owners.extend(plans.into_keys());
                 tokio::time::sleep(RETRY_DELAY).await;
                 return;
             }
@@ -278,7 +278,7 @@ impl EntryChanges {
         state: &State,
         view: &KubernetesView,
         owner: &str,
-        plan: &mut OwnerPlan,
+        plan: &mut DesiredEntries,
         powers: &BTreeSet<SpiffeId>,
     ) {
         let prefix = KubernetesView::id_prefix(owner);

@@ -244,8 +244,8 @@ fn update(
 ) {
     let pair = |one: FederatedDomainResource| (one.metadata.uid.clone(), one);
     match (change, known) {
-        (ObjectChange::All(all), known) => *known = Some(all.into_iter().map(pair).collect()),
-        (ObjectChange::Put(one), Some(known)) => known.extend([pair(one)]),
+        (ObjectChange::Snapshot(all), known) => *known = Some(all.into_iter().map(pair).collect()),
+        (ObjectChange::Upserted(one), Some(known)) => known.extend([pair(one)]),
         (ObjectChange::Deleted(one), Some(known)) => {
             known.remove(&one.metadata.uid);
         }

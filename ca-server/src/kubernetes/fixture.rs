@@ -30,7 +30,7 @@ impl TestCluster {
         let host = machine.host();
         let running =
             FakeKubernetesApi::start(&host, "127.0.0.1:6443", "/k", objects.router()).await;
-        let access = KubernetesAccess::File(running.config("token: server"));
+        let access = KubernetesAccess::Kubeconfig(running.config("token: server"));
         Self {
             server,
             objects,

@@ -107,7 +107,7 @@ async fn read_cluster_key(
     }
     let pin = <[u8; 32] as hex::FromHex>::from_hex(&text).ok();
     let damaged = || {
-        KubernetesError::Answer(format!(
+        KubernetesError::UnexpectedResponse(format!(
             "{TRUST_DOMAIN_KEY_FIELD} in {name} is no hash of a key"
         ))
     };

@@ -82,55 +82,58 @@ pub struct SignerName {
 }
 
 impl RawKubernetes {
-    pub fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> KubernetesSettings {
+    pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> KubernetesSettings {
         let cluster = self.cluster.clone().unwrap_or_else(|| CLUSTER.to_owned());
         let cluster = ClusterName(cluster);
         // Any trust domain will do: only the name is tried.
         let sample = TrustDomain::parse("example.org").ok();
         if sample.is_some_and(|domain| cluster.agent_id(&domain, "uid").is_none()) {
             let problem = "cannot stand in a SPIFFE ID: use letters, digits and -._ only";
-            fault("kubernetes.cluster", problem.to_owned());
+            report_fault("kubernetes.cluster", problem.to_owned());
         }
         let signer_name = self.signer_name.as_deref().map(str::parse::<SignerName>);
         let signer_name = match signer_name.transpose() {
             Ok(name) => name,
             Err(problem) => {
-                fault("kubernetes.signer_name", problem);
+                report_fault("kubernetes.signer_name", problem);
                 None
             }
         };
         let servers = self.servers.as_ref();
-        let servers = servers.and_then(|servers| servers.check(fault));
+        let servers = servers.and_then(|servers| servers.check(report_fault));
         KubernetesSettings {
             cluster,
             access: self
                 .kubeconfig
                 .clone()
-                .map_or(KubernetesAccess::Pod, KubernetesAccess::File),
+                .map_or(KubernetesAccess::InCluster, KubernetesAccess::Kubeconfig),
             signer_name,
             servers,
-            entries: self.entries.as_ref().map(|raw| raw.check(fault)),
+            entries: self.entries.as_ref().map(|raw| raw.check(report_fault)),
         }
     }
 }
 
 impl RawServerPods {
-    fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> Option<ServerPodSettings> {
+    fn check(
+        &self,
+        report_fault: &mut dyn FnMut(&'static str, String),
+    ) -> Option<ServerPodSettings> {
         for (key, name) in [
             ("kubernetes.servers.stateful_set", &self.stateful_set),
             ("kubernetes.servers.config_map", &self.config_map),
         ] {
             if !is_object_name(name) {
-                fault(key, "is required: the name of an object".to_owned());
+                report_fault(key, "is required: the name of an object".to_owned());
             }
         }
         if self.token_file.as_os_str().is_empty() {
             let problem = "is required: the file with the pod's token";
-            fault("kubernetes.servers.token_file", problem.to_owned());
+            report_fault("kubernetes.servers.token_file", problem.to_owned());
         }
         let address = Address::parse(&self.address);
         let address = address.map_err(|error| {
-            fault("kubernetes.servers.address", error.to_string());
+            report_fault("kubernetes.servers.address", error.to_string());
         });
         Some(ServerPodSettings {
             stateful_set: self.stateful_set.clone(),

@@ -26,7 +26,7 @@ use thiserror::Error;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::open_requests::OpenRequests;
-use self::request::{CertificateRequest, RequestAnswer};
+use self::request::{CertificateRequest, CertificateRequestStatus};
 use super::events::{EventSubject, record_warning};
 use super::object_stream::stream_objects;
 use super::objects::{ObjectMetadata, Pod};
@@ -74,7 +74,7 @@ impl PodCertificateError {
     fn may_pass(&self) -> bool {
         match self {
             Self::PodGone | Self::Api(_) => true,
-            Self::Issue(error) => !matches!(error, IssueError::PodLifeTooShort { .. }),
+            Self::Issue(error) => !matches!(error, IssueError::PodTtlTooShort { .. }),
             Self::NoEntry { .. } | Self::OldKubelet => false,
         }
     }
@@ -159,7 +159,7 @@ impl PodCertificateSigner {
                 };
                 let message = describe_with_causes(&error);
                 let now = self.context.host.clock.now();
-                let denial = RequestAnswer::denied(reason, &message, now);
+                let denial = CertificateRequestStatus::denied(reason, &message, now);
                 return self.send(request, denial).await;
             }
         };
@@ -167,7 +167,7 @@ impl PodCertificateSigner {
         let issued = self
             .context
             .issuer
-            .issue_pod_svid(pod.clone(), request.life_max(), csr)
+            .issue_pod_svid(pod.clone(), request.ttl_max(), csr)
             .await;
         let metrics = &self.context.metrics;
         let signed = match issued {
@@ -187,17 +187,17 @@ impl PodCertificateSigner {
         };
         metrics.count_issued("x509", true);
         let now = self.context.host.clock.now();
-        self.send(request, RequestAnswer::issued(&signed, now))
+        self.send(request, CertificateRequestStatus::issued(&signed, now))
             .await
     }
 
     async fn send(
         &self,
         request: &CertificateRequest,
-        answer: RequestAnswer,
+        answer: CertificateRequestStatus,
     ) -> Result<(), PodCertificateError> {
         let path = request.status_path();
-        let object = request.with_answer(answer);
+        let object = request.with_status(answer);
         match self.api.replace::<IgnoredAny>(&path, &object).await {
             // It is gone with its pod.
             Err(error) if error.is_missing() => Ok(()),

@@ -84,9 +84,9 @@ pub enum CallerIdentity {
         /// For an agent's ID: whether it is accepted.
         agent: Option<Result<AgentCaller, AgentDenial>>,
         /// Roles by grants, once there are any.
-        powers: Option<Result<ScopedRoles, OperatorDenial>>,
+        scoped_roles: Option<Result<ScopedRoles, OperatorDenial>>,
         /// Whether others approve critical actions here.
-        has_approvals: bool,
+        approvals_enabled: bool,
     },
 }
 
@@ -107,7 +107,7 @@ pub struct CallerRights {
     /// Roles by grants, or why an operator has none; nothing before governance was enabled.
     pub roles: Option<Result<ScopedRoles, OperatorDenial>>,
     /// Others approve critical actions, so that they can be asked for from afar.
-    pub has_approvals: bool,
+    pub approvals_enabled: bool,
 }
 
 impl Caller {
@@ -161,8 +161,8 @@ impl Caller {
         });
         let CallerRights {
             admin,
-            roles: powers,
-            has_approvals,
+            roles: scoped_roles,
+            approvals_enabled,
             ..
         } = caller_rights;
         Self {
@@ -171,8 +171,8 @@ impl Caller {
                 id,
                 admin,
                 agent,
-                powers,
-                has_approvals,
+                scoped_roles,
+                approvals_enabled,
             },
             source,
         }
@@ -180,11 +180,11 @@ impl Caller {
 
     /// Whether critical actions can be asked for, for others to approve.
     #[must_use]
-    pub fn can_request_actions(&self) -> bool {
+    pub fn can_request_approval(&self) -> bool {
         matches!(
             self.identity,
             CallerIdentity::Svid {
-                has_approvals: true,
+                approvals_enabled: true,
                 ..
             }
         )
@@ -220,13 +220,13 @@ impl Caller {
         let CallerIdentity::Svid {
             id,
             key,
-            powers: Some(Ok(powers)),
+            scoped_roles: Some(Ok(scoped_roles)),
             ..
         } = &self.identity
         else {
             return None;
         };
-        (!powers.scopes_for(permission).is_nowhere()).then(|| RoleHolder {
+        (!scoped_roles.scopes_for(permission).is_nowhere()).then(|| RoleHolder {
             id: id.clone(),
             key: *key,
         })
@@ -347,7 +347,7 @@ impl Permit {
 
     /// Whether the caller may do it by a role, which somebody can have ended a moment ago.
     #[must_use]
-    pub fn is_by_role(&self) -> bool {
+    pub fn is_granted_by_role(&self) -> bool {
         matches!(self.permit_basis, PermitBasis::Roles(_))
     }
 
@@ -364,8 +364,8 @@ impl Permit {
         match &self.permit_basis {
             PermitBasis::Standing => PermittedScopes::everywhere(),
             PermitBasis::Roles(RoleHolder { id, key }) => {
-                let powers = state.roles_by_svid(id, key.as_ref(), state.last_command_time());
-                powers.scopes_for(permission)
+                let scoped_roles = state.roles_by_svid(id, key.as_ref(), state.last_command_time());
+                scoped_roles.scopes_for(permission)
             }
         }
     }

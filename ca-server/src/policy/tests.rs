@@ -54,7 +54,7 @@ fn standing(admin: bool, agent: Option<Result<Serial, AgentDenial>>) -> CallerRi
         admin,
         agent,
         roles: None,
-        has_approvals: false,
+        approvals_enabled: false,
     }
 }
 
@@ -64,9 +64,9 @@ fn operator(role: OperatorRole, scope: &str) -> Caller {
         role,
         scope: scope.parse().unwrap(),
     };
-    let powers = Some(Ok([power].into_iter().collect()));
+    let scoped_roles = Some(Ok([power].into_iter().collect()));
     let standing = CallerRights {
-        roles: powers,
+        roles: scoped_roles,
         ..standing(false, None)
     };
     holder("spiffe://example.org/ops", standing)
@@ -381,7 +381,7 @@ fn the_table_of_operators_and_actions() {
                 let expected = *rights == "public" || rights.contains(letter(role));
                 assert_eq!(decided.is_ok(), expected, "{role} in {scope}: {name}");
                 if let Ok(permit) = decided {
-                    assert_eq!(permit.is_by_role(), *rights != "public", "{name}");
+                    assert_eq!(permit.is_granted_by_role(), *rights != "public", "{name}");
                 }
             }
         }
@@ -390,7 +390,7 @@ fn the_table_of_operators_and_actions() {
 
 #[test]
 fn only_admins_ask_for_what_is_for_the_private_socket_and_only_while_others_approve_it() {
-    let caller = |role, has_approvals| {
+    let caller = |role, approvals_enabled| {
         let power = ScopedRole {
             role,
             scope: "/".parse().unwrap(),
@@ -398,7 +398,7 @@ fn only_admins_ask_for_what_is_for_the_private_socket_and_only_while_others_appr
         let roles = Some(Ok([power].into_iter().collect()));
         let standing = CallerRights {
             roles,
-            has_approvals,
+            approvals_enabled,
             ..standing(false, None)
         };
         holder("spiffe://example.org/ops", standing)
@@ -456,9 +456,10 @@ fn the_table_of_roles_and_scopes() {
         let wire = mintmark_proto::mintmark::state::v1::Role::from(role);
         cluster.accept(local_actor(), put_grant(grant(1, &[&who], wire, scope)));
         let ops = SpiffeId::parse(&spiffe_id_text("/ops")).unwrap();
-        let powers = svid_status::operator_roles(&ops, None, &cluster.state, cluster.timestamp());
+        let scoped_roles =
+            svid_status::operator_roles(&ops, None, &cluster.state, cluster.timestamp());
         let standing = CallerRights {
-            roles: powers,
+            roles: scoped_roles,
             ..standing(false, None)
         };
         let caller = holder(ops.as_str(), standing);

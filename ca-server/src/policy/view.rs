@@ -178,31 +178,33 @@ impl<'a> StateView<'a> {
         })
     }
 
-    /// Entries of an identity, with what `have` lacks for each.
+    /// Entries of an identity, with what `workload_selectors` lacks for each.
     #[must_use]
     pub fn explain_spiffe_id(
         &self,
         id: &SpiffeId,
-        have: &Selectors,
+        workload_selectors: &Selectors,
         limit: usize,
     ) -> Vec<NearMatch<'a>> {
         let passes = |entry: &RegistrationEntry| self.shows(entry);
-        let found = self.state.explain_spiffe_id(id, have, passes, limit);
+        let found = self
+            .state
+            .explain_spiffe_id(id, workload_selectors, passes, limit);
         self.with_agents_in_sight(found)
     }
 
-    /// Entries that `have` matches, or matches but for at most `missing_max` selectors.
+    /// Entries that `workload_selectors` matches, or matches but for at most `missing_max` selectors.
     #[must_use]
     pub fn explain_selectors(
         &self,
-        have: &Selectors,
+        workload_selectors: &Selectors,
         missing_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'a>> {
         let passes = |entry: &RegistrationEntry| self.shows(entry);
         let found = self
             .state
-            .explain_selectors(have, passes, missing_max, limit);
+            .explain_selectors(workload_selectors, passes, missing_max, limit);
         self.with_agents_in_sight(found)
     }
 

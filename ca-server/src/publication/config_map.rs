@@ -51,7 +51,10 @@ pub struct ConfigMapTarget {
 }
 
 impl RawConfigMap {
-    pub(super) fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> ConfigMapTarget {
+    pub(super) fn check(
+        &self,
+        report_problem: &mut dyn FnMut(&'static str, String),
+    ) -> ConfigMapTarget {
         let name = self.name.clone().unwrap_or_else(|| NAME.to_owned());
         let key = self.key.clone().unwrap_or_else(|| KEY.to_owned());
         let namespace = self.namespace.as_deref();
@@ -61,21 +64,21 @@ impl RawConfigMap {
         ];
         for (at, name) in names {
             if name.is_some_and(|name| !is_object_name(name)) {
-                fault(at, "is not 1 to 253 of a-z, 0-9, '-' and '.'".to_owned());
+                report_problem(at, "is not 1 to 253 of a-z, 0-9, '-' and '.'".to_owned());
             }
         }
         let is_of_key = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         if key.is_empty() || key.len() > OBJECT_NAME_MAX || !key.chars().all(is_of_key) {
             let problem = "is not 1 to 253 letters, digits, '-', '.' or '_'".to_owned();
-            fault("bundle.config_map.key", problem);
+            report_problem("bundle.config_map.key", problem);
         }
         if key == DOCUMENT_KEY {
             let problem = format!("is {DOCUMENT_KEY:?}, which is the key of the SPIFFE document");
-            fault("bundle.config_map.key", problem);
+            report_problem("bundle.config_map.key", problem);
         }
         if namespace.is_none() && self.kubeconfig.is_some() {
             let problem = "is required with kubeconfig".to_owned();
-            fault("bundle.config_map.namespace", problem);
+            report_problem("bundle.config_map.namespace", problem);
         }
         ConfigMapTarget {
             namespace: self.namespace.clone(),
@@ -84,7 +87,7 @@ impl RawConfigMap {
             access: self
                 .kubeconfig
                 .clone()
-                .map_or(KubernetesAccess::Pod, KubernetesAccess::File),
+                .map_or(KubernetesAccess::InCluster, KubernetesAccess::Kubeconfig),
         }
     }
 }
@@ -93,20 +96,20 @@ impl RawConfigMap {
 #[derive(Debug)]
 pub struct ConfigMapPublisher {
     kubernetes: KubernetesClient,
-    place: ConfigMapTarget,
+    target: ConfigMapTarget,
 }
 
 impl ConfigMapPublisher {
     /// Into this one. Nothing is read yet.
     #[must_use]
-    pub fn new(host: Host, place: ConfigMapTarget) -> Self {
-        let kubernetes = KubernetesClient::new(host, place.access.clone());
-        Self { kubernetes, place }
+    pub fn new(host: Host, target: ConfigMapTarget) -> Self {
+        let kubernetes = KubernetesClient::new(host, target.access.clone());
+        Self { kubernetes, target }
     }
 
     async fn apply(&self, bundle: &Bundle) -> Result<(), KubernetesError> {
-        let ConfigMapTarget { name, key, .. } = &self.place;
-        let namespace = match &self.place.namespace {
+        let ConfigMapTarget { name, key, .. } = &self.target;
+        let namespace = match &self.target.namespace {
             Some(namespace) => namespace.clone(),
             None => self.kubernetes.own_namespace()?,
         };
@@ -136,7 +139,7 @@ impl BundlePublisher for ConfigMapPublisher {
     async fn publish(&self, bundle: &Bundle) -> Result<(), PublishError> {
         let applied = self.apply(bundle).await;
         applied.map_err(|error| PublishError {
-            publisher: format!("the ConfigMap {}", self.place.name),
+            publisher: format!("the ConfigMap {}", self.target.name),
             source: Box::new(error),
         })
     }
@@ -190,8 +193,8 @@ mod tests {
                 kubeconfig: Some(api.config("token: abc")),
                 ..RawConfigMap::default()
             };
-            let place = raw.check(&mut |key, problem| assert_eq!(problem, "", "{key}"));
-            ConfigMapPublisher::new(machine.host(), place)
+            let target = raw.check(&mut |key, problem| assert_eq!(problem, "", "{key}"));
+            ConfigMapPublisher::new(machine.host(), target)
         };
 
         publisher("mintmark").publish(&bundle).await.unwrap();

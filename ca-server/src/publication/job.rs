@@ -28,8 +28,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Starts a job for each place.
-pub fn start_publication(places: &BundlePublication, context: &ServerContext, tasks: &Tasks) {
-    if let Some(config_map) = places.config_map.clone() {
+pub fn start_publication(publication: &BundlePublication, context: &ServerContext, tasks: &Tasks) {
+    if let Some(config_map) = publication.config_map.clone() {
         let publisher = ConfigMapPublisher::new(context.host.clone(), config_map);
         let publishing = run(context.clone(), Arc::new(publisher));
         tasks.spawn("trust bundle in a ConfigMap", publishing);

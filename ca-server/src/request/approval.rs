@@ -127,12 +127,12 @@ impl RequestGuard {
 
     /// Whether this call continues the actor's request for this action. What it asks for may be done by now.
     #[must_use]
-    pub fn repeats_request(&self, actor: &Actor, action: &Body) -> bool {
-        self.repeated_request(actor, action, None).is_some()
+    pub fn continues_approval_request(&self, actor: &Actor, action: &Body) -> bool {
+        self.find_earlier_request(actor, action, None).is_some()
     }
 
     /// The request for this action that an earlier call with the same key has become. It answers this call too.
-    pub(super) fn repeated_request(
+    pub(super) fn find_earlier_request(
         &self,
         actor: &Actor,
         action: &Body,
@@ -171,23 +171,23 @@ impl RequestGuard {
         &self,
         actor: Actor,
         action: Body,
-        terms: ApprovalHeaders,
+        headers: ApprovalHeaders,
     ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
-        let known = match terms.key {
+        let known = match headers.key {
             None => None,
             Some(key) => self.find_repeated(key, &actor, &action).await?,
         };
         let drawn = || RequestId::draw(&*self.host.entropy);
-        let id = terms.key.map_or_else(drawn, RequestId::from_bytes);
+        let id = headers.key.map_or_else(drawn, RequestId::from_bytes);
         let (action, reason) = match known {
             Some(known) => (known.action, known.reason),
-            None => (encode_action(action), terms.reason),
+            None => (encode_action(action), headers.reason),
         };
         let body = Body::OpenRequest(OpenRequest {
             id: id.to_string(),
             action,
             reason,
-            emergency: terms.emergency,
+            emergency: headers.emergency,
         });
         let proposed = self.consensus.propose(body, actor, None).await;
         let proposed = proposed.map_err(ApiError::Propose)?;
@@ -210,7 +210,7 @@ impl RequestGuard {
             }
             state => Err(ApiError::RequestEnded {
                 request: request.id,
-                how: describe_final_state(state),
+                outcome: describe_final_state(state),
             }),
         }
     }
@@ -224,7 +224,7 @@ impl RequestGuard {
         action: &Body,
     ) -> Result<Option<ActionRequest>, ApiError> {
         let read = self.consensus.read_index().await;
-        read.map_err(|_| ApiError::Stale)?;
+        read.map_err(|_| ApiError::StaleState)?;
         let id = RequestId::from_bytes(key);
         let known = self
             .consensus

@@ -220,6 +220,6 @@ fn standing_of(svid: &VerifiedX509Svid, state: &State, now: Timestamp) -> Caller
             .is_agent()
             .then(|| svid_status::check_agent_svid(svid, state, now)),
         roles: svid_status::operator_roles(id, operator_key_hash(svid).as_ref(), state, now),
-        has_approvals: state.approval_rule().is_some(),
+        approvals_enabled: state.approval_rule().is_some(),
     }
 }

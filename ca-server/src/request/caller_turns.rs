@@ -76,9 +76,9 @@ impl CallerTurns {
 
 impl CallerTurn {
     /// Measures a look at the state.
-    pub fn measure<R>(&mut self, look: impl FnOnce() -> R) -> R {
+    pub fn measure<R>(&mut self, read_state: impl FnOnce() -> R) -> R {
         let began = Instant::now();
-        let seen = look();
+        let seen = read_state();
         self.looked = self.looked.saturating_add(began.elapsed());
         seen
     }

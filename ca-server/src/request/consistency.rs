@@ -43,7 +43,7 @@ impl RequestGuard {
             Some(value) if value == "local" => Ok(()),
             Some(value) if value == "linearizable" => {
                 let read = self.consensus.read_index().await;
-                read.map_err(|_| ApiError::Stale)
+                read.map_err(|_| ApiError::StaleState)
             }
             Some(_) => Err(ApiError::invalid(
                 CONSISTENCY_HEADER,

@@ -29,7 +29,7 @@ use mintmark_runtime::request_log;
 use mintmark_vault::keyring::KeyringError;
 use prost::Message;
 use thiserror::Error;
-use tonic::{Code as Grpc, Status};
+use tonic::{Code as GrpcCode, Status};
 
 use crate::authority::rotation::RotationError;
 use crate::authority::statement::MakeStatementError;
@@ -128,9 +128,9 @@ pub enum ApiError {
     #[error("this agent renews by attesting again")]
     MustReattest,
     #[error("the nonce is unknown, used or expired")]
-    ResumeNonce,
+    InvalidResumeNonce,
     #[error("the agent cannot resume: {0}")]
-    ResumeProof(Cow<'static, str>),
+    InvalidResumeProof(Cow<'static, str>),
     /// The caller is ahead.
     #[error("this server is behind the position that the caller has seen")]
     ServerBehind,
@@ -166,16 +166,16 @@ pub enum ApiError {
     )]
     PolicyFailed(String),
     /// Nothing comes of the request.
-    #[error("request {request} {how}")]
+    #[error("request {request} {outcome}")]
     RequestEnded {
         /// The id of the request.
         request: String,
         /// What became of it.
-        how: &'static str,
+        outcome: &'static str,
     },
     /// The answer could be outdated.
     #[error("this server has lost touch with the quorum")]
-    Stale,
+    StaleState,
     /// What must not happen later does not happen without a quorum.
     #[error(
         "this needs most of the servers, and these do not answer: {silent}. Nothing was changed, and nothing will be later"
@@ -198,7 +198,7 @@ pub enum ApiError {
     ShuttingDown,
     /// Outside the audit log.
     #[error("{what} is outside the log, which has {size} leaves")]
-    AuditRange {
+    OutsideAuditLog {
         /// The position.
         what: String,
         /// The size of the log.
@@ -236,18 +236,18 @@ impl ApiError {
 
     /// The stable code and its gRPC code.
     #[must_use]
-    pub fn codes(&self) -> (Code, Grpc) {
+    pub fn error_and_grpc_codes(&self) -> (Code, GrpcCode) {
         match self {
             Self::Denied(denied) => denied_codes(denied),
-            Self::RateLimited { .. } => (code::RATE_LIMITED, Grpc::ResourceExhausted),
+            Self::RateLimited { .. } => (code::RATE_LIMITED, GrpcCode::ResourceExhausted),
             Self::Invalid { .. } | Self::Convert(_) => {
-                (code::INVALID_ARGUMENT, Grpc::InvalidArgument)
+                (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
             }
-            Self::TooLarge { .. } => (code::TOO_LARGE, Grpc::ResourceExhausted),
-            Self::NotFound { .. } => (code::NOT_FOUND, Grpc::NotFound),
-            Self::EntryChanged { .. } => (code::ENTRY_CHANGED, Grpc::Aborted),
-            Self::NotOffered { .. } => (code::NOT_OFFERED, Grpc::Unimplemented),
-            Self::Csr(_) => (code::CSR_REFUSED, Grpc::InvalidArgument),
+            Self::TooLarge { .. } => (code::TOO_LARGE, GrpcCode::ResourceExhausted),
+            Self::NotFound { .. } => (code::NOT_FOUND, GrpcCode::NotFound),
+            Self::EntryChanged { .. } => (code::ENTRY_CHANGED, GrpcCode::Aborted),
+            Self::NotOffered { .. } => (code::NOT_OFFERED, GrpcCode::Unimplemented),
+            Self::Csr(_) => (code::CSR_REFUSED, GrpcCode::InvalidArgument),
             Self::Issue(error) => issue_codes(error),
             Self::Propose(error) => propose_codes(error),
             Self::Refused { refusal, .. } => refusal_codes(*refusal),
@@ -256,32 +256,34 @@ impl ApiError {
             Self::Attestation(error) => attestation_codes(error),
             Self::SignIn(error) => sign_in_codes(error),
             Self::ProgramToken(error) if error.is_issuer_keys_unavailable() => {
-                (code::ISSUER_SILENT, Grpc::Unavailable)
+                (code::ISSUER_SILENT, GrpcCode::Unavailable)
             }
-            Self::ProgramToken(_) => (code::TOKEN_REFUSED, Grpc::PermissionDenied),
-            Self::MustReattest => (code::AGENT_MUST_REATTEST, Grpc::PermissionDenied),
-            Self::ResumeNonce => (code::NONCE_REFUSED, Grpc::FailedPrecondition),
-            Self::ResumeProof(_) => (code::RESUME_REFUSED, Grpc::PermissionDenied),
-            Self::ServerBehind => (code::BEHIND, Grpc::FailedPrecondition),
-            Self::IssuanceHeld => (code::HELD, Grpc::Unavailable),
-            Self::Backup(_) => (code::BACKUP, Grpc::Internal),
-            Self::ApprovalNeeded { .. } => (code::APPROVAL_NEEDED, Grpc::FailedPrecondition),
-            Self::PolicyDenied(_) => (code::POLICY_DENIED, Grpc::PermissionDenied),
-            Self::PolicyFailed(_) => (code::POLICY_FAILED, Grpc::PermissionDenied),
-            Self::RequestEnded { .. } => (code::REQUEST_ENDED, Grpc::Aborted),
-            Self::Stale => (code::STALE, Grpc::Unavailable),
-            Self::NoQuorum { .. } => (code::NO_QUORUM, Grpc::Unavailable),
-            Self::QuorumAtRisk { .. } => (code::QUORUM_AT_RISK, Grpc::FailedPrecondition),
-            Self::NotReady(_) => (code::NOT_READY, Grpc::Unavailable),
-            Self::ShuttingDown => (code::SHUTTING_DOWN, Grpc::Unavailable),
-            Self::AuditRange { .. } => (code::AUDIT_RANGE, Grpc::OutOfRange),
-            Self::NoCheckpoint => (code::NO_CHECKPOINT, Grpc::NotFound),
-            Self::LeavesMissing(_) => (code::LEAVES_MISSING, Grpc::Unavailable),
+            Self::ProgramToken(_) => (code::TOKEN_REFUSED, GrpcCode::PermissionDenied),
+            Self::MustReattest => (code::AGENT_MUST_REATTEST, GrpcCode::PermissionDenied),
+            Self::InvalidResumeNonce => (code::NONCE_REFUSED, GrpcCode::FailedPrecondition),
+            Self::InvalidResumeProof(_) => (code::RESUME_REFUSED, GrpcCode::PermissionDenied),
+            Self::ServerBehind => (code::BEHIND, GrpcCode::FailedPrecondition),
+            Self::IssuanceHeld => (code::HELD, GrpcCode::Unavailable),
+            Self::Backup(_) => (code::BACKUP, GrpcCode::Internal),
+            Self::ApprovalNeeded { .. } => (code::APPROVAL_NEEDED, GrpcCode::FailedPrecondition),
+            Self::PolicyDenied(_) => (code::POLICY_DENIED, GrpcCode::PermissionDenied),
+            Self::PolicyFailed(_) => (code::POLICY_FAILED, GrpcCode::PermissionDenied),
+            Self::RequestEnded { .. } => (code::REQUEST_ENDED, GrpcCode::Aborted),
+            Self::StaleState => (code::STALE, GrpcCode::Unavailable),
+            Self::NoQuorum { .. } => (code::NO_QUORUM, GrpcCode::Unavailable),
+            Self::QuorumAtRisk { .. } => (code::QUORUM_AT_RISK, GrpcCode::FailedPrecondition),
+            Self::NotReady(_) => (code::NOT_READY, GrpcCode::Unavailable),
+            Self::ShuttingDown => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
+            Self::OutsideAuditLog { .. } => (code::AUDIT_RANGE, GrpcCode::OutOfRange),
+            Self::NoCheckpoint => (code::NO_CHECKPOINT, GrpcCode::NotFound),
+            Self::LeavesMissing(_) => (code::LEAVES_MISSING, GrpcCode::Unavailable),
             // SPIRE's command line shows the text, and its clients look at the code.
-            Self::RefreshBundle(RefreshError::NoEndpoint(_)) => (code::NOT_FOUND, Grpc::NotFound),
-            Self::RefreshBundle(_) => (code::BUNDLE_NOT_REFRESHED, Grpc::Internal),
-            Self::NoBundleEndpoint => (code::NO_BUNDLE_ENDPOINT, Grpc::FailedPrecondition),
-            Self::Internal(_) => (code::INTERNAL, Grpc::Internal),
+            Self::RefreshBundle(RefreshError::NoEndpoint(_)) => {
+                (code::NOT_FOUND, GrpcCode::NotFound)
+            }
+            Self::RefreshBundle(_) => (code::BUNDLE_NOT_REFRESHED, GrpcCode::Internal),
+            Self::NoBundleEndpoint => (code::NO_BUNDLE_ENDPOINT, GrpcCode::FailedPrecondition),
+            Self::Internal(_) => (code::INTERNAL, GrpcCode::Internal),
         }
     }
 
@@ -313,7 +315,7 @@ impl ApiError {
 
     /// The text of the status: code, what, why.
     fn message(&self) -> String {
-        let (code, _) = self.codes();
+        let (code, _) = self.error_and_grpc_codes();
         // Causes of our own making are for the caller's eyes too.
         append_causes(format!("{code}: {self}"), self)
     }
@@ -321,7 +323,7 @@ impl ApiError {
     /// The status of one item of a batch.
     #[must_use]
     pub fn to_item_status(&self) -> ItemStatus {
-        let (_, grpc) = self.codes();
+        let (_, grpc) = self.error_and_grpc_codes();
         self.log();
         ItemStatus {
             code: grpc.into(),
@@ -330,21 +332,23 @@ impl ApiError {
     }
 
     fn log(&self) {
-        let (code, grpc) = self.codes();
+        let (code, grpc) = self.error_and_grpc_codes();
         // Only what has a name is in a span: an error that somebody may look for here.
         let is_named = !tracing::Span::current().is_none();
         let is_told = match grpc {
-            Grpc::ResourceExhausted => false,
+            GrpcCode::ResourceExhausted => false,
             _ if is_named => request_log::may_log_caller(),
-            Grpc::Internal | Grpc::Unavailable => {
+            GrpcCode::Internal | GrpcCode::Unavailable => {
                 request_log::may_log_server_state(&code.to_string())
             }
             _ => false,
         };
         match grpc {
             _ if !is_told => tracing::debug!(%code, error = %self.message(), "request refused"),
-            Grpc::Internal => tracing::error!(%code, error = %self.message(), "request failed"),
-            Grpc::Unavailable => tracing::warn!(%code, error = %self.message(), "request failed"),
+            GrpcCode::Internal => tracing::error!(%code, error = %self.message(), "request failed"),
+            GrpcCode::Unavailable => {
+                tracing::warn!(%code, error = %self.message(), "request failed")
+            }
             _ => tracing::info!(%code, error = %self.message(), "request refused"),
         }
     }
@@ -360,7 +364,7 @@ impl ApiError {
     }
 
     fn details(&self) -> Vec<prost_types::Any> {
-        let (code, _) = self.codes();
+        let (code, _) = self.error_and_grpc_codes();
         let info = ErrorInfo {
             reason: code.to_string(),
             domain: ERROR_DOMAIN.to_owned(),
@@ -383,7 +387,7 @@ impl ApiError {
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
         error.log();
-        let (_, grpc) = error.codes();
+        let (_, grpc) = error.error_and_grpc_codes();
         let message = error.message();
         let packed = RpcStatus {
             code: grpc.into(),
@@ -425,30 +429,30 @@ impl From<MakeStatementError> for ApiError {
     }
 }
 
-fn denied_codes(denied: &AccessDenied) -> (Code, Grpc) {
+fn denied_codes(denied: &AccessDenied) -> (Code, GrpcCode) {
     match denied {
-        AccessDenied::Unauthenticated { .. } => (code::UNAUTHENTICATED, Grpc::PermissionDenied),
+        AccessDenied::Unauthenticated { .. } => (code::UNAUTHENTICATED, GrpcCode::PermissionDenied),
         AccessDenied::Forbidden { action, .. }
             if action.roles() == [crate::policy::CallerRole::Local] =>
         {
-            (code::LOCAL_ONLY, Grpc::PermissionDenied)
+            (code::LOCAL_ONLY, GrpcCode::PermissionDenied)
         }
-        AccessDenied::Forbidden { .. } => (code::DENIED, Grpc::PermissionDenied),
-        AccessDenied::ExpiredSvid { .. } => (code::AGENT_EXPIRED, Grpc::PermissionDenied),
+        AccessDenied::Forbidden { .. } => (code::DENIED, GrpcCode::PermissionDenied),
+        AccessDenied::ExpiredSvid { .. } => (code::AGENT_EXPIRED, GrpcCode::PermissionDenied),
         // An agent that missed a revocation comes back by its last key when it hears this.
         AccessDenied::UntrustedSvid { action, .. }
             if action.roles().contains(&crate::policy::CallerRole::Agent) =>
         {
-            (code::AGENT_NOT_ACTIVE, Grpc::PermissionDenied)
+            (code::AGENT_NOT_ACTIVE, GrpcCode::PermissionDenied)
         }
-        AccessDenied::UntrustedSvid { .. } => (code::FOREIGN_AUTHORITY, Grpc::PermissionDenied),
-        AccessDenied::OutOfRole { .. } => (code::OUT_OF_ROLE, Grpc::PermissionDenied),
+        AccessDenied::UntrustedSvid { .. } => (code::FOREIGN_AUTHORITY, GrpcCode::PermissionDenied),
+        AccessDenied::MissingRole { .. } => (code::OUT_OF_ROLE, GrpcCode::PermissionDenied),
         AccessDenied::Operator { source, .. } => {
             let code = match source {
                 OperatorDenial::Unknown | OperatorDenial::SignedOut => code::SIGNED_OUT,
                 OperatorDenial::Suspended => code::SUSPENDED,
             };
-            (code, Grpc::PermissionDenied)
+            (code, GrpcCode::PermissionDenied)
         }
         AccessDenied::Agent { source, .. } => {
             let code = match source {
@@ -457,137 +461,143 @@ fn denied_codes(denied: &AccessDenied) -> (Code, Grpc) {
                 AgentDenial::NotActive => code::AGENT_NOT_ACTIVE,
                 AgentDenial::Banned => code::AGENT_BANNED,
             };
-            (code, Grpc::PermissionDenied)
+            (code, GrpcCode::PermissionDenied)
         }
     }
 }
 
-const fn attestation_codes(error: &AttestationError) -> (Code, Grpc) {
+const fn attestation_codes(error: &AttestationError) -> (Code, GrpcCode) {
     match error {
-        AttestationError::Unknown { .. } | AttestationError::Malformed(_) => {
-            (code::INVALID_ARGUMENT, Grpc::InvalidArgument)
+        AttestationError::UnknownMethod { .. } | AttestationError::Malformed(_) => {
+            (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
         }
-        AttestationError::Refused(_) => (code::EVIDENCE_REFUSED, Grpc::PermissionDenied),
-        AttestationError::Unconfirmed(_) => (code::EVIDENCE_UNCONFIRMED, Grpc::Unavailable),
+        AttestationError::Refused(_) => (code::EVIDENCE_REFUSED, GrpcCode::PermissionDenied),
+        AttestationError::VerifierUnavailable(_) => {
+            (code::EVIDENCE_UNCONFIRMED, GrpcCode::Unavailable)
+        }
     }
 }
 
-const fn sign_in_codes(error: &SignInError) -> (Code, Grpc) {
+const fn sign_in_codes(error: &SignInError) -> (Code, GrpcCode) {
     match error {
-        SignInError::NoProvider => (code::NO_PROVIDER, Grpc::FailedPrecondition),
-        SignInError::Provider(_) => (code::PROVIDER_SILENT, Grpc::Unavailable),
-        SignInError::InvalidApiKey => (code::KEY_REFUSED, Grpc::PermissionDenied),
-        SignInError::SessionEnded => (code::SIGNED_OUT, Grpc::PermissionDenied),
-        _ => (code::SIGN_IN_REFUSED, Grpc::PermissionDenied),
+        SignInError::NoProvider => (code::NO_PROVIDER, GrpcCode::FailedPrecondition),
+        SignInError::Provider(_) => (code::PROVIDER_SILENT, GrpcCode::Unavailable),
+        SignInError::InvalidApiKey => (code::KEY_REFUSED, GrpcCode::PermissionDenied),
+        SignInError::SessionEnded => (code::SIGNED_OUT, GrpcCode::PermissionDenied),
+        _ => (code::SIGN_IN_REFUSED, GrpcCode::PermissionDenied),
     }
 }
 
-fn issue_codes(error: &IssueError) -> (Code, Grpc) {
+fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
     match error {
-        IssueError::NoEntry(_) | IssueError::NoPodEntry => (code::NOT_FOUND, Grpc::NotFound),
-        IssueError::PodLifeTooShort { .. } => (code::INVALID_ARGUMENT, Grpc::InvalidArgument),
-        IssueError::NoExchange => (code::DENIED_MEANWHILE, Grpc::PermissionDenied),
-        IssueError::Behind => (code::BEHIND, Grpc::Unavailable),
-        IssueError::NotReady => (code::NOT_READY, Grpc::Unavailable),
-        IssueError::ClusterTimeAhead(_) => (code::CLUSTER_TIME_AHEAD, Grpc::Unavailable),
-        IssueError::ClockSkew(_) => (code::CLOCK_SKEW, Grpc::Unavailable),
-        IssueError::NoAuthority(_) => (code::NO_AUTHORITY, Grpc::Unavailable),
+        IssueError::NoEntry(_) | IssueError::NoPodEntry => (code::NOT_FOUND, GrpcCode::NotFound),
+        IssueError::PodTtlTooShort { .. } => (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument),
+        IssueError::ExchangeEntryGone => (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied),
+        IssueError::ServerBehindCaller => (code::BEHIND, GrpcCode::Unavailable),
+        IssueError::NotReady => (code::NOT_READY, GrpcCode::Unavailable),
+        IssueError::ClusterTimeAhead(_) => (code::CLUSTER_TIME_AHEAD, GrpcCode::Unavailable),
+        IssueError::ClockSkew(_) => (code::CLOCK_SKEW, GrpcCode::Unavailable),
+        IssueError::NoAuthority(_) => (code::NO_AUTHORITY, GrpcCode::Unavailable),
         IssueError::Keyring(error) => keyring_codes(error),
-        IssueError::Authority(_) => (code::INTERNAL, Grpc::Internal),
+        IssueError::Authority(_) => (code::INTERNAL, GrpcCode::Internal),
         IssueError::Profile(_) | IssueError::Claims(_) => {
-            (code::INVALID_ARGUMENT, Grpc::InvalidArgument)
+            (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
         }
         IssueError::Commit(error) => match error {
             CommitError::Refused { refusal, .. } => refusal_codes(*refusal),
             CommitError::Propose(error) => propose_codes(error),
-            CommitError::Overloaded => (code::OVERLOADED, Grpc::ResourceExhausted),
-            CommitError::ShuttingDown => (code::SHUTTING_DOWN, Grpc::Unavailable),
-            CommitError::Mismatch { .. } => (code::INTERNAL, Grpc::Internal),
+            CommitError::Overloaded => (code::OVERLOADED, GrpcCode::ResourceExhausted),
+            CommitError::ShuttingDown => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
+            CommitError::ResultCountMismatch { .. } => (code::INTERNAL, GrpcCode::Internal),
         },
         IssueError::Release(error) => match error {
             ReleaseError::ClockSkew(_) | ReleaseError::ClockUnknown => {
-                (code::CLOCK_SKEW, Grpc::Unavailable)
+                (code::CLOCK_SKEW, GrpcCode::Unavailable)
             }
-            ReleaseError::QuorumSilent(_) => (code::STALE, Grpc::Unavailable),
-            ReleaseError::TooLate(_) => (code::TOO_LATE, Grpc::Unavailable),
-            ReleaseError::DeniedMeanwhile(_) => (code::DENIED_MEANWHILE, Grpc::PermissionDenied),
+            ReleaseError::NoRecentQuorumContact(_) => (code::STALE, GrpcCode::Unavailable),
+            ReleaseError::AcceptanceTooOld(_) => (code::TOO_LATE, GrpcCode::Unavailable),
+            ReleaseError::DeniedMeanwhile(_) => {
+                (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied)
+            }
             ReleaseError::Sign(_) | ReleaseError::SelfCheck(_) => {
-                (code::SELF_CHECK, Grpc::Internal)
+                (code::SELF_CHECK, GrpcCode::Internal)
             }
         },
     }
 }
 
-fn rotation_codes(error: &RotationError) -> (Code, Grpc) {
+fn rotation_codes(error: &RotationError) -> (Code, GrpcCode) {
     match error {
         RotationError::Keyring(error) => keyring_codes(error),
         RotationError::Propose(error) => propose_codes(error),
-        RotationError::NotInitialized => (code::NOT_READY, Grpc::Unavailable),
-        RotationError::Refused(_) => (code::REFUSED, Grpc::FailedPrecondition),
-        RotationError::Lifecycle(_) | RotationError::DataKey(_) => (code::INTERNAL, Grpc::Internal),
-    }
-}
-
-fn keyring_codes(error: &KeyringError) -> (Code, Grpc) {
-    match error {
-        error if error.is_sealed() => (code::SEALED, Grpc::Unavailable),
-        KeyringError::NotInitialized | KeyringError::NotAdmitted => {
-            (code::NOT_READY, Grpc::Unavailable)
+        RotationError::NotInitialized => (code::NOT_READY, GrpcCode::Unavailable),
+        RotationError::Refused(_) => (code::REFUSED, GrpcCode::FailedPrecondition),
+        RotationError::Lifecycle(_) | RotationError::DataKey(_) => {
+            (code::INTERNAL, GrpcCode::Internal)
         }
-        _ => (code::INTERNAL, Grpc::Internal),
     }
 }
 
-fn propose_codes(error: &ProposeError) -> (Code, Grpc) {
+fn keyring_codes(error: &KeyringError) -> (Code, GrpcCode) {
     match error {
-        ProposeError::Unknown => (code::OUTCOME_UNKNOWN, Grpc::DeadlineExceeded),
-        ProposeError::NoLeader => (code::NO_LEADER, Grpc::Unavailable),
-        ProposeError::Overloaded => (code::OVERLOADED, Grpc::ResourceExhausted),
-        ProposeError::ClockSkew(_) => (code::CLOCK_SKEW, Grpc::Unavailable),
-        ProposeError::TooLarge => (code::TOO_LARGE, Grpc::ResourceExhausted),
-        ProposeError::Stopped => (code::SHUTTING_DOWN, Grpc::Unavailable),
+        error if error.is_sealed() => (code::SEALED, GrpcCode::Unavailable),
+        KeyringError::NotInitialized | KeyringError::NoWrappedDataKey => {
+            (code::NOT_READY, GrpcCode::Unavailable)
+        }
+        _ => (code::INTERNAL, GrpcCode::Internal),
     }
 }
 
-fn refusal_codes(refusal: Refusal) -> (Code, Grpc) {
+fn propose_codes(error: &ProposeError) -> (Code, GrpcCode) {
+    match error {
+        ProposeError::OutcomeUnknown => (code::OUTCOME_UNKNOWN, GrpcCode::DeadlineExceeded),
+        ProposeError::NoLeader => (code::NO_LEADER, GrpcCode::Unavailable),
+        ProposeError::Overloaded => (code::OVERLOADED, GrpcCode::ResourceExhausted),
+        ProposeError::ClockSkew(_) => (code::CLOCK_SKEW, GrpcCode::Unavailable),
+        ProposeError::TooLarge => (code::TOO_LARGE, GrpcCode::ResourceExhausted),
+        ProposeError::Stopped => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
+    }
+}
+
+fn refusal_codes(refusal: Refusal) -> (Code, GrpcCode) {
     match refusal {
-        Refusal::NotFound => (code::NOT_FOUND, Grpc::NotFound),
-        Refusal::AlreadyExists => (code::ALREADY_EXISTS, Grpc::AlreadyExists),
-        Refusal::Invalid => (code::INVALID_ARGUMENT, Grpc::InvalidArgument),
-        Refusal::Stale => (code::CONFLICT, Grpc::Aborted),
-        Refusal::Banned => (code::AGENT_BANNED, Grpc::PermissionDenied),
-        Refusal::TokenUnknown => (code::TOKEN_UNKNOWN, Grpc::PermissionDenied),
-        Refusal::TokenUsed => (code::TOKEN_USED, Grpc::PermissionDenied),
-        Refusal::NotAuthorized => (code::NOT_AUTHORIZED, Grpc::PermissionDenied),
-        Refusal::Authority => (code::NO_AUTHORITY, Grpc::Unavailable),
-        Refusal::SerialReused => (code::CONFLICT, Grpc::Aborted),
-        Refusal::Clock => (code::CLOCK_SKEW, Grpc::Unavailable),
-        Refusal::Conflict => (code::CONFLICT, Grpc::FailedPrecondition),
-        Refusal::Limit => (code::LIMIT, Grpc::ResourceExhausted),
-        Refusal::NotInitialized | Refusal::KeyChange => (code::NOT_READY, Grpc::Unavailable),
-        Refusal::NotAcknowledged => (code::REFUSED, Grpc::FailedPrecondition),
-        Refusal::AgentNotAttested => (code::AGENT_NOT_ATTESTED, Grpc::PermissionDenied),
-        Refusal::AgentSerial => (code::AGENT_NOT_ACTIVE, Grpc::PermissionDenied),
-        Refusal::AuthorityState => (code::AUTHORITY_STATE, Grpc::FailedPrecondition),
-        Refusal::AuthorityNotTainted => (code::AUTHORITY_NOT_TAINTED, Grpc::FailedPrecondition),
-        Refusal::ReplacementRuns => (code::REPLACEMENT_RUNS, Grpc::FailedPrecondition),
-        Refusal::NoReplacement => (code::NO_REPLACEMENT, Grpc::FailedPrecondition),
-        Refusal::Format => (code::FORMAT, Grpc::FailedPrecondition),
-        Refusal::AuthorityInUse => (code::AUTHORITY_IN_USE, Grpc::FailedPrecondition),
-        Refusal::Held => (code::HELD, Grpc::Unavailable),
-        Refusal::NotGoverned => (code::NOT_GOVERNED, Grpc::FailedPrecondition),
-        Refusal::OutOfRole => (code::OUT_OF_ROLE, Grpc::PermissionDenied),
-        Refusal::Suspended => (code::SUSPENDED, Grpc::PermissionDenied),
-        Refusal::LastAdmin => (code::LAST_ADMIN, Grpc::FailedPrecondition),
-        Refusal::Unwitnessed => (code::UNWITNESSED, Grpc::Unavailable),
-        Refusal::KeyUnknown => (code::KEY_REFUSED, Grpc::PermissionDenied),
-        Refusal::SignedOut => (code::SIGNED_OUT, Grpc::PermissionDenied),
-        Refusal::ApprovalNeeded => (code::APPROVAL_NEEDED, Grpc::FailedPrecondition),
-        Refusal::SignInTooOld => (code::SIGN_IN_TOO_OLD, Grpc::PermissionDenied),
-        Refusal::AuthenticatorNeeded => (code::AUTHENTICATOR_NEEDED, Grpc::PermissionDenied),
-        Refusal::TokenSpent => (code::TOKEN_SPENT, Grpc::PermissionDenied),
-        Refusal::UnboundEntry => (code::UNBOUND_ENTRY, Grpc::InvalidArgument),
-        Refusal::Unspecified => (code::INTERNAL, Grpc::Internal),
+        Refusal::NotFound => (code::NOT_FOUND, GrpcCode::NotFound),
+        Refusal::AlreadyExists => (code::ALREADY_EXISTS, GrpcCode::AlreadyExists),
+        Refusal::Invalid => (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument),
+        Refusal::Stale => (code::CONFLICT, GrpcCode::Aborted),
+        Refusal::Banned => (code::AGENT_BANNED, GrpcCode::PermissionDenied),
+        Refusal::TokenUnknown => (code::TOKEN_UNKNOWN, GrpcCode::PermissionDenied),
+        Refusal::TokenUsed => (code::TOKEN_USED, GrpcCode::PermissionDenied),
+        Refusal::NotAuthorized => (code::NOT_AUTHORIZED, GrpcCode::PermissionDenied),
+        Refusal::Authority => (code::NO_AUTHORITY, GrpcCode::Unavailable),
+        Refusal::SerialReused => (code::CONFLICT, GrpcCode::Aborted),
+        Refusal::Clock => (code::CLOCK_SKEW, GrpcCode::Unavailable),
+        Refusal::Conflict => (code::CONFLICT, GrpcCode::FailedPrecondition),
+        Refusal::Limit => (code::LIMIT, GrpcCode::ResourceExhausted),
+        Refusal::NotInitialized | Refusal::KeyChange => (code::NOT_READY, GrpcCode::Unavailable),
+        Refusal::NotAcknowledged => (code::REFUSED, GrpcCode::FailedPrecondition),
+        Refusal::AgentNotAttested => (code::AGENT_NOT_ATTESTED, GrpcCode::PermissionDenied),
+        Refusal::AgentSerial => (code::AGENT_NOT_ACTIVE, GrpcCode::PermissionDenied),
+        Refusal::AuthorityState => (code::AUTHORITY_STATE, GrpcCode::FailedPrecondition),
+        Refusal::AuthorityNotTainted => (code::AUTHORITY_NOT_TAINTED, GrpcCode::FailedPrecondition),
+        Refusal::ReplacementRuns => (code::REPLACEMENT_RUNS, GrpcCode::FailedPrecondition),
+        Refusal::NoReplacement => (code::NO_REPLACEMENT, GrpcCode::FailedPrecondition),
+        Refusal::Format => (code::FORMAT, GrpcCode::FailedPrecondition),
+        Refusal::AuthorityInUse => (code::AUTHORITY_IN_USE, GrpcCode::FailedPrecondition),
+        Refusal::Held => (code::HELD, GrpcCode::Unavailable),
+        Refusal::NotGoverned => (code::NOT_GOVERNED, GrpcCode::FailedPrecondition),
+        Refusal::OutOfRole => (code::OUT_OF_ROLE, GrpcCode::PermissionDenied),
+        Refusal::Suspended => (code::SUSPENDED, GrpcCode::PermissionDenied),
+        Refusal::LastAdmin => (code::LAST_ADMIN, GrpcCode::FailedPrecondition),
+        Refusal::Unwitnessed => (code::UNWITNESSED, GrpcCode::Unavailable),
+        Refusal::KeyUnknown => (code::KEY_REFUSED, GrpcCode::PermissionDenied),
+        Refusal::SignedOut => (code::SIGNED_OUT, GrpcCode::PermissionDenied),
+        Refusal::ApprovalNeeded => (code::APPROVAL_NEEDED, GrpcCode::FailedPrecondition),
+        Refusal::SignInTooOld => (code::SIGN_IN_TOO_OLD, GrpcCode::PermissionDenied),
+        Refusal::AuthenticatorNeeded => (code::AUTHENTICATOR_NEEDED, GrpcCode::PermissionDenied),
+        Refusal::TokenSpent => (code::TOKEN_SPENT, GrpcCode::PermissionDenied),
+        Refusal::UnboundEntry => (code::UNBOUND_ENTRY, GrpcCode::InvalidArgument),
+        Refusal::Unspecified => (code::INTERNAL, GrpcCode::Internal),
     }
 }
 

@@ -19,10 +19,10 @@ impl RequestGuard {
     pub async fn record_issuance<T, E: Into<ApiError>>(
         &self,
         kind: SvidKind,
-        asked: impl Future<Output = Result<T, E>>,
+        issuance: impl Future<Output = Result<T, E>>,
     ) -> Result<T, ApiError> {
         let since = Instant::now();
-        let outcome = asked.await.map_err(Into::into);
+        let outcome = issuance.await.map_err(Into::into);
         let refused = outcome.as_ref().err().map(reason);
         self.metrics.svids.count(kind, since.elapsed(), [refused]);
         outcome
@@ -34,10 +34,10 @@ impl RequestGuard {
     /// Why none of them can even be asked for.
     pub async fn record_batch_issuance<T, E: Into<ApiError>>(
         &self,
-        asked: impl Future<Output = Result<Vec<Result<T, E>>, E>>,
+        issuance: impl Future<Output = Result<Vec<Result<T, E>>, E>>,
     ) -> Result<Vec<Result<T, ApiError>>, ApiError> {
         let since = Instant::now();
-        let outcomes = asked.await.map_err(Into::into);
+        let outcomes = issuance.await.map_err(Into::into);
         let outcomes = outcomes.map(|outcomes| -> Vec<Result<T, ApiError>> {
             let outcomes = outcomes.into_iter();
             outcomes.map(|one| one.map_err(Into::into)).collect()
@@ -56,5 +56,5 @@ impl RequestGuard {
 }
 
 fn reason(error: &ApiError) -> String {
-    error.codes().0.to_string()
+    error.error_and_grpc_codes().0.to_string()
 }

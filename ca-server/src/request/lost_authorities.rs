@@ -45,51 +45,61 @@ impl OwnCluster {
     }
 
     /// Whether our trust-domain key signed this about our cluster.
-    fn verifies(&self, shown: &GetStatementResponse, statement: &Statement) -> Result<(), String> {
+    fn verifies(
+        &self,
+        presented_statement: &GetStatementResponse,
+        statement: &Statement,
+    ) -> Result<(), String> {
         if statement.cluster_id != self.cluster_id || statement.trust_domain != self.trust_domain {
             return Err("it is about another cluster".to_owned());
         }
         let signatures = StatementSignatures {
-            native: shown.native_signature.clone(),
-            alternative: shown.alternative_signature.clone(),
+            native: presented_statement.native_signature.clone(),
+            alternative: presented_statement.alternative_signature.clone(),
         };
         let pin = trust_domain_pin(&self.trust_domain_key)
             .map_err(|error| describe_with_causes(&error))?;
-        let certificate = &shown.trust_domain_key_certificate;
-        verify_statement(&pin, certificate, &shown.statement, &signatures)
-            .map(drop)
-            .map_err(|error| describe_with_causes(&error))
+        let certificate = &presented_statement.trust_domain_key_certificate;
+        verify_statement(
+            &pin,
+            certificate,
+            &presented_statement.statement,
+            &signatures,
+        )
+        .map(drop)
+        .map_err(|error| describe_with_causes(&error))
     }
 }
 
-fn has_sane_size(shown: &GetStatementResponse) -> bool {
+fn has_sane_size(presented_statement: &GetStatementResponse) -> bool {
     let parts = [
-        &shown.native_signature,
-        &shown.alternative_signature,
-        &shown.trust_domain_key_certificate,
+        &presented_statement.native_signature,
+        &presented_statement.alternative_signature,
+        &presented_statement.trust_domain_key_certificate,
     ];
-    shown.statement.len() <= STATEMENT_MAX
+    presented_statement.statement.len() <= STATEMENT_MAX
         && parts
             .iter()
             .all(|part| part.len() <= SIGNATURE_OR_CERTIFICATE_BYTES_MAX)
 }
 
 impl RequestGuard {
-    /// What a statement that somebody shows says, if our trust-domain key signed it. `is_news` tells first whether this
+    /// What a statement that somebody shows says, if our trust-domain key signed it. `has_new_information` tells first whether this
     /// state could learn from it: most who show one know nothing new, and cost no look at a signature.
     pub fn verify_statement(
         &self,
-        shown: Option<&GetStatementResponse>,
-        is_news: impl FnOnce(&mut Statement, &State) -> bool,
+        presented_statement: Option<&GetStatementResponse>,
+        has_new_information: impl FnOnce(&mut Statement, &State) -> bool,
     ) -> Option<Statement> {
-        let shown = shown.filter(|shown| has_sane_size(shown))?;
-        let mut statement = Statement::decode(shown.statement.as_slice()).ok()?;
+        let presented_statement =
+            presented_statement.filter(|presented_statement| has_sane_size(presented_statement))?;
+        let mut statement = Statement::decode(presented_statement.statement.as_slice()).ok()?;
         statement.authorities.truncate(AUTHORITIES_MAX);
         let own = self.consensus.read(|state| {
             let own = OwnCluster::of(state);
-            own.filter(|_| is_news(&mut statement, state))
+            own.filter(|_| has_new_information(&mut statement, state))
         });
-        match own?.verifies(shown, &statement) {
+        match own?.verifies(presented_statement, &statement) {
             Ok(()) => Some(statement),
             Err(reason) => {
                 tracing::info!(reason, "a statement that an agent shows is not believed");
@@ -101,8 +111,11 @@ impl RequestGuard {
     /// What a statement from a time that this state lacks tells of it: authorities that are unknown here, although the
     /// trust-domain key vouches for them.
     #[must_use]
-    pub fn authorities_to_readmit(&self, shown: Option<&GetStatementResponse>) -> AdoptAuthorities {
-        let statement = self.verify_statement(shown, |statement, state| {
+    pub fn authorities_to_readmit(
+        &self,
+        presented_statement: Option<&GetStatementResponse>,
+    ) -> AdoptAuthorities {
+        let statement = self.verify_statement(presented_statement, |statement, state| {
             let named = &mut statement.authorities;
             named.retain(|one| state.authority(&one.id).is_none());
             !named.is_empty() && state.has_lost_bundle(statement.sequence)
@@ -124,8 +137,8 @@ impl RequestGuard {
 
     /// Takes the authorities of a statement back into the bundle that a restore has lost. Workloads whose SVIDs they signed
     /// are believed on, until these expire.
-    pub async fn readmit_authorities(&self, shown: Option<&GetStatementResponse>) {
-        let mut vouched = self.authorities_to_readmit(shown);
+    pub async fn readmit_authorities(&self, presented_statement: Option<&GetStatementResponse>) {
+        let mut vouched = self.authorities_to_readmit(presented_statement);
         if vouched.authorities.is_empty() {
             return;
         }

@@ -48,7 +48,7 @@ impl LostSvid {
     pub fn from_chain(
         chain: &[Vec<u8>],
         proven_spki: &[u8],
-        vouched: &[Authority],
+        vouched_authorities: &[Authority],
         state: &State,
     ) -> Option<Self> {
         let leaf = Certificate::parse(chain.first()?).ok()?;
@@ -62,7 +62,7 @@ impl LostSvid {
             .map(|der| CertificateDer::from(der.as_slice()))
             .collect();
         // Authorities that are out of use signed what may still be about; none that was withdrawn did.
-        let trust = state.trust_from_authorities(|one| !one.tainted, vouched)?;
+        let trust = state.trust_from_authorities(|one| !one.tainted, vouched_authorities)?;
         let svid = trust.verify(&chain, at, Usage::Client).ok()?;
         let is_proven = svid.public_key_spki == proven_spki;
         is_proven.then(|| Self::new(&svid)).flatten()
@@ -89,9 +89,13 @@ impl RequestGuard {
     /// What an agent hears that is not taken back. It discards its identity when it hears that it is not attested, so a
     /// state that may have lost it says that only of an agent that was denied.
     #[must_use]
-    pub fn error_for_possibly_lost_agent(&self, agent: &SpiffeId, refused: ApiError) -> ApiError {
+    pub fn error_for_possibly_lost_agent(
+        &self,
+        agent: &SpiffeId,
+        original_error: ApiError,
+    ) -> ApiError {
         let is_unknown = matches!(
-            refused,
+            original_error,
             ApiError::Refused {
                 refusal: Refusal::AgentNotAttested,
                 ..
@@ -105,9 +109,9 @@ impl RequestGuard {
             in_lost_time || state.was_evicted(agent)
         };
         if !is_unknown || self.consensus.read(is_denied) {
-            return refused;
+            return original_error;
         }
-        ApiError::ResumeProof(
+        ApiError::InvalidResumeProof(
             "the servers were restored from a backup that does not know this agent, nor who signed its last SVID"
                 .into(),
         )
@@ -118,20 +122,20 @@ impl RequestGuard {
     ///
     /// # Errors
     /// When an operator has to confirm a restore first: the agent keeps what it has, and asks again.
-    pub async fn readmit_agent(&self, lost: LostSvid) -> Result<bool, ApiError> {
+    pub async fn readmit_agent(&self, lost_svid: LostSvid) -> Result<bool, ApiError> {
         let now = self.host.clock.now();
         let judged = |state: &State| {
             (
-                state.decide_unknown_agent(&lost.0, now),
+                state.decide_unknown_agent(&lost_svid.0, now),
                 state.format_version(),
             )
         };
         match self.consensus.read(judged) {
             (UnknownAgentAction::Refuse, _) => Ok(false),
             (UnknownAgentAction::RetryAfterConfirmation, _) => Err(ApiError::IssuanceHeld),
-            (UnknownAgentAction::Readmit, _) => self.adopt(lost).await,
+            (UnknownAgentAction::Readmit, _) => self.adopt(lost_svid).await,
             (UnknownAgentAction::HoldIssuance, ..FORMAT_EPOCHS) => Err(ApiError::IssuanceHeld),
-            (UnknownAgentAction::HoldIssuance, _) => self.hold(lost).await,
+            (UnknownAgentAction::HoldIssuance, _) => self.hold(lost_svid).await,
         }
     }
 

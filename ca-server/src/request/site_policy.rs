@@ -38,7 +38,7 @@ impl RequestGuard {
         let Some((policy, leaves)) = asked else {
             return Ok(actor);
         };
-        let approvals = match self.repeated_request(&actor, action, key) {
+        let approvals = match self.find_earlier_request(&actor, action, key) {
             Some(known) => known.approvals_needed,
             None => self.judge(&actor, policy.text, &leaves).await?,
         };

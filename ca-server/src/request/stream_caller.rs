@@ -49,10 +49,10 @@ impl StreamCaller {
     pub async fn read<T: Send>(
         &mut self,
         guard: &RequestGuard,
-        mut answer: impl FnMut(&State, Timestamp) -> T + Send,
+        mut build_response: impl FnMut(&State, Timestamp) -> T + Send,
     ) -> Result<T, ApiError> {
-        let answer = |_: &Permit, state: &State, now| answer(state, now);
-        self.read_permitted(guard, answer).await
+        let build_response = |_: &Permit, state: &State, now| build_response(state, now);
+        self.read_permitted(guard, build_response).await
     }
 
     /// Reads an answer from what the caller still sees.
@@ -62,10 +62,11 @@ impl StreamCaller {
     pub async fn read_view<T: Send>(
         &mut self,
         guard: &RequestGuard,
-        mut answer: impl FnMut(&StateView<'_>) -> T + Send,
+        mut build_response: impl FnMut(&StateView<'_>) -> T + Send,
     ) -> Result<T, ApiError> {
-        let answer = |permit: &Permit, state: &State, _| answer(&permit.view(state));
-        self.read_permitted(guard, answer).await
+        let build_response =
+            |permit: &Permit, state: &State, _| build_response(&permit.view(state));
+        self.read_permitted(guard, build_response).await
     }
 
     async fn read_permitted<T: Send>(
@@ -94,7 +95,7 @@ impl StreamCaller {
                 }
                 Err(NoAnswer::Denied(denied)) if denied.discards_agent_identity() && !confirmed => {
                     let read = guard.consensus.read_index().await;
-                    read.map_err(|_| ApiError::Stale)?;
+                    read.map_err(|_| ApiError::StaleState)?;
                     confirmed = true;
                 }
                 Err(NoAnswer::Denied(denied)) => return Err(denied.into()),

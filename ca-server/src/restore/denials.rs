@@ -29,7 +29,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use crate::state::{ENTRY_BATCH_MAX, LOCKOUT_DURATION, State, operator_name_record};
+use crate::state::{ENTRY_BATCH_MAX, LOCKOUT_DURATION, State, operator_name_vault_record};
 
 /// One denial, as a leaf of the audit log tells it.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -95,11 +95,11 @@ impl From<wire::LostDenial> for LostDenial {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialKind {
     /// Agents that were banned or evicted.
-    Bans,
+    AgentBans,
     /// Registration entries that were deleted.
-    Deletions,
+    EntryDeletions,
     /// Registration entries that were changed: the old version may give more.
-    Changes,
+    EntryChanges,
     /// Authorities that were tainted or revoked.
     Authorities,
     /// Grants that were ended or cut short.
@@ -107,7 +107,7 @@ pub enum DenialKind {
     /// Operators who were suspended, or whose name was erased; authenticators that were withdrawn.
     Operators,
     /// API keys that were revoked, or got a new secret.
-    Keys,
+    ApiKeys,
     /// Issuers of tokens that were removed or changed.
     Issuers,
     /// Servers that were removed, and the trust-domain key that they may have.
@@ -128,13 +128,13 @@ pub struct DenialKindError;
 impl DenialKind {
     /// All kinds of denials.
     pub const ALL: [Self; 12] = [
-        Self::Bans,
-        Self::Deletions,
-        Self::Changes,
+        Self::AgentBans,
+        Self::EntryDeletions,
+        Self::EntryChanges,
         Self::Authorities,
         Self::Grants,
         Self::Operators,
-        Self::Keys,
+        Self::ApiKeys,
         Self::Issuers,
         Self::Servers,
         Self::Settings,
@@ -146,13 +146,13 @@ impl DenialKind {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Bans => "bans",
-            Self::Deletions => "deletions",
-            Self::Changes => "changes",
+            Self::AgentBans => "bans",
+            Self::EntryDeletions => "deletions",
+            Self::EntryChanges => "changes",
             Self::Authorities => "authorities",
             Self::Grants => "grants",
             Self::Operators => "operators",
-            Self::Keys => "keys",
+            Self::ApiKeys => "keys",
             Self::Issuers => "issuers",
             Self::Servers => "servers",
             Self::Settings => "settings",
@@ -164,23 +164,23 @@ impl DenialKind {
     /// Whether the log never says enough to repeat it.
     #[must_use]
     pub const fn needs_operator(self) -> bool {
-        matches!(self, Self::Changes | Self::Servers | Self::Settings)
+        matches!(self, Self::EntryChanges | Self::Servers | Self::Settings)
     }
 
     /// What an accepted leaf with this action may take away. A test compares this list with all commands.
     #[must_use]
     pub fn of_action(action: &str) -> Option<Self> {
         Some(match action {
-            "agent.ban" | "agent.evict" => Self::Bans,
-            "entry.delete" => Self::Deletions,
-            "entry.update" => Self::Changes,
+            "agent.ban" | "agent.evict" => Self::AgentBans,
+            "entry.delete" => Self::EntryDeletions,
+            "entry.update" => Self::EntryChanges,
             "authority.taint" | "authority.revoke" => Self::Authorities,
             "grant.update" | "grant.end" => Self::Grants,
             "operator.suspend"
             | "operator.withhold"
             | "operator.erase-name"
             | "authenticator.withdraw" => Self::Operators,
-            "key.rotate" | "key.revoke" => Self::Keys,
+            "key.rotate" | "key.revoke" => Self::ApiKeys,
             "issuer.update" | "issuer.remove" => Self::Issuers,
             "server.remove" | "server.compromise" | "trust-domain-key.prepare" => Self::Servers,
             "settings.change" | "witnesses.change" | "approvals.change" | "policy.change" => {
@@ -214,11 +214,11 @@ pub enum DenialReplayStep {
     /// By this command.
     Command(Body),
     /// With others of its kind, or as the new epoch begins.
-    Later,
+    Deferred,
     /// The state has nothing that it could take away.
-    Nothing,
+    NothingToReplay,
     /// A person has to, after this command if there is one.
-    Manual(Option<Body>),
+    NeedsOperator(Option<Body>),
 }
 
 /// Denials that are repeated together, and those with which the new epoch begins.
@@ -244,7 +244,7 @@ impl PendingDenials {
             "agent.ban" | "agent.evict" => self.agent(denial, state),
             "entry.delete" if has_entry(state, subject) => {
                 self.entries.push(subject.to_owned());
-                DenialReplayStep::Later
+                DenialReplayStep::Deferred
             }
             "entry.update" => changed_entry(denial, state),
             "authority.taint" if state.authority(subject).is_some() => {
@@ -257,7 +257,7 @@ impl PendingDenials {
             // One that is unknown here must not come back when somebody vouches for it.
             "authority.taint" | "authority.revoke" => {
                 self.authorities.push(subject.to_owned());
-                DenialReplayStep::Later
+                DenialReplayStep::Deferred
             }
             "grant.update" | "grant.end" => changed_grant(denial, state, now),
             "operator.suspend" | "operator.erase-name" => operator(denial, state),
@@ -275,15 +275,15 @@ impl PendingDenials {
             | "settings.change"
             | "witnesses.change"
             | "approvals.change"
-            | "policy.change" => DenialReplayStep::Manual(None),
-            _ => DenialReplayStep::Nothing,
+            | "policy.change" => DenialReplayStep::NeedsOperator(None),
+            _ => DenialReplayStep::NothingToReplay,
         }
     }
 
     fn agent(&mut self, denial: &LostDenial, state: &State) -> DenialReplayStep {
         // The log hides the name of an agent that had yet to join; there was no SVID to deny.
         let Ok(agent) = SpiffeId::parse(&denial.subject) else {
-            return DenialReplayStep::Nothing;
+            return DenialReplayStep::NothingToReplay;
         };
         let (agent_id, is_ban) = (denial.subject.clone(), denial.action == "agent.ban");
         let is_known = state.agent_record(&agent).is_some();
@@ -292,14 +292,14 @@ impl PendingDenials {
             self.agents.push(agent_id.clone());
         }
         match (is_known, is_ban) {
-            (false, _) => DenialReplayStep::Later,
+            (false, _) => DenialReplayStep::Deferred,
             (true, true) => DenialReplayStep::Command(Body::BanAgent(BanAgent { agent_id })),
             (true, false) => DenialReplayStep::Command(Body::EvictAgent(EvictAgent { agent_id })),
         }
     }
 
     /// Commands for what was put off and does not wait for the epoch.
-    pub fn deletions(&self) -> impl Iterator<Item = Body> {
+    pub fn entry_deletion_commands(&self) -> impl Iterator<Item = Body> {
         let batches = self.entries.chunks(ENTRY_BATCH_MAX);
         batches.map(|ids| Body::DeleteEntries(DeleteEntries { ids: ids.to_vec() }))
     }
@@ -319,7 +319,7 @@ fn has_entry(state: &State, id: &str) -> bool {
 fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let id = EntryId::parse(&denial.subject).ok();
     let Some(old) = id.and_then(|id| state.entry(&id)) else {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     };
     let mut new = old.clone();
     (new.admin, new.downstream) = (false, false);
@@ -327,13 +327,13 @@ fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayStep {
     new.selectors
         .extend(selectors.filter_map(|selector| selector.parse::<Selector>().ok()));
     if new == *old {
-        return DenialReplayStep::Manual(None);
+        return DenialReplayStep::NeedsOperator(None);
     }
     let update = Update {
         entry: Some((&new).into()),
         expected_revision: 0,
     };
-    DenialReplayStep::Manual(Some(Body::UpdateEntries(UpdateEntries {
+    DenialReplayStep::NeedsOperator(Some(Body::UpdateEntries(UpdateEntries {
         updates: vec![update],
     })))
 }
@@ -342,7 +342,7 @@ fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> DenialRe
     let id = id_in(&denial.subject);
     let old = id.parse::<GrantId>().ok().and_then(|id| state.grant(&id));
     let Some(old) = old else {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     };
     let change = denial.grant.as_ref();
     let change = change.filter(|_| denial.action == "grant.update");
@@ -350,7 +350,9 @@ fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> DenialRe
     let is_alike = |new: &Grant| new.role == old.role && old.scope.contains_scope(&new.scope);
     match new.filter(|new| is_alike(new) && new.is_live(now)) {
         // The change only gave more time, so there is nothing to take away.
-        Some(new) if new.scope == old.scope && new.outlasts(old) => DenialReplayStep::Nothing,
+        Some(new) if new.scope == old.scope && new.outlasts(old) => {
+            DenialReplayStep::NothingToReplay
+        }
         Some(mut new) if old.outlasts(&new) => {
             // An earlier review may have come with a later end, which is no denial.
             new.until = new.until.into_iter().chain(old.until).min();
@@ -379,12 +381,12 @@ fn after(old: &Grant, change: &GrantChange) -> Option<Grant> {
 fn operator(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let id = id_in(&denial.subject).to_owned();
     let Ok(known) = id.parse::<OperatorId>() else {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     };
     if denial.action == "operator.erase-name" {
-        return match state.vault_record(&operator_name_record(&known)) {
+        return match state.vault_record(&operator_name_vault_record(&known)) {
             Some(_) => DenialReplayStep::Command(Body::EraseOperatorName(EraseOperatorName { id })),
-            None => DenialReplayStep::Nothing,
+            None => DenialReplayStep::NothingToReplay,
         };
     }
     match state.operator(&known) {
@@ -393,7 +395,7 @@ fn operator(denial: &LostDenial, state: &State) -> DenialReplayStep {
             suspended: true,
         })),
         // The next sign-in gives this person another id.
-        None => DenialReplayStep::Manual(None),
+        None => DenialReplayStep::NeedsOperator(None),
     }
 }
 
@@ -404,7 +406,7 @@ fn withheld_access(denial: &LostDenial, state: &State, now: Timestamp) -> Denial
         .parse::<OperatorId>()
         .is_ok_and(|id| state.operator(&id).is_some());
     if !is_known || now >= denial.at.saturating_add(LOCKOUT_DURATION) {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     }
     DenialReplayStep::Command(Body::WithholdAccess(WithholdAccess {
         operator_id,
@@ -419,7 +421,7 @@ fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
         true => {
             DenialReplayStep::Command(Body::WithdrawAuthenticator(WithdrawAuthenticator { id }))
         }
-        false => DenialReplayStep::Nothing,
+        false => DenialReplayStep::NothingToReplay,
     }
 }
 
@@ -427,11 +429,11 @@ fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
 fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     if !state.token_issuers().any(|issuer| issuer.name == name) {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     }
     let removal = Body::RemoveTokenIssuer(RemoveTokenIssuer { name });
     match denial.action.as_str() {
-        "issuer.update" => DenialReplayStep::Manual(Some(removal)),
+        "issuer.update" => DenialReplayStep::NeedsOperator(Some(removal)),
         _ => DenialReplayStep::Command(removal),
     }
 }
@@ -444,7 +446,7 @@ fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
         .is_ok_and(|id| state.api_key(&id).is_some());
     match is_known {
         true => DenialReplayStep::Command(Body::RevokeApiKey(RevokeApiKey { id })),
-        false => DenialReplayStep::Nothing,
+        false => DenialReplayStep::NothingToReplay,
     }
 }
 
@@ -454,11 +456,11 @@ fn secret(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     let is_known = SecretName::parse(&name).is_ok_and(|name| state.secret(&name).is_some());
     if !is_known {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     }
     let deletion = Body::DeleteSecret(DeleteSecret { name });
     match denial.action.as_str() {
-        "secret.rotate" => DenialReplayStep::Manual(Some(deletion)),
+        "secret.rotate" => DenialReplayStep::NeedsOperator(Some(deletion)),
         _ => DenialReplayStep::Command(deletion),
     }
 }
@@ -466,12 +468,12 @@ fn secret(denial: &LostDenial, state: &State) -> DenialReplayStep {
 /// The subject is `secret/NAME/ENTRY`.
 fn withdrawn_secret(subject: &str, state: &State) -> DenialReplayStep {
     let Some((name, entry_id)) = id_in(subject).split_once('/') else {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     };
     let secret = SecretName::parse(name).ok();
     let secret = secret.and_then(|name| state.secret(&name));
     if !secret.is_some_and(|secret| secret.entry_ids.contains(entry_id)) {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     }
     DenialReplayStep::Command(Body::ChangeSecretAccess(ChangeSecretAccess {
         name: name.to_owned(),
@@ -494,7 +496,7 @@ fn ended_federation(subject: &str) -> Body {
 fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let domain = TrustDomain::parse(&denial.subject).ok();
     let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {
-        return DenialReplayStep::Nothing;
+        return DenialReplayStep::NothingToReplay;
     };
     let endpoint = old.record().endpoint.clone().unwrap_or_default();
     let is_same = denial.federation.as_ref().is_some_and(|new| {
@@ -503,8 +505,8 @@ fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
             && new.bundle_sha256 == bundle.as_slice()
     });
     match is_same {
-        true => DenialReplayStep::Nothing,
-        false => DenialReplayStep::Manual(Some(ended_federation(&denial.subject))),
+        true => DenialReplayStep::NothingToReplay,
+        false => DenialReplayStep::NeedsOperator(Some(ended_federation(&denial.subject))),
     }
 }
 

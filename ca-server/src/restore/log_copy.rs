@@ -23,7 +23,7 @@ use super::denials::{DenialKind, LostDenial};
 pub enum LogCopyError {
     /// Not a leaf.
     #[error("line {line} is not a leaf of the audit log: {problem}")]
-    Line {
+    InvalidLine {
         /// Counted from 1.
         line: usize,
         problem: String,
@@ -44,7 +44,7 @@ pub enum LogCopyError {
     },
     /// It is of another log.
     #[error("leaf {leaf} of the copy is not leaf {leaf} of the backup: they are of two clusters")]
-    OtherLog {
+    LogMismatch {
         /// The first one that differs.
         leaf: u64,
     },
@@ -52,7 +52,7 @@ pub enum LogCopyError {
     #[error(
         "leaf {leaf} ({action}) has only its hash left in the copy, so it does not say whom to deny"
     )]
-    Erased {
+    ErasedLeaf {
         /// The first one.
         leaf: u64,
         action: String,
@@ -61,7 +61,7 @@ pub enum LogCopyError {
     #[error(
         "leaf {leaf} ({action}) hides its SPIFFE IDs in the copy, so it does not say whom to deny"
     )]
-    Hidden {
+    RedactedLeaf {
         /// The first one.
         leaf: u64,
         action: String,
@@ -151,7 +151,7 @@ fn lines(input: impl BufRead) -> impl Iterator<Item = Result<Line, LogCopyError>
     let lines = (1..).zip(input.lines());
     let lines = lines.filter(|(_, line)| !line.as_ref().is_ok_and(|line| line.trim().is_empty()));
     lines.map(|(line, text)| {
-        let failed = |problem: String| LogCopyError::Line { line, problem };
+        let failed = |problem: String| LogCopyError::InvalidLine { line, problem };
         let text = text.map_err(|error| failed(error.to_string()))?;
         let text = text.trim_start_matches('\u{feff}');
         serde_json::from_str(text).map_err(|error| failed(error.to_string()))
@@ -215,53 +215,56 @@ pub struct LostPeriod {
     /// Whether it has leaves of the same log that were known before.
     pub overlaps_known_log: bool,
     /// The X.509 authority that signed last.
-    pub activated: Option<ActivatedAuthority>,
+    pub last_activated_authority: Option<ActivatedAuthority>,
     /// Everything that may be a denial, or undo one, by its place in the log.
     events: Vec<(u64, LostDenial)>,
 }
 
 /// Reads a copy, one JSON document on each line, as `[[audit.file]]` and `mintmark audit tail --from 0 -o json` write it. The
-/// first `known` leaves are in the backup; `last` are some of them.
+/// first `known_leaf_count` leaves are in the backup; `last_known_leaves` are some of them.
 ///
 /// # Errors
 /// [`LogCopyError`].
 pub fn read_log_copy(
     input: impl BufRead,
-    known: u64,
-    last: &BTreeMap<u64, KnownLeaf>,
+    known_leaf_count: u64,
+    last_known_leaves: &BTreeMap<u64, KnownLeaf>,
 ) -> Result<LostPeriod, LogCopyError> {
     let (mut copy, mut compared) = (LogCopyReader::default(), BTreeMap::new());
     for line in lines(input) {
         let line = line?;
         // A file that was copied while it grew, or after a crash, may have a leaf twice.
-        if let Some(is_same) = last.get(&line.index).and_then(|leaf| leaf.agrees(&line)) {
+        if let Some(is_same) = last_known_leaves
+            .get(&line.index)
+            .and_then(|leaf| leaf.agrees(&line))
+        {
             compared.insert(line.index, is_same);
         }
-        copy.take(line, known)?;
+        copy.take(line, known_leaf_count)?;
     }
     let overlaps_known_log = compared.values().any(|is_same| *is_same);
     if let Some((leaf, _)) = compared.first_key_value()
         && !overlaps_known_log
     {
-        return Err(LogCopyError::OtherLog { leaf: *leaf });
+        return Err(LogCopyError::LogMismatch { leaf: *leaf });
     }
-    copy.finish(known, overlaps_known_log)
+    copy.finish(known_leaf_count, overlaps_known_log)
 }
 
-/// The same for a cluster that runs, whose leaves `known` gives. From the first that differs on, the copy tells of a time
+/// The same for a cluster that runs, whose leaves `known_leaves` gives. From the first that differs on, the copy tells of a time
 /// that the log has lost.
 ///
 /// # Errors
-/// When the copy cannot be used, and those of `known`.
+/// When the copy cannot be used, and those of `known_leaves`.
 pub async fn read_from_fork<E: From<LogCopyError>>(
     input: impl BufRead,
-    mut known: impl AsyncFnMut(u64) -> Result<Option<KnownLeaf>, E>,
+    mut known_leaves: impl AsyncFnMut(u64) -> Result<Option<KnownLeaf>, E>,
 ) -> Result<LostPeriod, E> {
     let (mut copy, mut shared, mut split) = (LogCopyReader::default(), 0, None);
     for line in lines(input) {
         let line = line?;
         if split.is_none() {
-            let leaf = known(line.index).await?;
+            let leaf = known_leaves(line.index).await?;
             match leaf.is_some_and(|leaf| leaf.agrees(&line) != Some(false)) {
                 true => shared = line.index.saturating_add(1),
                 false => split = Some(line.index),
@@ -269,8 +272,8 @@ pub async fn read_from_fork<E: From<LogCopyError>>(
         }
         copy.take(line, split.unwrap_or(u64::MAX))?;
     }
-    let known = split.unwrap_or(shared);
-    Ok(copy.finish(known, shared > 0)?)
+    let known_leaves = split.unwrap_or(shared);
+    Ok(copy.finish(known_leaves, shared > 0)?)
 }
 
 /// What was read so far.
@@ -279,7 +282,7 @@ struct LogCopyReader {
     /// The lost leaves; most of them are not denials.
     lost: BTreeMap<u64, Option<LostDenial>>,
     last: Option<(u64, String)>,
-    activated: Option<ActivatedAuthority>,
+    last_activated_authority: Option<ActivatedAuthority>,
 }
 
 impl LogCopyReader {
@@ -302,7 +305,7 @@ impl LogCopyReader {
             .is_some_and(|one| one.kind == "x509");
         if is_x509 && line.action == "authority.activate" && line.decision == "accepted" {
             let id = line.subject.clone();
-            self.activated = Some(ActivatedAuthority { id, at });
+            self.last_activated_authority = Some(ActivatedAuthority { id, at });
         }
         self.lost.insert(index, event(line, at));
         Ok(())
@@ -322,7 +325,7 @@ impl LogCopyReader {
         Ok(LostPeriod {
             until: self.last.and_then(|(_, time)| time.parse().ok()),
             overlaps_known_log,
-            activated: self.activated,
+            last_activated_authority: self.last_activated_authority,
             events: events
                 .filter_map(|(index, event)| Some((index, event?)))
                 .collect(),
@@ -374,17 +377,19 @@ fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
 }
 
 impl LostPeriod {
-    /// The denials that `wanted` names, in their order: of each entry, operator, grant and key what came last.
+    /// The denials that `should_include` names, in their order: of each entry, operator, grant and key what came last.
     ///
     /// # Errors
     /// When one of them does not name its subject.
     pub fn denials(
         &self,
-        wanted: impl Fn(DenialKind, Timestamp) -> bool,
+        should_include: impl Fn(DenialKind, Timestamp) -> bool,
     ) -> Result<Vec<LostDenial>, LogCopyError> {
         let (mut last, mut new) = (BTreeMap::new(), BTreeSet::new());
         for (index, event) in &self.events {
-            let is_wanted = event.kind().is_none_or(|kind| wanted(kind, event.at));
+            let is_wanted = event
+                .kind()
+                .is_none_or(|kind| should_include(kind, event.at));
             if !is_wanted || !is_legible(*index, event)? {
                 continue;
             }
@@ -433,15 +438,15 @@ fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     }
     let is_light = matches!(
         event.kind(),
-        Some(DenialKind::Changes | DenialKind::Settings | DenialKind::Servers) | None
+        Some(DenialKind::EntryChanges | DenialKind::Settings | DenialKind::Servers) | None
     );
     if is_light && event.action != LOST_LEAF_ACTION {
         return Ok(false);
     }
     let action = event.action.clone();
     Err(match is_erased {
-        true => LogCopyError::Erased { leaf, action },
-        false => LogCopyError::Hidden { leaf, action },
+        true => LogCopyError::ErasedLeaf { leaf, action },
+        false => LogCopyError::RedactedLeaf { leaf, action },
     })
 }
 

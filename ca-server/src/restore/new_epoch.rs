@@ -38,8 +38,10 @@ use crate::state::{COMMAND_VERSION, FORMAT_NEWEST, State};
 /// Pin of the trust-domain key of a state.
 pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, RestoreError> {
     let key = state.trust_domain_key();
-    let key = key.ok_or_else(|| RestoreError::Epoch("there is no cluster in it".to_owned()))?;
-    let broken = |error: &dyn std::error::Error| RestoreError::Epoch(describe_with_causes(error));
+    let key =
+        key.ok_or_else(|| RestoreError::BeginEpoch("there is no cluster in it".to_owned()))?;
+    let broken =
+        |error: &dyn std::error::Error| RestoreError::BeginEpoch(describe_with_causes(error));
     let certificate = CaCertificate::parse(&key.certificate).map_err(|error| broken(&error))?;
     trust_domain_key_pin(&certificate).map_err(|error| broken(&error))
 }
@@ -73,7 +75,7 @@ impl OfflineReplay {
         let result = self.apply(body);
         match result.refusal() {
             Refusal::Unspecified => Ok(()),
-            _ => Err(RestoreError::Epoch(result.detail)),
+            _ => Err(RestoreError::BeginEpoch(result.detail)),
         }
     }
 }
@@ -99,7 +101,7 @@ impl NewEpoch {
         config: &Config,
         identity_files: &IdentityFiles,
         state: State,
-        lost: &[LostDenial],
+        lost_denials: &[LostDenial],
     ) -> Result<Self, RestoreError> {
         let known_until = state.last_command_time();
         let mut replay = OfflineReplay {
@@ -115,7 +117,7 @@ impl NewEpoch {
             }))?;
         }
         let (mut denied, mut by_hand) = (PendingDenials::default(), Vec::new());
-        let repeated = replay.repeat(lost, &mut denied, &mut by_hand);
+        let repeated = replay.repeat(lost_denials, &mut denied, &mut by_hand);
         let vault = Vault::open_or_create(
             &*host.disk,
             &identity_files.vault_file(),
@@ -181,7 +183,7 @@ impl NewEpoch {
         keys: impl Iterator<Item = (u32, &'a [u8])>,
     ) -> Result<Self, RestoreError> {
         let parse = |(version, key)| {
-            let malformed = || RestoreError::Epoch("a data key has a wrong length".to_owned());
+            let malformed = || RestoreError::BeginEpoch("a data key has a wrong length".to_owned());
             Ok((version, SealKey::from_slice(key).ok_or_else(malformed)?))
         };
         let keys: Result<Vec<_>, RestoreError> = keys.map(parse).collect();
@@ -190,14 +192,14 @@ impl NewEpoch {
 
     fn begin_epoch(mut self, keys: Vec<(u32, SealKey)>) -> Result<Self, RestoreError> {
         let failed =
-            |error: &dyn std::error::Error| RestoreError::Epoch(describe_with_causes(error));
+            |error: &dyn std::error::Error| RestoreError::BeginEpoch(describe_with_causes(error));
         let state = &self.replay.state;
         let entropy = &*self.host.entropy;
         let cluster_id = state.cluster_id().unwrap_or_default();
         let epoch = state.epoch().saturating_add(1);
         let trust_domain = state.trust_domain().cloned();
         let trust_domain =
-            trust_domain.ok_or_else(|| RestoreError::Epoch("it has no cluster".to_owned()))?;
+            trust_domain.ok_or_else(|| RestoreError::BeginEpoch("it has no cluster".to_owned()))?;
         let key = trust_domain_key(state, &cluster_id, &keys)?;
         let name = PeerName {
             trust_domain: trust_domain.clone(),
@@ -210,7 +212,7 @@ impl NewEpoch {
         let (version, newest) = keys
             .iter()
             .max_by_key(|(version, _)| *version)
-            .ok_or_else(|| RestoreError::Epoch("it has no data key".to_owned()))?;
+            .ok_or_else(|| RestoreError::BeginEpoch("it has no data key".to_owned()))?;
         let seal = |name: &str, bytes: &[u8]| {
             seal_record(newest, *version, &cluster_id, name, bytes, entropy)
                 .map_err(|error| crate::app::error::StartError::Init(describe_with_causes(&error)))
@@ -303,9 +305,9 @@ impl OfflineReplay {
                 DenialReplayStep::Command(body) => {
                     self.apply(body).refusal() == Refusal::Unspecified
                 }
-                DenialReplayStep::Later => true,
-                DenialReplayStep::Nothing => false,
-                DenialReplayStep::Manual(body) => {
+                DenialReplayStep::Deferred => true,
+                DenialReplayStep::NothingToReplay => false,
+                DenialReplayStep::NeedsOperator(body) => {
                     if let Some(body) = body {
                         self.apply(body);
                     }
@@ -315,7 +317,7 @@ impl OfflineReplay {
             };
             repeated = repeated.saturating_add(is_repeated.into());
         }
-        for body in denied.deletions() {
+        for body in denied.entry_deletion_commands() {
             self.apply(body);
         }
         repeated
@@ -327,8 +329,9 @@ fn trust_domain_key(
     cluster_id: &[u8],
     keys: &[(u32, SealKey)],
 ) -> Result<TrustDomainKey, RestoreError> {
-    let failed = |error: &dyn std::error::Error| RestoreError::Epoch(describe_with_causes(error));
-    let missing = || RestoreError::Epoch("its trust-domain key is missing".to_owned());
+    let failed =
+        |error: &dyn std::error::Error| RestoreError::BeginEpoch(describe_with_causes(error));
+    let missing = || RestoreError::BeginEpoch("its trust-domain key is missing".to_owned());
     let known = state.trust_domain_key().ok_or_else(missing)?;
     let record = state
         .vault_record(&known.vault_record)

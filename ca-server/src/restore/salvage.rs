@@ -45,7 +45,7 @@ pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), Restore
                 to.append(next, leaves).await?;
                 next = next.saturating_add(count);
             }
-            Err(ReadLeavesError::Absent { first_absent }) if first_absent > next => {
+            Err(ReadLeavesError::NotFetchedYet { first_absent }) if first_absent > next => {
                 // `read` refuses a range that has a gap anywhere. What comes before the gap is good.
                 let leaves = from.read_raw(next, first_absent, LEAVES_BYTES).await?;
                 let count = leaves.len() as u64;
@@ -53,7 +53,7 @@ pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), Restore
                 to.append(next, leaves).await?;
                 next = next.saturating_add(count);
             }
-            Err(ReadLeavesError::Absent { .. }) => {
+            Err(ReadLeavesError::NotFetchedYet { .. }) => {
                 tracing::warn!(
                     leaf = next,
                     "an audit leaf is lost: this server never had it"

@@ -87,13 +87,13 @@ fn alerts(page_data: &PageData) -> Vec<Alert> {
         let what = format!("{} does not answer. Start it on its machine:", member.name);
         (what, "mintmark server run")
     }));
-    if page_data.pending.contains(&"quorum") {
+    if page_data.unmet_readiness_checks.contains(&"quorum") {
         let what = "Most of the servers are gone, so nothing is issued or changed. See which:";
         alerts.push((what.to_owned(), "mintmark cluster status"));
-    } else if !page_data.pending.is_empty() {
+    } else if !page_data.unmet_readiness_checks.is_empty() {
         let what = format!(
             "This server is not ready: {}.",
-            page_data.pending.join(", ")
+            page_data.unmet_readiness_checks.join(", ")
         );
         alerts.push((what, "mintmark cluster status"));
     }
@@ -279,7 +279,7 @@ fn authority(authority: &Authority, now: Timestamp) -> [Cell; 4] {
 fn ending(entry: &ExpiringEntry, domain: &str, now: Timestamp) -> [Cell; 4] {
     [
         plain(path(&entry.spiffe_id, domain)),
-        plain(format_relative_time(entry.at, now)),
+        plain(format_relative_time(entry.expires_at, now)),
         plain(entry.hint.as_str()),
         plain(entry.dns_names.as_str()),
     ]

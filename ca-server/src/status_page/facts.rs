@@ -24,7 +24,7 @@ pub struct ExpiringEntry {
     pub hint: String,
     pub dns_names: String,
     /// When it ends.
-    pub at: Timestamp,
+    pub expires_at: Timestamp,
 }
 
 /// Everything on the page.
@@ -34,7 +34,7 @@ pub struct PageData {
     /// What `mintmark cluster status` tells.
     pub status: wire::Status,
     /// What keeps this server from being ready.
-    pub pending: Vec<&'static str>,
+    pub unmet_readiness_checks: Vec<&'static str>,
     /// The authorities that are in use or will be.
     pub authorities: Vec<Authority>,
     /// How many agents there are, and how many of them listen to this server.
@@ -50,7 +50,7 @@ pub struct PageData {
 impl PageData {
     pub fn collect(
         context: &ServerContext,
-        pending: Vec<&'static str>,
+        unmet_readiness_checks: Vec<&'static str>,
         recent: Arc<RecentActivity>,
     ) -> Self {
         let now = context.host.clock.now();
@@ -62,7 +62,7 @@ impl PageData {
             Self {
                 now,
                 status,
-                pending,
+                unmet_readiness_checks,
                 authorities: authorities
                     .filter(|authority| may_need_key(authority))
                     .cloned()
@@ -75,7 +75,7 @@ impl PageData {
                             spiffe_id: entry.spiffe_id.to_string(),
                             hint: entry.hint.clone(),
                             dns_names: entry.dns_names.join(", "),
-                            at: entry.expires_at?,
+                            expires_at: entry.expires_at?,
                         })
                     })
                     .collect(),

@@ -85,7 +85,11 @@ impl State {
     /// was removed may have kept the active one's key: only servers are not
     /// waited for.
     #[must_use]
-    pub fn may_activate_without(&self, kind: AuthorityKind, missing: &[String]) -> bool {
+    pub fn may_skip_acks_after_server_removal(
+        &self,
+        kind: AuthorityKind,
+        missing: &[String],
+    ) -> bool {
         let active = self.authorities.active(kind);
         active.is_some_and(|active| self.may_authority_key_be_exposed(active))
             && missing.iter().all(|party| party.starts_with("server/"))
@@ -179,7 +183,7 @@ impl State {
             }
             Ground::Deadline
                 if self.activation_is_forced(kind, context.now)
-                    || self.may_activate_without(kind, missing) =>
+                    || self.may_skip_acks_after_server_removal(kind, missing) =>
             {
                 Ok(())
             }

@@ -136,8 +136,8 @@ impl State {
 
 fn broken(error: &ApiKeyError) -> CommandRefusal {
     match error {
-        ApiKeyError::Overlap { until } => CommandRefusal::api_key_has_two_secrets(until),
-        ApiKeyError::Life => CommandRefusal::api_key_life(),
+        ApiKeyError::RotationInProgress { until } => CommandRefusal::api_key_has_two_secrets(until),
+        ApiKeyError::InvalidLifetime => CommandRefusal::api_key_life(),
         _ => CommandRefusal::invalid(error.to_string()),
     }
 }

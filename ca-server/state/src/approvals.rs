@@ -22,7 +22,7 @@ use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_identity::operator::{Operator, OperatorId};
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::ApprovalPage;
+use mintmark_identity::webauthn::ApprovalPageOrigin;
 use mintmark_proto::mintmark::approval::v1 as pb;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
@@ -325,8 +325,8 @@ fn check_rule(rule: &ApprovalRule) -> Decision<()> {
     )))
 }
 
-fn parse_page(text: &str) -> Decision<ApprovalPage> {
-    ApprovalPage::parse(text).map_err(|error| CommandRefusal::invalid(error.to_string()))
+fn parse_page(text: &str) -> Decision<ApprovalPageOrigin> {
+    ApprovalPageOrigin::parse(text).map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
 fn rule_subject(body: &ChangeApprovalRule) -> String {
@@ -382,7 +382,7 @@ impl State {
             let roles = self.roles_by_id(&id, now);
             is_person(operator)
                 && !roles.scopes_for(Permission::Approve).is_nowhere()
-                && self.has_needed_authenticator(&id)
+                && self.meets_authenticator_requirement(&id)
         };
         self.operators().filter(can_approve).count()
     }

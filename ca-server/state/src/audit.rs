@@ -113,12 +113,12 @@ impl State {
         &mut self,
         context: &mut ApplyContext<'_>,
         leaf: Leaf,
-        refused: &CommandRefusal,
+        command_refusal: &CommandRefusal,
     ) -> u64 {
-        if !refused.is_audited() {
+        if !command_refusal.is_audited() {
             return 0;
         }
-        self.append_leaf(context, into_denial_leaf(leaf, refused.refusal))
+        self.append_leaf(context, into_denial_leaf(leaf, command_refusal.refusal))
     }
 
     /// A join token is a secret until it is consumed, and its agent's path

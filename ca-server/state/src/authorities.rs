@@ -382,12 +382,12 @@ impl State {
         context: &mut ApplyContext<'_>,
         id: &str,
         action: &str,
-        from: &str,
+        previous_state: &str,
         reason: &str,
     ) {
         self.refresh_bundle(context);
         self.finish_replacement_if_done(context.now);
-        let leaf = self.authority_leaf(context, id, action, from, reason);
+        let leaf = self.authority_leaf(context, id, action, previous_state, reason);
         self.append_leaf(context, leaf);
         context.emit(Event::AuthorityChanged { id: id.to_owned() });
     }
@@ -427,37 +427,37 @@ impl State {
     }
 }
 
-pub(super) fn check_new_authority(asked: &Authority) -> Decision<()> {
-    if asked.id.is_empty() || asked.id.len() > AUTHORITY_ID_MAX {
+pub(super) fn check_new_authority(authority: &Authority) -> Decision<()> {
+    if authority.id.is_empty() || authority.id.len() > AUTHORITY_ID_MAX {
         return Err(CommandRefusal::invalid(
             "the authority's id is empty or too long",
         ));
     }
-    if asked.kind() == AuthorityKind::Unspecified {
+    if authority.kind() == AuthorityKind::Unspecified {
         return Err(CommandRefusal::invalid("the authority has no kind"));
     }
-    let has_certificate = !asked.certificate.is_empty();
-    if has_certificate != (asked.kind() == AuthorityKind::X509) {
+    let has_certificate = !authority.certificate.is_empty();
+    if has_certificate != (authority.kind() == AuthorityKind::X509) {
         return Err(CommandRefusal::invalid(
             "an X.509 authority has a certificate, and only one has",
         ));
     }
-    if asked.hybrid && asked.kind() != AuthorityKind::X509 {
+    if authority.hybrid && authority.kind() != AuthorityKind::X509 {
         return Err(CommandRefusal::invalid(
             "only an X.509 authority is a hybrid pair",
         ));
     }
-    let chain = &asked.upstream_chain;
+    let chain = &authority.upstream_chain;
     let is_bounded =
         chain.len() <= UPSTREAM_MAX && chain.iter().all(|one| one.len() <= AUTHORITY_PART_MAX);
-    if !chain.is_empty() && (asked.kind() != AuthorityKind::X509 || !is_bounded) {
+    if !chain.is_empty() && (authority.kind() != AuthorityKind::X509 || !is_bounded) {
         return Err(CommandRefusal::invalid(
             "the certificates above the authority are too many or too long",
         ));
     }
-    if asked.public_key_spki.is_empty()
-        || asked.public_key_spki.len() > AUTHORITY_PART_MAX
-        || asked.certificate.len() > AUTHORITY_PART_MAX
+    if authority.public_key_spki.is_empty()
+        || authority.public_key_spki.len() > AUTHORITY_PART_MAX
+        || authority.certificate.len() > AUTHORITY_PART_MAX
     {
         return Err(CommandRefusal::invalid(
             "the authority's key or certificate has no sane length",

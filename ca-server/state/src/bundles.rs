@@ -137,22 +137,22 @@ impl State {
         Some(Arc::clone(&cluster.bundle.trust))
     }
 
-    /// Trust in what some of our authorities signed, also of those that are out of use, and in `vouched` ones that this state
+    /// Trust in what some of our authorities signed, also of those that are out of use, and in `vouched_authorities` ones that this state
     /// has lost.
     #[must_use]
     pub fn trust_from_authorities(
         &self,
         is_included: impl Fn(&Authority) -> bool,
-        vouched: &[Authority],
+        vouched_authorities: &[Authority],
     ) -> Option<ClusterTrust> {
         let mut bundle = Bundle::empty(self.trust_domain()?.clone());
         let known = self
             .authorities(AuthorityKind::X509)
             .filter(|one| is_included(one));
-        let vouched = vouched
+        let vouched_authorities = vouched_authorities
             .iter()
             .filter(|one| one.kind() == AuthorityKind::X509);
-        let trusted: Vec<_> = known.chain(vouched).collect();
+        let trusted: Vec<_> = known.chain(vouched_authorities).collect();
         let anchors = trusted.iter().map(|one| BundleCertificate::try_from(*one));
         bundle.x509 = anchors.filter_map(Result::ok).collect();
         Some(ClusterTrust::new(Arc::new(bundle), certificates(trusted)))

@@ -98,15 +98,15 @@ pub struct EventsDropped;
 pub(super) struct RecentEvents {
     events: VecDeque<(StatePosition, Event)>,
     /// Everything after this position is remembered.
-    floor: StatePosition,
+    complete_after: StatePosition,
 }
 
 impl RecentEvents {
     /// A memory that begins after `floor`.
-    pub(super) fn starting_at(floor: StatePosition) -> Self {
+    pub(super) fn starting_at(complete_after: StatePosition) -> Self {
         Self {
             events: VecDeque::new(),
-            floor,
+            complete_after,
         }
     }
 
@@ -114,7 +114,7 @@ impl RecentEvents {
         if self.events.len() >= EVENTS_MAX
             && let Some((gone, _)) = self.events.pop_front()
         {
-            self.floor = gone;
+            self.complete_after = gone;
         }
         self.events.push_back((position, event));
     }
@@ -123,7 +123,7 @@ impl RecentEvents {
         &self,
         after: StatePosition,
     ) -> Result<impl Iterator<Item = (StatePosition, Event)> + '_, EventsDropped> {
-        if after.epoch != self.floor.epoch || after < self.floor {
+        if after.epoch != self.complete_after.epoch || after < self.complete_after {
             return Err(EventsDropped);
         }
         let first = self

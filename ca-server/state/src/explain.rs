@@ -35,11 +35,11 @@ impl State {
         &self,
         id: &SpiffeId,
         workload_selectors: &Selectors,
-        passes: impl Fn(&RegistrationEntry) -> bool,
+        is_visible: impl Fn(&RegistrationEntry) -> bool,
         limit: usize,
     ) -> Vec<NearMatch<'_>> {
         let entries = self.entries.with_spiffe_id(id).take(EXAMINED_ENTRIES_MAX);
-        let entries = entries.filter(|entry| passes(entry));
+        let entries = entries.filter(|entry| is_visible(entry));
         self.nearest(entries, workload_selectors, usize::MAX, limit)
     }
 
@@ -49,7 +49,7 @@ impl State {
     pub fn explain_selectors(
         &self,
         workload_selectors: &Selectors,
-        passes: impl Fn(&RegistrationEntry) -> bool,
+        is_visible: impl Fn(&RegistrationEntry) -> bool,
         missing_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'_>> {
@@ -58,7 +58,7 @@ impl State {
             .iter()
             .flat_map(|selector| self.entries.with_selector(selector))
             .take(EXAMINED_ENTRIES_MAX)
-            .filter(|entry| passes(entry) && seen.insert(&entry.id));
+            .filter(|entry| is_visible(entry) && seen.insert(&entry.id));
         self.nearest(candidates, workload_selectors, missing_max, limit)
     }
 
@@ -70,7 +70,7 @@ impl State {
         limit: usize,
     ) -> Vec<NearMatch<'a>> {
         let mut found: Vec<_> = entries
-            .map(|entry| (entry.missing(workload_selectors), entry))
+            .map(|entry| (entry.missing_selectors(workload_selectors), entry))
             .filter(|(missing, _)| missing.len() <= missing_max)
             .collect();
         found.sort_by_key(|(missing, entry)| (missing.len(), &entry.id));

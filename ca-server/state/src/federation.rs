@@ -119,7 +119,7 @@ impl FederatedDomains {
         self.by_name.values().map(FederatedTrustDomain::record)
     }
 
-    pub(super) fn ended(&self) -> Vec<EndedFederation> {
+    pub(super) fn ended_federations(&self) -> Vec<EndedFederation> {
         let ended = self.ended.iter().map(|(domain, at)| EndedFederation {
             trust_domain: domain.to_string(),
             at_ms: at.unix_millis(),

@@ -21,11 +21,14 @@ impl State {
     }
 
     /// Refuses what the cluster's format does not know yet.
-    pub(super) fn check_format(&self, least: u32) -> Decision<()> {
-        if self.format_version() >= least {
+    pub(super) fn check_format(&self, min_format: u32) -> Decision<()> {
+        if self.format_version() >= min_format {
             return Ok(());
         }
-        Err(CommandRefusal::needs_format(self.format_version(), least))
+        Err(CommandRefusal::needs_format(
+            self.format_version(),
+            min_format,
+        ))
     }
 
     pub(super) fn raise_format(

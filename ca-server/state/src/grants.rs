@@ -52,13 +52,15 @@ impl Grants {
     /// Those that somebody who shows this has at `now`.
     pub(super) fn held_by(
         &self,
-        presented: &Selectors,
+        caller_selectors: &Selectors,
         now: Timestamp,
     ) -> impl Iterator<Item = &Grant> {
-        let under_first = presented.iter().flat_map(|first| self.by_first.get(first));
+        let under_first = caller_selectors
+            .iter()
+            .flat_map(|first| self.by_first.get(first));
         under_first
             .filter_map(|id| self.by_id.get(id))
-            .filter(move |grant| grant.is_live(now) && grant.is_held_by(presented))
+            .filter(move |grant| grant.is_live(now) && grant.is_held_by(caller_selectors))
     }
 
     /// Stores a grant in place of the one with its id, which is returned.

@@ -90,8 +90,8 @@ impl JoinTokens {
     }
 
     /// Ends the tokens that this party joined with, as [`JoinTokens::consume`] names it.
-    pub(super) fn expire_consumed_by(&mut self, by: &str, now: Timestamp) {
-        let is_its = |token: &JoinToken| token.agent_id == by;
+    pub(super) fn expire_consumed_by(&mut self, consumer: &str, now: Timestamp) {
+        let is_its = |token: &JoinToken| token.agent_id == consumer;
         let hashes = self.by_hash.iter().filter(|(_, token)| is_its(token));
         for hash in hashes.map(|(hash, _)| *hash).collect::<Vec<_>>() {
             self.end_one(&hash, now);

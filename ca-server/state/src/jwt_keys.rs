@@ -41,21 +41,21 @@ fn life(authority: &Authority) -> Duration {
 }
 
 impl State {
-    /// From when on `next` may sign in the place of the active authority, as far as services outside are concerned.
-    pub(super) fn jwt_key_usable_from(&self, next: &Authority) -> Option<Timestamp> {
+    /// From when on `next_authority` may sign in the place of the active authority, as far as services outside are concerned.
+    pub(super) fn jwt_key_usable_from(&self, next_authority: &Authority) -> Option<Timestamp> {
         if self.format_version() < FORMAT_WITHDRAWALS {
             return None;
         }
-        let active = self.authorities.active(next.kind())?;
-        let is_known_outside =
-            next.kind() == AuthorityKind::Jwt && life(active) >= *JWT_KEY_LIFETIME_RANGE.start();
+        let active = self.authorities.active(next_authority.kind())?;
+        let is_known_outside = next_authority.kind() == AuthorityKind::Jwt
+            && life(active) >= *JWT_KEY_LIFETIME_RANGE.start();
         let is_urgent = active.tainted
             || self.may_authority_key_be_exposed(active)
             || self.should_replace_authority(active);
         if !is_known_outside || is_urgent {
             return None;
         }
-        let published = Timestamp::from_unix_millis(next.published_at_ms);
+        let published = Timestamp::from_unix_millis(next_authority.published_at_ms);
         let latest = authority_validity(active)
             .not_after
             .saturating_sub(TAKEOVER_TIME);

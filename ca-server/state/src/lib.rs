@@ -127,7 +127,7 @@ pub use reports::report_leaf_subject;
 pub use rights::TRIAL_ENTRY_TTL_MAX;
 pub use secrets::SECRETS_MAX;
 pub use servers::is_valid_name_or_address;
-pub use sessions::{OPERATOR_SVID_TTL, operator_name_record};
+pub use sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
 pub use snapshot::SnapshotError;
 pub use token_exchanges::{
     EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,

@@ -92,11 +92,11 @@ impl State {
             .collect()
     }
 
-    /// Those of `named`, as they would stand here, that are missing and still verify something.
+    /// Those of `candidates`, as they would stand here, that are missing and still verify something.
     #[must_use]
-    pub fn lost_authorities(&self, named: &[Authority], now: Timestamp) -> Vec<Authority> {
-        let named = named.iter().take(ADOPTED_AUTHORITIES_MAX);
-        let lost = named
+    pub fn lost_authorities(&self, candidates: &[Authority], now: Timestamp) -> Vec<Authority> {
+        let candidates = candidates.iter().take(ADOPTED_AUTHORITIES_MAX);
+        let lost = candidates
             .filter(|one| one.not_after_ms > now.unix_millis() && self.may_readmit_authority(one));
         let as_old = |one: &Authority| Authority {
             state: AuthorityState::Old.into(),
@@ -109,18 +109,18 @@ impl State {
 
     /// Whether an authority that somebody names is unknown here and was not withdrawn in the time that is lost.
     #[must_use]
-    pub fn may_readmit_authority(&self, named: &Authority) -> bool {
+    pub fn may_readmit_authority(&self, candidate: &Authority) -> bool {
         let denied = |rebirth: &Rebirth| {
             let denied = &rebirth.denied_authorities;
-            denied.binary_search(&named.id).is_ok()
+            denied.binary_search(&candidate.id).is_ok()
         };
         let is_same = |known: &Authority| {
-            known.id == named.id || known.public_key_spki == named.public_key_spki
+            known.id == candidate.id || known.public_key_spki == candidate.public_key_spki
         };
-        !named.tainted
+        !candidate.tainted
             && !self.epochs.rebirth.as_ref().is_some_and(denied)
             && !self.authorities.iter().any(is_same)
-            && check_new_authority(named).is_ok()
-            && check_bundle_authority(named).is_ok()
+            && check_new_authority(candidate).is_ok()
+            && check_bundle_authority(candidate).is_ok()
     }
 }

@@ -78,7 +78,7 @@ impl State {
         {
             return Err(CommandRefusal::invalid("the session is not one of now"));
         }
-        self.check_renewal(&operator)?;
+        self.check_session_renewal(&operator)?;
         self.check_api_key_use(&operator, now)?;
         let id = SpiffeId::operator_id(self.require_trust_domain()?, &operator.id);
         // An entry from before that path was set aside.

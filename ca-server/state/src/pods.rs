@@ -93,13 +93,13 @@ impl State {
         Ok((entry, policy.x509_svid_for(entry.x509_svid_ttl)))
     }
 
-    /// From when on `next` may sign in the place of the active authority, as far as the files of pods are concerned.
-    pub(super) fn trusted_by_pods_from(&self, next: &Authority) -> Option<Timestamp> {
-        let active = self.authorities.active(next.kind())?;
+    /// From when on `next_authority` may sign in the place of the active authority, as far as the files of pods are concerned.
+    pub(super) fn trusted_by_pods_from(&self, next_authority: &Authority) -> Option<Timestamp> {
+        let active = self.authorities.active(next_authority.kind())?;
         if active.tainted || active.last_pod_svid_not_after_ms == 0 {
             return None;
         }
-        let published = Timestamp::from_unix_millis(next.published_at_ms);
+        let published = Timestamp::from_unix_millis(next_authority.published_at_ms);
         Some(published.saturating_add(POD_BUNDLE_LEAD_TIME))
     }
 

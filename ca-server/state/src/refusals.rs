@@ -422,9 +422,9 @@ pub(super) fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
 
 /// The sentence that says which format something needs.
 #[must_use]
-pub fn newer_format_needed_message(present: u32, least: u32) -> String {
-    let mut result = CommandRefusal::needs_format(present, least).into_command_result();
-    expand_refusal_reasons(&mut result, present);
+pub fn newer_format_needed_message(current_format: u32, min_format: u32) -> String {
+    let mut result = CommandRefusal::needs_format(current_format, min_format).into_command_result();
+    expand_refusal_reasons(&mut result, current_format);
     result.detail
 }
 

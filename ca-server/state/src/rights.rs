@@ -219,10 +219,10 @@ impl State {
 
     /// Whether an entry can be made or changed by somebody with this reach. Issuers of tokens belong to no scope, and an entry
     /// below one gives nothing but its own identity.
-    pub(super) fn allows_entry(&self, reach: &PermittedScopes, entry: &RegistrationEntry) -> bool {
+    pub(super) fn allows_entry(&self, scopes: &PermittedScopes, entry: &RegistrationEntry) -> bool {
         let is_for_tokens =
             self.format_version() >= FORMAT_WITHDRAWALS && entry.parent_id.token_issuer().is_some();
-        reach.allows_entry(entry) || is_for_tokens && reach.contains_id(&entry.spiffe_id)
+        scopes.allows_entry(entry) || is_for_tokens && scopes.contains_id(&entry.spiffe_id)
     }
 
     /// Whether the actor may delete an entry that it sees.
@@ -342,14 +342,14 @@ impl State {
     }
 
     /// These identities, and all that they stand under.
-    pub(super) fn with_ancestors(&self, mut ways: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
-        let mut level: Vec<SpiffeId> = ways.iter().cloned().collect();
+    pub(super) fn with_ancestors(&self, mut ids: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
+        let mut level: Vec<SpiffeId> = ids.iter().cloned().collect();
         for _ in 0..ENTRY_DEPTH_MAX {
             let entries = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));
             let above: BTreeSet<_> = entries.map(|entry| entry.parent_id.clone()).collect();
             level = above.into_iter().filter(|id| !id.is_reserved()).collect();
-            level.retain(|id| ways.insert(id.clone()));
+            level.retain(|id| ids.insert(id.clone()));
         }
-        ways
+        ids
     }
 }

@@ -302,7 +302,7 @@ fn plan_published(
     }
     // A tainted authority signs nothing: to wait for anybody would stop issuance.
     let unusable = active.is_some_and(|active| active.tainted);
-    let for_servers = state.may_activate_without(next.kind(), &missing);
+    let for_servers = state.may_skip_acks_after_server_removal(next.kind(), &missing);
     if unusable || for_servers && has_waited(next, now) {
         return Some(RotationStep::Activate {
             id,

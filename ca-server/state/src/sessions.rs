@@ -31,7 +31,7 @@ const NAME_PREFIX: &str = "operator/";
 
 /// The vault record with what a provider calls this operator.
 #[must_use]
-pub fn operator_name_record(id: &OperatorId) -> String {
+pub fn operator_name_vault_record(id: &OperatorId) -> String {
     format!("{NAME_PREFIX}{id}")
 }
 
@@ -61,7 +61,7 @@ impl State {
 
     /// Whether a renewal, which has the beginning of the session, leaves its end as it is. The session
     /// of a person ends when that one signs in again.
-    pub(super) fn check_renewal(&self, operator: &Operator) -> Decision<()> {
+    pub(super) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
         let Some(old) = self.operator(&operator.id) else {
             return Ok(());
         };
@@ -112,7 +112,7 @@ impl State {
         self.check_governance_enabled()?;
         let id = body.id.parse::<OperatorId>();
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-        if !self.vault.remove_record(&operator_name_record(&id)) {
+        if !self.vault.remove_record(&operator_name_vault_record(&id)) {
             return Err(CommandRefusal::no_operator_name(id));
         }
         let leaf = leaf_with_subject(

@@ -239,7 +239,7 @@ pub(super) fn check_settings(settings: &Settings) -> Decision<TtlPolicy> {
         x509_svid: ttl("x509_svid_ttl_seconds", settings.x509_svid_ttl_seconds)?,
         jwt_svid: ttl("jwt_svid_ttl_seconds", settings.jwt_svid_ttl_seconds)?,
         agent_svid: ttl("agent_svid_ttl_seconds", settings.agent_svid_ttl_seconds)?,
-        upstream: None,
+        upstream_remaining: None,
     };
     if PqMode::try_from(settings.pq).is_err() {
         return Err(CommandRefusal::invalid("the post-quantum mode is unknown"));

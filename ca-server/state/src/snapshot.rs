@@ -46,13 +46,13 @@ const ENTRIES_KEY: u8 = 8 << 3 | 2;
 pub enum SnapshotError {
     /// Not a snapshot message at all.
     #[error("the snapshot is not a protobuf message")]
-    Encoding(#[source] prost::DecodeError),
+    InvalidEncoding(#[source] prost::DecodeError),
     /// Written by a version that this build does not know.
     #[error("the snapshot has format version {0}, this build reads up to {FORMAT_NEWEST}")]
-    Version(u32),
+    UnsupportedVersion(u32),
     /// A record breaks a rule that every stored record keeps.
     #[error("the snapshot holds an impossible {0}")]
-    Record(&'static str),
+    InvalidRecord(&'static str),
 }
 
 impl State {
@@ -97,7 +97,7 @@ impl State {
             delegations: self.delegations.encode(),
             secrets: self.secrets.encode(),
             federated_domains: self.federation.records().cloned().collect(),
-            ended_federations: self.federation.ended(),
+            ended_federations: self.federation.ended_federations(),
             foreign_authorities: self.authorities.foreign().cloned().collect(),
             ..Snapshot::default()
         };
@@ -142,9 +142,9 @@ impl State {
     /// When the bytes are not a snapshot, are of another version, or hold what
     /// no state can hold.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let mut snapshot = Snapshot::decode(bytes).map_err(SnapshotError::Encoding)?;
+        let mut snapshot = Snapshot::decode(bytes).map_err(SnapshotError::InvalidEncoding)?;
         if !(FORMAT_FIRST..=FORMAT_NEWEST).contains(&snapshot.version) {
-            return Err(SnapshotError::Version(snapshot.version));
+            return Err(SnapshotError::UnsupportedVersion(snapshot.version));
         }
         let mut state = Self {
             now: Timestamp::from_unix_millis(snapshot.command_time_ms),
@@ -161,7 +161,7 @@ impl State {
         state.restore_operators(&snapshot)?;
         state.incidents = IncidentList::from(snapshot.incidents.take());
         state.detection = DetectionProgress::decode(snapshot.detection.take())
-            .ok_or(SnapshotError::Record("detection"))?;
+            .ok_or(SnapshotError::InvalidRecord("detection"))?;
         state.cluster = state.restore_cluster(&snapshot)?;
         state.events = RecentEvents::starting_at(state.position());
         Ok(state)
@@ -192,7 +192,7 @@ impl State {
         for wire in entries {
             let entry = RegistrationEntry::try_from(&wire);
             self.entries
-                .put(entry.map_err(|_| SnapshotError::Record("entry"))?);
+                .put(entry.map_err(|_| SnapshotError::InvalidRecord("entry"))?);
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl State {
             let id = SpiffeId::parse(&record.agent_id);
             let selectors = selectors_from_state("selectors", &record.selectors);
             let (Ok(id), Ok(selectors)) = (id, selectors) else {
-                return Err(SnapshotError::Record("attested node"));
+                return Err(SnapshotError::InvalidRecord("attested node"));
             };
             self.nodes.put(
                 id,
@@ -218,7 +218,7 @@ impl State {
     fn restore_tokens(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         for token in &snapshot.join_tokens {
             let hash = <[u8; 32]>::try_from(&*token.token_sha256);
-            let hash = hash.map_err(|_| SnapshotError::Record("join token"))?;
+            let hash = hash.map_err(|_| SnapshotError::InvalidRecord("join token"))?;
             self.tokens.put(hash, token.clone());
         }
         Ok(())
@@ -227,7 +227,7 @@ impl State {
     fn restore_serials(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         for live in &snapshot.live_serials {
             let serial = <[u8; SERIAL_LENGTH]>::try_from(&*live.serial);
-            let serial = serial.map_err(|_| SnapshotError::Record("serial number"))?;
+            let serial = serial.map_err(|_| SnapshotError::InvalidRecord("serial number"))?;
             self.serials.insert(serial, live.not_after_ms);
         }
         Ok(())
@@ -235,7 +235,8 @@ impl State {
 
     fn restore_audit(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let frontier = Frontier::decode(&snapshot.audit_frontier);
-        self.audit.frontier = frontier.map_err(|_| SnapshotError::Record("audit frontier"))?;
+        self.audit.frontier =
+            frontier.map_err(|_| SnapshotError::InvalidRecord("audit frontier"))?;
         self.audit
             .last_checkpoint
             .clone_from(&snapshot.last_checkpoint);
@@ -246,7 +247,7 @@ impl State {
                 Ok(root) if last.is_none_or(|last| last < known.size) => {
                     self.audit.recent_roots.push_back((known.size, root));
                 }
-                _ => return Err(SnapshotError::Record("tree root")),
+                _ => return Err(SnapshotError::InvalidRecord("tree root")),
             }
         }
         // Every command leaves the root behind that the tree then has; what is appended later must come
@@ -258,7 +259,7 @@ impl State {
             .back()
             .is_some_and(|last| *last != tree)
         {
-            return Err(SnapshotError::Record("tree root"));
+            return Err(SnapshotError::InvalidRecord("tree root"));
         }
         Ok(())
     }
@@ -281,19 +282,21 @@ impl State {
             backed_up_at_ms: snapshot.backed_up_at_ms,
         };
         if let Some(wire) = &snapshot.evictions {
-            let evictions = Evictions::decode(wire).ok_or(SnapshotError::Record("eviction"))?;
+            let evictions =
+                Evictions::decode(wire).ok_or(SnapshotError::InvalidRecord("eviction"))?;
             self.evictions = Some(evictions);
         }
         if let Some(wire) = &snapshot.token_exchanges {
             let exchanges = TokenExchanges::decode(wire);
-            self.token_exchanges = exchanges.ok_or(SnapshotError::Record("token"))?;
+            self.token_exchanges = exchanges.ok_or(SnapshotError::InvalidRecord("token"))?;
         }
         let delegations = Delegations::decode(&snapshot.delegations);
-        self.delegations = delegations.ok_or(SnapshotError::Record("delegation"))?;
+        self.delegations = delegations.ok_or(SnapshotError::InvalidRecord("delegation"))?;
         let secrets = WorkloadSecrets::decode(&snapshot.secrets);
-        self.secrets = secrets.ok_or(SnapshotError::Record("secret"))?;
+        self.secrets = secrets.ok_or(SnapshotError::InvalidRecord("secret"))?;
         let federation = FederatedDomains::decode(snapshot);
-        self.federation = federation.ok_or(SnapshotError::Record("federated trust domain"))?;
+        self.federation =
+            federation.ok_or(SnapshotError::InvalidRecord("federated trust domain"))?;
         self.replacement.clone_from(&snapshot.replacement);
         self.vault.exposed_data_key_version = snapshot.data_key_known_outside;
         self.keys = TrustDomainKeyStatus {
@@ -301,7 +304,7 @@ impl State {
             may_be_exposed: snapshot.trust_domain_key_known_outside,
         };
         let witnesses = WitnessStatus::decode(snapshot.witnessing.as_ref());
-        self.witnesses = witnesses.ok_or(SnapshotError::Record("record of witnesses"))?;
+        self.witnesses = witnesses.ok_or(SnapshotError::InvalidRecord("record of witnesses"))?;
         for record in &snapshot.vault_records {
             self.vault.put_record(record.clone());
         }
@@ -310,7 +313,7 @@ impl State {
         }
         for record in &snapshot.idempotency {
             if !self.idempotency.insert_record(record) {
-                return Err(SnapshotError::Record("idempotency record"));
+                return Err(SnapshotError::InvalidRecord("idempotency record"));
             }
         }
         Ok(())
@@ -319,21 +322,22 @@ impl State {
     fn restore_operators(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         for wire in &snapshot.operators {
             let operator =
-                Operator::try_from(wire).map_err(|_| SnapshotError::Record("operator"))?;
+                Operator::try_from(wire).map_err(|_| SnapshotError::InvalidRecord("operator"))?;
             self.operators.insert(operator.id, operator);
         }
         for wire in &snapshot.grants {
-            let grant = Grant::try_from(wire).map_err(|_| SnapshotError::Record("grant"))?;
+            let grant = Grant::try_from(wire).map_err(|_| SnapshotError::InvalidRecord("grant"))?;
             let checked = grant.validate();
-            checked.map_err(|_| SnapshotError::Record("grant"))?;
+            checked.map_err(|_| SnapshotError::InvalidRecord("grant"))?;
             self.grants.put(grant);
         }
         for wire in &snapshot.api_keys {
-            let key = ApiKey::try_from(wire).map_err(|_| SnapshotError::Record("API key"))?;
+            let key =
+                ApiKey::try_from(wire).map_err(|_| SnapshotError::InvalidRecord("API key"))?;
             self.api_keys.insert(key.id, key);
         }
         let approvals = Approvals::decode(snapshot.approvals.as_ref());
-        self.approvals = approvals.ok_or(SnapshotError::Record("request"))?;
+        self.approvals = approvals.ok_or(SnapshotError::InvalidRecord("request"))?;
         let since_ms = snapshot.governed_since_ms;
         self.grants.enabled_at = (since_ms != 0).then(|| Timestamp::from_unix_millis(since_ms));
         Ok(())
@@ -343,11 +347,11 @@ impl State {
         if snapshot.trust_domain.is_empty() {
             return Ok(None);
         }
-        let wrong = |what| move |_| SnapshotError::Record(what);
+        let wrong = |what| move |_| SnapshotError::InvalidRecord(what);
         let trust_domain = TrustDomain::parse(&snapshot.trust_domain)
-            .map_err(|_| SnapshotError::Record("trust domain"))?;
+            .map_err(|_| SnapshotError::InvalidRecord("trust domain"))?;
         let cluster_id = <[u8; 16]>::try_from(&*snapshot.cluster_id)
-            .map_err(|_| SnapshotError::Record("cluster id"))?;
+            .map_err(|_| SnapshotError::InvalidRecord("cluster id"))?;
         let settings = snapshot.settings.clone().unwrap_or_default();
         let ttls = check_settings(&settings).map_err(wrong("settings record"))?;
         let log_key = snapshot.log_key.clone().unwrap_or_default();

@@ -195,8 +195,10 @@ impl State {
         let issuer = self.require_token_issuer(name)?;
         let checked = issuer.platform.check_entry(&entry.selectors);
         checked.map_err(|error| match error {
-            TokenEntryError::Unbound { needed } => CommandRefusal::unbound_entry(name, needed),
-            TokenEntryError::Unknown { selector, known } => {
+            TokenEntryError::MissingOwnerSelector { owner_selectors } => {
+                CommandRefusal::unbound_entry(name, owner_selectors)
+            }
+            TokenEntryError::UnknownSelector { selector, known } => {
                 CommandRefusal::foreign_selector(selector, known)
             }
             other => CommandRefusal::invalid(other.to_string()),
@@ -379,15 +381,18 @@ impl State {
     pub fn entries_for_token(
         &self,
         issuer: &TokenIssuer,
-        shown: &Selectors,
+        token_selectors: &Selectors,
         now: Timestamp,
     ) -> Vec<&RegistrationEntry> {
         let is_below = |entry: &&RegistrationEntry| {
             entry.parent_id.token_issuer() == Some(&*issuer.name) && entry.is_live(now)
         };
-        let entries = shown.iter().flat_map(|one| self.entries.with_selector(one));
+        let entries = token_selectors
+            .iter()
+            .flat_map(|one| self.entries.with_selector(one));
         let entries = entries.filter(is_below);
-        let entries = entries.filter(|entry| issuer.platform.admits(&entry.selectors, shown));
+        let entries =
+            entries.filter(|entry| issuer.platform.admits(&entry.selectors, token_selectors));
         let by_id: BTreeMap<_, _> = entries.map(|entry| (&entry.id, entry)).collect();
         by_id.into_values().collect()
     }

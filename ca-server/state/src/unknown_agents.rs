@@ -65,13 +65,13 @@ impl State {
     /// Whether an SVID whose serial number is unknown proves that a part of the past is missing.
     pub(super) fn check_proof_of_data_loss(
         &self,
-        presented: &HoldIssuing,
+        presented_proof: &HoldIssuing,
         now: Timestamp,
     ) -> Decision<()> {
-        let agent = self.parse_agent_id(&presented.agent_id)?;
-        let issued_at = Timestamp::from_unix_millis(presented.issued_at_ms);
+        let agent = self.parse_agent_id(&presented_proof.agent_id)?;
+        let issued_at = Timestamp::from_unix_millis(presented_proof.issued_at_ms);
         self.check_not_withdrawn(&agent, issued_at)?;
-        if presented.not_after_ms > now.unix_millis() {
+        if presented_proof.not_after_ms > now.unix_millis() {
             return Ok(());
         }
         // Serial numbers are forgotten after that. What the agent was last given is remembered with the agent.
@@ -85,11 +85,11 @@ impl State {
     /// Whether an agent may have got this SVID in a time that the state has lost.
     pub(super) fn check_issued_during_data_loss(
         &self,
-        presented: &AdoptAgent,
+        presented_svid: &AdoptAgent,
         now: Timestamp,
     ) -> Decision<()> {
-        let agent = self.parse_agent_id(&presented.agent_id)?;
-        let issued_at = Timestamp::from_unix_millis(presented.issued_at_ms);
+        let agent = self.parse_agent_id(&presented_svid.agent_id)?;
+        let issued_at = Timestamp::from_unix_millis(presented_svid.issued_at_ms);
         self.check_not_withdrawn(&agent, issued_at)?;
         if now.since(issued_at) > RESUME_OFFLINE_MAX {
             return Err(CommandRefusal::lost_svid_too_old());

@@ -121,7 +121,7 @@ impl WitnessStatus {
     }
 
     /// Starts again, for another policy or another log, which has this checkpoint.
-    pub(super) fn restart(&mut self, now: Timestamp, last: Option<&Checkpoint>) {
+    pub(super) fn restart(&mut self, now: Timestamp, last_checkpoint: Option<&Checkpoint>) {
         if self.record.settings.is_none() {
             return;
         }
@@ -129,7 +129,9 @@ impl WitnessStatus {
         self.record = Witnessing {
             settings: self.record.settings.take(),
             asked_since_ms: now.unix_millis(),
-            shown: last.filter(|_| self.mode() != WitnessMode::Off).cloned(),
+            shown: last_checkpoint
+                .filter(|_| self.mode() != WitnessMode::Off)
+                .cloned(),
             witnesses: names
                 .map(|witness| WitnessReport {
                     name: witness.name.clone(),

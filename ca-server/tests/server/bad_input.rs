@@ -452,13 +452,19 @@ async fn a_directory_in_use_or_of_another_trust_domain_is_left_alone() {
     second.raw.data_dir = home.raw.data_dir.clone();
     second.raw.keys_dir = Some(home.path("keys"));
     let error = second.try_start().await.unwrap_err();
-    assert!(matches!(error, StartError::Locked { .. }), "{error:?}");
+    assert!(
+        matches!(error, StartError::DataDirLocked { .. }),
+        "{error:?}"
+    );
     ends_with(&error, "MM-1003", 75);
     stop(server).await;
     let before = snapshot(&home);
     second.raw.trust_domain = "other.org".to_owned();
     let error = second.try_start().await.unwrap_err();
-    assert!(matches!(error, StartError::Foreign { .. }), "{error:?}");
+    assert!(
+        matches!(error, StartError::TrustDomainMismatch { .. }),
+        "{error:?}"
+    );
     ends_with(&error, "MM-1004", 78);
     assert_eq!(snapshot(&home), before);
     stop(home.ready().await).await;

@@ -110,7 +110,7 @@ pub enum KekError {
     KeyLength { path: PathBuf },
     /// Others than its owner may read the key file.
     #[error("{} has mode {mode:o}; a secret must be readable by its owner only: chmod 600 it", path.display())]
-    Exposed {
+    InsecurePermissions {
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
@@ -120,13 +120,13 @@ pub enum KekError {
     EmptyPassphrase,
     /// The sealed file is damaged or of an unknown format.
     #[error("the sealed vault key {} is damaged or of a newer format", path.display())]
-    Damaged { path: PathBuf },
+    DamagedKeyFile { path: PathBuf },
     /// The KEK is not the one that sealed the file.
     #[error("the key-encryption key is not the one that sealed {}", path.display())]
-    Wrong { path: PathBuf },
+    WrongKey { path: PathBuf },
     /// A file made from key bytes is opened with a passphrase, or the other way round.
     #[error("{} was sealed under a {sealed_with}, but a {configured} is configured", path.display())]
-    OtherKind {
+    SourceKindMismatch {
         path: PathBuf,
         /// Kind of KEK that sealed the file.
         sealed_with: &'static str,
@@ -191,7 +191,7 @@ impl KekSource {
         if present {
             return Ok(());
         }
-        let mut text = Zeroizing::new(hex::encode(SealKey::draw(entropy).expose()));
+        let mut text = Zeroizing::new(hex::encode(SealKey::generate(entropy).expose()));
         text.push('\n');
         disk.write_atomic(path, text.as_bytes(), 0o600)
             .map_err(|source| KekError::Write {
@@ -244,7 +244,7 @@ fn check_private(disk: &dyn Disk, path: &Path) -> Result<(), KekError> {
     let path = path.to_owned();
     match disk.exposed_mode(&path) {
         Ok(None) => Ok(()),
-        Ok(Some(mode)) => Err(KekError::Exposed { path, mode }),
+        Ok(Some(mode)) => Err(KekError::InsecurePermissions { path, mode }),
         Err(source) => Err(KekError::Read { path, source }),
     }
 }
@@ -308,7 +308,7 @@ impl SealedKeyPair {
         let Some(bytes) = read_optional(disk, path)? else {
             return Ok(None);
         };
-        let damaged = || KekError::Damaged {
+        let damaged = || KekError::DamagedKeyFile {
             path: path.to_owned(),
         };
         let file: SealedFile = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
@@ -350,7 +350,7 @@ impl SealedKeyPair {
             argon2id: material.passphrase,
             salt: hex::encode(salt),
             check: hex::encode(check),
-            public: STANDARD.encode(pair.public().as_bytes()),
+            public: STANDARD.encode(pair.public_key().as_bytes()),
             sealed: STANDARD.encode(&sealed),
         };
         let text = serde_json::to_vec_pretty(&file).map_err(|_| KekError::Crypto)?;
@@ -364,7 +364,7 @@ impl SealedKeyPair {
             cost: material.passphrase,
             salt: salt.to_vec(),
             check: check.to_vec(),
-            public: pair.public().clone(),
+            public: pair.public_key().clone(),
             sealed,
         };
         Ok(Some((sealed_pair, pair)))
@@ -372,14 +372,14 @@ impl SealedKeyPair {
 
     /// The public half, which is known without the KEK.
     #[must_use]
-    pub fn public(&self) -> &VaultPublicKey {
+    pub fn public_key(&self) -> &VaultPublicKey {
         &self.public
     }
 
     /// Opens the pair. `None`: the KEK is absent.
     ///
     /// # Errors
-    /// [`KekError::Wrong`] for another KEK, [`KekError::Damaged`] when the KEK is right and
+    /// [`KekError::WrongKey`] for another KEK, [`KekError::DamagedKeyFile`] when the KEK is right and
     /// the file is not.
     pub fn open(
         &self,
@@ -390,7 +390,7 @@ impl SealedKeyPair {
             return Ok(None);
         };
         if material.passphrase.is_some() != self.cost.is_some() {
-            return Err(KekError::OtherKind {
+            return Err(KekError::SourceKindMismatch {
                 path: self.path.clone(),
                 sealed_with: if self.cost.is_some() {
                     "passphrase"
@@ -402,16 +402,16 @@ impl SealedKeyPair {
         }
         let (kek, check) = derive(&material, self.cost, &self.salt)?;
         if !SecretBytes::from(check.to_vec()).ct_eq(&self.check) {
-            return Err(KekError::Wrong {
+            return Err(KekError::WrongKey {
                 path: self.path.clone(),
             });
         }
-        let damaged = || KekError::Damaged {
+        let damaged = || KekError::DamagedKeyFile {
             path: self.path.clone(),
         };
         let bytes = kek.open(&context(), &self.sealed).map_err(|_| damaged())?;
         let pair = VaultKeyPair::from_bytes(bytes.expose()).map_err(|_| damaged())?;
-        if pair.public() != &self.public {
+        if pair.public_key() != &self.public {
             return Err(damaged());
         }
         Ok(Some(pair))

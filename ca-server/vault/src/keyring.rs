@@ -32,10 +32,10 @@ pub enum KeyringError {
     NoRecord { name: String },
     /// The state holds no data key for this server.
     #[error("this server was not admitted to the vault")]
-    NotAdmitted,
+    NoWrappedDataKey,
     /// The opened bytes are not a key.
     #[error("vault record {name} holds no usable key")]
-    Key {
+    UnusableKey {
         /// Name of the vault record.
         name: String,
         source: KeyError,
@@ -83,7 +83,7 @@ impl SealedRecord {
         let wrapped = state
             .wrapped_data_keys(node_id)
             .find(|key| key.version == record.data_key_version)
-            .ok_or(KeyringError::NotAdmitted)?;
+            .ok_or(KeyringError::NoWrappedDataKey)?;
         Ok(Self {
             cluster_id: state.cluster_id().map(|id| id.to_vec()).unwrap_or_default(),
             wrapped: wrapped.clone(),
@@ -151,9 +151,11 @@ impl Keyring {
             return Ok(key);
         }
         let bytes = sealed.open(&self.vault)?;
-        let key = AuthorityKey::from_bytes(bytes.expose()).map_err(|source| KeyringError::Key {
-            name: sealed.record.name.clone(),
-            source,
+        let key = AuthorityKey::from_bytes(bytes.expose()).map_err(|source| {
+            KeyringError::UnusableKey {
+                name: sealed.record.name.clone(),
+                source,
+            }
         })?;
         let key = Arc::new(key);
         self.lock()
@@ -184,9 +186,11 @@ impl Keyring {
         sealed: &SealedRecord,
     ) -> Result<TrustDomainKey, KeyringError> {
         let bytes = sealed.open(&self.vault)?;
-        let key = AuthorityKey::from_bytes(bytes.expose()).map_err(|source| KeyringError::Key {
-            name: sealed.record.name.clone(),
-            source,
+        let key = AuthorityKey::from_bytes(bytes.expose()).map_err(|source| {
+            KeyringError::UnusableKey {
+                name: sealed.record.name.clone(),
+                source,
+            }
         })?;
         Ok(TrustDomainKey::new(certificate, key)?)
     }
@@ -201,10 +205,13 @@ impl Keyring {
         sealed: &SealedRecord,
     ) -> Result<NoteSigner, KeyringError> {
         let bytes = sealed.open(&self.vault)?;
-        let seed: &[u8; 32] = bytes.expose().try_into().map_err(|_| KeyringError::Key {
-            name: sealed.record.name.clone(),
-            source: KeyError::Malformed,
-        })?;
+        let seed: &[u8; 32] = bytes
+            .expose()
+            .try_into()
+            .map_err(|_| KeyringError::UnusableKey {
+                name: sealed.record.name.clone(),
+                source: KeyError::Malformed,
+            })?;
         NoteSigner::from_seed(origin, seed).map_err(KeyringError::LogKey)
     }
 

@@ -40,16 +40,16 @@ pub enum VaultError {
     Sealed,
     /// The state holds no data key for this server.
     #[error("data key {version} was not wrapped to this server")]
-    NotAdmitted {
+    NoWrappedDataKey {
         /// The version of the data key.
         version: u32,
     },
     /// The wrapped data key does not open.
     #[error("the cluster's data key cannot be decrypted")]
-    DataKey(#[source] WrapError),
+    UndecryptableDataKey(#[source] WrapError),
     /// A record does not open.
     #[error("vault record {name} cannot be decrypted")]
-    Record { name: String, source: SealError },
+    UndecryptableRecord { name: String, source: SealError },
 }
 
 /// The vault of this server.
@@ -129,7 +129,7 @@ impl Vault {
     /// The key that others wrap data keys to.
     #[must_use]
     pub fn public_key(&self) -> &VaultPublicKey {
-        self.sealed.public()
+        self.sealed.public_key()
     }
 
     /// Opens the data key that `wrapped` holds for this server.
@@ -153,7 +153,7 @@ impl Vault {
         };
         let key = pair
             .unwrap(&context, &wrapped.wrapped)
-            .map_err(VaultError::DataKey)?;
+            .map_err(VaultError::UndecryptableDataKey)?;
         opened.data_keys.insert(cached, key.clone());
         Ok(key)
     }
@@ -208,7 +208,7 @@ pub fn seal_record(
     };
     let sealed = data_key
         .seal(&context, plaintext, entropy)
-        .map_err(|source| VaultError::Record {
+        .map_err(|source| VaultError::UndecryptableRecord {
             name: name.to_owned(),
             source,
         })?;
@@ -235,7 +235,7 @@ pub fn open_record(
     };
     data_key
         .open(&context, &record.sealed)
-        .map_err(|source| VaultError::Record {
+        .map_err(|source| VaultError::UndecryptableRecord {
             name: record.name.clone(),
             source,
         })

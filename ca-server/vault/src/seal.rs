@@ -31,7 +31,7 @@ pub enum SealError {
     NotAuthentic,
     /// The cipher refused to encrypt.
     #[error("the cipher refused to seal")]
-    Refused,
+    EncryptionFailed,
 }
 
 /// What a sealed record is bound to.
@@ -77,7 +77,7 @@ impl SealKey {
 
     /// Draws a fresh key.
     #[must_use]
-    pub fn draw(entropy: &dyn Entropy) -> Self {
+    pub fn generate(entropy: &dyn Entropy) -> Self {
         Self(Zeroizing::new(draw_bytes::<KEY_BYTES>(entropy)))
     }
 
@@ -90,7 +90,7 @@ impl SealKey {
     /// Encrypts `plaintext` for `context`.
     ///
     /// # Errors
-    /// [`SealError::Refused`] when the cipher fails, which it does only for absurd lengths.
+    /// [`SealError::EncryptionFailed`] when the cipher fails, which it does only for absurd lengths.
     pub fn seal(
         &self,
         context: &SealContext<'_>,
@@ -106,7 +106,7 @@ impl SealKey {
                 Aad::from(context.associated_data()),
                 body.as_mut_slice(),
             )
-            .map_err(|_| SealError::Refused)?;
+            .map_err(|_| SealError::EncryptionFailed)?;
         let mut out = Vec::with_capacity(NONCE_LEN + body.len() + tag.as_ref().len());
         out.extend_from_slice(&nonce);
         out.extend_from_slice(&body);
@@ -134,8 +134,8 @@ impl SealKey {
     }
 
     fn cipher(&self) -> Result<LessSafeKey, SealError> {
-        let key =
-            UnboundKey::new(&AES_256_GCM, self.0.as_slice()).map_err(|_| SealError::Refused)?;
+        let key = UnboundKey::new(&AES_256_GCM, self.0.as_slice())
+            .map_err(|_| SealError::EncryptionFailed)?;
         Ok(LessSafeKey::new(key))
     }
 }
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn what_was_sealed_opens_under_the_same_name() {
         let entropy = SeededEntropy::new(1);
-        let key = SealKey::draw(&entropy);
+        let key = SealKey::generate(&entropy);
         let sealed = key.seal(&context("a"), b"secret", &entropy).unwrap();
         assert_eq!(
             key.open(&context("a"), &sealed).unwrap().expose(),
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn a_record_does_not_open_as_another_record() {
         let entropy = SeededEntropy::new(2);
-        let key = SealKey::draw(&entropy);
+        let key = SealKey::generate(&entropy);
         let sealed = key.seal(&context("a"), b"secret", &entropy).unwrap();
         let others = [
             context("b"),
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn a_changed_or_short_record_does_not_open() {
         let entropy = SeededEntropy::new(3);
-        let key = SealKey::draw(&entropy);
+        let key = SealKey::generate(&entropy);
         let sealed = key.seal(&context("a"), b"secret", &entropy).unwrap();
         for index in 0..sealed.len() {
             let mut changed = sealed.clone();

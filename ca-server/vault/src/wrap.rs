@@ -37,16 +37,16 @@ const RECORD_NAME: &str = "data-key";
 pub enum WrapError {
     /// The public vault key has a wrong length or is not a point of the curve.
     #[error("the public vault key is malformed")]
-    PublicKey,
+    MalformedPublicKey,
     /// The private vault key has a wrong length or format.
     #[error("the private vault key is malformed")]
-    PrivateKey,
+    MalformedPrivateKey,
     /// The wrapped bytes have a wrong length or an unknown format.
     #[error("the wrapped data key is malformed")]
-    Malformed,
+    MalformedWrappedKey,
     /// One of the two key exchanges failed.
     #[error("the key exchange failed")]
-    Exchange,
+    KeyExchangeFailed,
     /// The data key does not open: it was wrapped to another server, cluster or version.
     #[error("the wrapped data key is not for this server, cluster and version")]
     WrongRecipient,
@@ -69,13 +69,13 @@ impl VaultPublicKey {
     /// Checks length and encoding.
     ///
     /// # Errors
-    /// [`WrapError::PublicKey`] when either half cannot be used.
+    /// [`WrapError::MalformedPublicKey`] when either half cannot be used.
     pub fn parse(bytes: &[u8]) -> Result<Self, WrapError> {
         if bytes.len() != PUBLIC_KEY_BYTES {
-            return Err(WrapError::PublicKey);
+            return Err(WrapError::MalformedPublicKey);
         }
         let (_, kem) = bytes.split_at(X25519_BYTES);
-        EncapsulationKey::new(&ML_KEM_768, kem).map_err(|_| WrapError::PublicKey)?;
+        EncapsulationKey::new(&ML_KEM_768, kem).map_err(|_| WrapError::MalformedPublicKey)?;
         Ok(Self(bytes.to_vec()))
     }
 
@@ -88,7 +88,7 @@ impl VaultPublicKey {
     /// Wraps `data_key` so that only the holder of the private half can use it.
     ///
     /// # Errors
-    /// [`WrapError::Exchange`] when a key exchange fails.
+    /// [`WrapError::KeyExchangeFailed`] when a key exchange fails.
     pub fn wrap(
         &self,
         context: &WrapContext<'_>,
@@ -96,14 +96,14 @@ impl VaultPublicKey {
         entropy: &dyn Entropy,
     ) -> Result<Vec<u8>, WrapError> {
         let (x25519, kem) = self.0.split_at(X25519_BYTES);
-        let ephemeral = PrivateKey::generate(&X25519).map_err(|_| WrapError::Exchange)?;
+        let ephemeral = PrivateKey::generate(&X25519).map_err(|_| WrapError::KeyExchangeFailed)?;
         let ephemeral_public = ephemeral
             .compute_public_key()
-            .map_err(|_| WrapError::Exchange)?;
+            .map_err(|_| WrapError::KeyExchangeFailed)?;
         let x_secret = exchange(&ephemeral, x25519)?;
         let (ciphertext, kem_secret) = EncapsulationKey::new(&ML_KEM_768, kem)
             .and_then(|key| key.encapsulate().map_err(Into::into))
-            .map_err(|_| WrapError::Exchange)?;
+            .map_err(|_| WrapError::KeyExchangeFailed)?;
         let mut transcript = ephemeral_public.as_ref().to_vec();
         transcript.extend_from_slice(ciphertext.as_ref());
         let key = combine(
@@ -115,7 +115,7 @@ impl VaultPublicKey {
         )?;
         let sealed = key
             .seal(&seal_context(context), data_key.expose(), entropy)
-            .map_err(|_| WrapError::Exchange)?;
+            .map_err(|_| WrapError::KeyExchangeFailed)?;
         let mut out = Vec::with_capacity(1 + transcript.len() + sealed.len());
         out.push(FORMAT);
         out.extend_from_slice(&transcript);
@@ -144,16 +144,19 @@ impl VaultKeyPair {
     /// Makes a fresh pair.
     ///
     /// # Errors
-    /// [`WrapError::Exchange`] when the cryptographic library fails.
+    /// [`WrapError::KeyExchangeFailed`] when the cryptographic library fails.
     pub fn generate() -> Result<Self, WrapError> {
-        let x25519 = PrivateKey::generate(&X25519).map_err(|_| WrapError::Exchange)?;
-        let kem = DecapsulationKey::generate(&ML_KEM_768).map_err(|_| WrapError::Exchange)?;
-        let seed: Curve25519SeedBin<'_> = x25519.as_be_bytes().map_err(|_| WrapError::Exchange)?;
-        let kem_secret = kem.key_bytes().map_err(|_| WrapError::Exchange)?;
+        let x25519 = PrivateKey::generate(&X25519).map_err(|_| WrapError::KeyExchangeFailed)?;
+        let kem =
+            DecapsulationKey::generate(&ML_KEM_768).map_err(|_| WrapError::KeyExchangeFailed)?;
+        let seed: Curve25519SeedBin<'_> = x25519
+            .as_be_bytes()
+            .map_err(|_| WrapError::KeyExchangeFailed)?;
+        let kem_secret = kem.key_bytes().map_err(|_| WrapError::KeyExchangeFailed)?;
         let kem_public = kem
             .encapsulation_key()
             .and_then(|key| key.key_bytes())
-            .map_err(|_| WrapError::Exchange)?;
+            .map_err(|_| WrapError::KeyExchangeFailed)?;
         let mut bytes = Zeroizing::new(Vec::with_capacity(
             1 + X25519_BYTES + KEM_SECRET_BYTES + KEM_PUBLIC_BYTES,
         ));
@@ -167,9 +170,9 @@ impl VaultKeyPair {
     /// Reads back what [`VaultKeyPair::to_bytes`] gave.
     ///
     /// # Errors
-    /// [`WrapError::PrivateKey`] when format or length is wrong.
+    /// [`WrapError::MalformedPrivateKey`] when format or length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, WrapError> {
-        let malformed = WrapError::PrivateKey;
+        let malformed = WrapError::MalformedPrivateKey;
         let rest = bytes.strip_prefix(&[FORMAT]).ok_or(malformed)?;
         if rest.len() != X25519_BYTES + KEM_SECRET_BYTES + KEM_PUBLIC_BYTES {
             return Err(malformed);
@@ -201,22 +204,22 @@ impl VaultKeyPair {
 
     /// The half that others wrap to.
     #[must_use]
-    pub fn public(&self) -> &VaultPublicKey {
+    pub fn public_key(&self) -> &VaultPublicKey {
         &self.public
     }
 
     /// Opens a data key that was wrapped to this pair.
     ///
     /// # Errors
-    /// [`WrapError::Malformed`] for bytes of a wrong shape, [`WrapError::WrongRecipient`] when the
+    /// [`WrapError::MalformedWrappedKey`] for bytes of a wrong shape, [`WrapError::WrongRecipient`] when the
     /// data key was wrapped to another key, cluster or version.
     pub fn unwrap(&self, context: &WrapContext<'_>, wrapped: &[u8]) -> Result<SealKey, WrapError> {
         let rest = wrapped
             .strip_prefix(&[FORMAT])
-            .ok_or(WrapError::Malformed)?;
+            .ok_or(WrapError::MalformedWrappedKey)?;
         let exchange_bytes = X25519_BYTES + KEM_CIPHERTEXT_BYTES;
         if rest.len() <= exchange_bytes {
-            return Err(WrapError::Malformed);
+            return Err(WrapError::MalformedWrappedKey);
         }
         let (transcript, sealed) = rest.split_at(exchange_bytes);
         let (ephemeral, ciphertext) = transcript.split_at(X25519_BYTES);
@@ -224,7 +227,7 @@ impl VaultKeyPair {
         let kem_secret = self
             .kem
             .decapsulate(Ciphertext::from(ciphertext))
-            .map_err(|_| WrapError::Exchange)?;
+            .map_err(|_| WrapError::KeyExchangeFailed)?;
         let key = combine(
             &x_secret,
             kem_secret.as_ref(),
@@ -236,9 +239,11 @@ impl VaultKeyPair {
             .open(&seal_context(context), sealed)
             .map_err(|error| match error {
                 SealError::NotAuthentic => WrapError::WrongRecipient,
-                SealError::Truncated | SealError::Refused => WrapError::Malformed,
+                SealError::Truncated | SealError::EncryptionFailed => {
+                    WrapError::MalformedWrappedKey
+                }
             })?;
-        SealKey::from_slice(opened.expose()).ok_or(WrapError::Malformed)
+        SealKey::from_slice(opened.expose()).ok_or(WrapError::MalformedWrappedKey)
     }
 }
 
@@ -260,7 +265,7 @@ fn exchange(private: &PrivateKey, public: &[u8]) -> Result<Zeroizing<Vec<u8>>, W
     agree(
         private,
         UnparsedPublicKey::new(&X25519, public),
-        WrapError::Exchange,
+        WrapError::KeyExchangeFailed,
         |secret| Ok(Zeroizing::new(secret.to_vec())),
     )
 }
@@ -283,7 +288,7 @@ fn combine(
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     prk.expand(&info, HKDF_SHA256)
         .and_then(|okm| okm.fill(key.as_mut_slice()))
-        .map_err(|_| WrapError::Exchange)?;
+        .map_err(|_| WrapError::KeyExchangeFailed)?;
     Ok(SealKey::new(*key))
 }
 
@@ -304,10 +309,13 @@ mod tests {
     fn a_wrapped_data_key_opens_with_the_private_half() {
         let entropy = SeededEntropy::new(1);
         let pair = VaultKeyPair::generate().unwrap();
-        let data_key = SealKey::draw(&entropy);
-        let wrapped = pair.public().wrap(&CONTEXT, &data_key, &entropy).unwrap();
+        let data_key = SealKey::generate(&entropy);
+        let wrapped = pair
+            .public_key()
+            .wrap(&CONTEXT, &data_key, &entropy)
+            .unwrap();
         let again = VaultKeyPair::from_bytes(pair.to_bytes().expose()).unwrap();
-        assert_eq!(again.public(), pair.public());
+        assert_eq!(again.public_key(), pair.public_key());
         assert_eq!(
             again.unwrap(&CONTEXT, &wrapped).unwrap().expose(),
             data_key.expose()
@@ -320,8 +328,8 @@ mod tests {
         let pair = VaultKeyPair::generate().unwrap();
         let other = VaultKeyPair::generate().unwrap();
         let wrapped = pair
-            .public()
-            .wrap(&CONTEXT, &SealKey::draw(&entropy), &entropy)
+            .public_key()
+            .wrap(&CONTEXT, &SealKey::generate(&entropy), &entropy)
             .unwrap();
         assert_eq!(
             other.unwrap(&CONTEXT, &wrapped).err(),
@@ -350,24 +358,27 @@ mod tests {
         let entropy = SeededEntropy::new(3);
         let pair = VaultKeyPair::generate().unwrap();
         let wrapped = pair
-            .public()
-            .wrap(&CONTEXT, &SealKey::draw(&entropy), &entropy)
+            .public_key()
+            .wrap(&CONTEXT, &SealKey::generate(&entropy), &entropy)
             .unwrap();
         for index in [1, 1 + X25519_BYTES, 1 + X25519_BYTES + KEM_CIPHERTEXT_BYTES] {
             let mut changed = wrapped.clone();
             changed[index] ^= 1;
             assert!(pair.unwrap(&CONTEXT, &changed).is_err(), "byte {index}");
         }
-        assert_eq!(pair.unwrap(&CONTEXT, &[]).err(), Some(WrapError::Malformed));
+        assert_eq!(
+            pair.unwrap(&CONTEXT, &[]).err(),
+            Some(WrapError::MalformedWrappedKey)
+        );
         assert_eq!(
             pair.unwrap(&CONTEXT, &wrapped[..100]).err(),
-            Some(WrapError::Malformed)
+            Some(WrapError::MalformedWrappedKey)
         );
         let mut format = wrapped;
         format[0] = 2;
         assert_eq!(
             pair.unwrap(&CONTEXT, &format).err(),
-            Some(WrapError::Malformed)
+            Some(WrapError::MalformedWrappedKey)
         );
     }
 
@@ -375,7 +386,7 @@ mod tests {
     fn malformed_keys_are_refused() {
         assert_eq!(
             VaultPublicKey::parse(&[1; 31]).err(),
-            Some(WrapError::PublicKey)
+            Some(WrapError::MalformedPublicKey)
         );
         assert!(VaultKeyPair::from_bytes(&[1; 100]).is_err());
         assert!(VaultKeyPair::from_bytes(&[]).is_err());

@@ -47,7 +47,7 @@ impl Invariant for OneLeaderAtATime {
 fn has_majority(view: &ServerView) -> bool {
     let status = &view.status;
     let took = |node: &&u64| {
-        let known = status.replicated.get(*node);
+        let known = status.replicated_through.get(*node);
         **node == view.node_id || known.is_some_and(Option::is_some)
     };
     status.voters.iter().filter(took).count() * 2 > status.voters.len()

@@ -115,7 +115,7 @@ fn leader(node_id: u64, term: u64, last_log_index: u64) -> ServerView {
         term,
         last_log_index: Some(last_log_index),
         voters: [1, 2, 3].into(),
-        replicated: [(follower, Some(last_log_index))].into(),
+        replicated_through: [(follower, Some(last_log_index))].into(),
         ..RaftStatus::default()
     };
     ServerView {

@@ -105,7 +105,7 @@ async fn the_kubeconfig_file_of_the_guide_leads_to_a_cluster() {
     api.write("config", &text);
     let cluster = KubernetesClient::new(
         Host::os(),
-        KubernetesAccess::File(folder.path().join("config")),
+        KubernetesAccess::Kubeconfig(folder.path().join("config")),
     );
     let answer: serde_json::Value = cluster.get("/version").await.unwrap();
     assert!(answer.is_object());

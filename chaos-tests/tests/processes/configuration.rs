@@ -36,7 +36,7 @@ fn below<T: DeserializeOwned>(key: &str) -> Option<Vec<String>> {
     texts.iter().find_map(|text| match parsed::<T>(text) {
         Err(ConfigError::UnknownKeys(keys)) => {
             let mut keys = keys.into_iter();
-            Some(keys.find(|one| one.key.ends_with(NO_KEY))?.known)
+            Some(keys.find(|one| one.key.ends_with(NO_KEY))?.valid_keys)
         }
         _ => None,
     })
@@ -164,9 +164,12 @@ fn server(text: &str) -> String {
 #[test]
 fn every_key_of_the_server_is_documented_with_its_default() {
     let documented = documented("Server");
-    let known = keys::<ca_server::config::RawConfig>();
-    assert!(known.contains("audit.file.path"), "{known:?}");
-    assert_eq!(documented.keys().cloned().collect::<BTreeSet<_>>(), known);
+    let valid_keys = keys::<ca_server::config::RawConfig>();
+    assert!(valid_keys.contains("audit.file.path"), "{valid_keys:?}");
+    assert_eq!(
+        documented.keys().cloned().collect::<BTreeSet<_>>(),
+        valid_keys
+    );
     let base = "trust_domain = \"example.org\"\ndata_dir = \"/data\"\n\
                 listen.advertise_api = \"a:1\"\nlisten.advertise_peer = \"a:2\"\n\
                 attestation.x509pop.ca_bundle_paths = [\"/ca.pem\"]\n";
@@ -186,9 +189,12 @@ fn agent(text: &str) -> String {
 #[test]
 fn every_key_of_the_agent_is_documented_with_its_default() {
     let documented = documented("Agent");
-    let known = keys::<node_agent::config::RawConfig>();
-    assert!(known.contains("limits.x509_svids"), "{known:?}");
-    assert_eq!(documented.keys().cloned().collect::<BTreeSet<_>>(), known);
+    let valid_keys = keys::<node_agent::config::RawConfig>();
+    assert!(valid_keys.contains("limits.x509_svids"), "{valid_keys:?}");
+    assert_eq!(
+        documented.keys().cloned().collect::<BTreeSet<_>>(),
+        valid_keys
+    );
     let base = "trust_domain = \"example.org\"\nserver_addresses = [\"a:1\"]\n\
                 data_dir = \"/data\"\nkeys_dir = \"/keys\"\nsocket_path = \"/public.sock\"\n\
                 admin_socket_path = \"/private.sock\"\nworkload.k8s.node_name = \"a\"\n";

@@ -51,8 +51,12 @@ const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
 ];
 
 /// Puts what was probably meant into an error, in the place of words that only look alike.
-pub fn add(error: &mut clap::Error, line: &[OsString]) {
-    let words: Vec<&str> = line.iter().skip(1).filter_map(|one| one.to_str()).collect();
+pub fn add(error: &mut clap::Error, command_line: &[OsString]) {
+    let words: Vec<&str> = command_line
+        .iter()
+        .skip(1)
+        .filter_map(|one| one.to_str())
+        .collect();
     let invalid = |kind| match error.get(kind) {
         Some(ContextValue::String(word)) => Some(word.as_str()),
         _ => None,

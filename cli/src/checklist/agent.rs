@@ -9,12 +9,12 @@ use node_agent::attestation::NodeAttestor;
 use super::{Finding, Severity, release};
 use crate::service::DaemonRole;
 
-/// All findings. `restart` is the command that starts it again.
-pub fn agent_findings(status: &Status, now: Timestamp, restart: &str) -> Vec<Finding> {
+/// All findings. `restart_command` is the command that starts it again.
+pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) -> Vec<Finding> {
     let mut findings = vec![
         check_connected(status),
         svid(status, now),
-        release(DaemonRole::Agent, &status.version, restart),
+        release(DaemonRole::Agent, &status.version, restart_command),
     ];
     findings.extend(unregistered_broker(status));
     findings
@@ -28,7 +28,7 @@ fn unregistered_broker(status: &Status) -> Option<Finding> {
         "the configuration names the broker {id}, but no entry gives that identity on this machine"
     );
     let finding = Finding::new("brokers", Severity::Warning, what)
-        .why("the agent refuses the broker, so its workloads get no identities")
+        .with_reason("the agent refuses the broker, so its workloads get no identities")
         .fix(format!(
             "on a server, with the broker's user in place of `root`: `mintmark entry create --parent-id {node} --spiffe-id {id} \
              --selector unix:user:root`"
@@ -45,7 +45,9 @@ pub async fn check_evidence(attestor: &dyn NodeAttestor) -> Finding {
             format!("it has what it needs to attest by {method}"),
         ),
         Err(error) => Finding::new("evidence", Severity::Critical, error.to_string())
-            .why("the agent cannot attest, and gets no SVID when its present one has expired")
+            .with_reason(
+                "the agent cannot attest, and gets no SVID when its present one has expired",
+            )
             .fix("docs/node-attestation.md shows what the agent's pod needs"),
     }
 }
@@ -62,7 +64,7 @@ fn check_connected(status: &Status) -> Finding {
         ),
     };
     Finding::new("connected", Severity::Warning, what)
-        .why("workloads keep their identities until these expire, and new ones get none")
+        .with_reason("workloads keep their identities until these expire, and new ones get none")
         .fix(
             "run `mintmark doctor` on a server: it says which servers to start; if all run, see to the network between",
         )
@@ -79,7 +81,7 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
             Severity::Critical,
             "the agent has no SVID of its own",
         )
-        .why("no workload of this machine gets an identity")
+        .with_reason("no workload of this machine gets an identity")
         .fix("correct what else is found here: the agent then attests by itself");
     }
     if expires <= now {
@@ -88,7 +90,7 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
             Severity::Critical,
             format!("its SVID expired at {expires}"),
         )
-        .why("no workload of this machine gets a new identity")
+        .with_reason("no workload of this machine gets a new identity")
         .fix("start a server that the agent can reach: the agent then renews its SVID by itself");
     }
     Finding::ok("svid", format!("its SVID is valid until {expires}"))
@@ -98,7 +100,7 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
 fn refused(status: &Status) -> Finding {
     let what = format!("no server accepts this agent: {}", status.refusal);
     let finding = Finding::new("svid", Severity::Critical, what)
-        .why("workloads keep their identities until these expire, and get no new ones");
+        .with_reason("workloads keep their identities until these expire, and get no new ones");
     if status.way_back.is_empty() {
         return finding;
     }

@@ -28,7 +28,7 @@ pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let faults = needed.filter_map(|(path, is_secret)| file_problem_and_fix(path, is_secret, disk));
     let findings = faults.map(|(what, fix)| {
         Finding::new("files", Severity::Critical, what)
-            .why("the agent cannot join without it")
+            .with_reason("the agent cannot join without it")
             .fix(fix)
             .about("agent")
     });

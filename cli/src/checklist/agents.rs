@@ -17,7 +17,7 @@ use crate::agent_sightings::{
     DuplicateNodeName, fetch_sightings, format_last_seen, format_node_names,
 };
 use crate::command::entry::document::spiffe_id_from_wire;
-use crate::connect::ANSWER_BYTES_MAX;
+use crate::connect::RESPONSE_BYTES_MAX;
 use crate::consistency::Consistency;
 use crate::service::DaemonRole;
 
@@ -29,11 +29,11 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// Missing agents that are named.
 const NAMED_MAX: usize = 5;
 
-/// What there is to say of them. `path` is the configuration of this machine's server.
+/// What there is to say of them. `config_path` is the configuration of this machine's server.
 pub async fn findings(
     channel: Channel,
     status: &Status,
-    path: &Path,
+    config_path: &Path,
     now: Timestamp,
 ) -> Vec<Finding> {
     let mut there = status.members.iter().filter(|member| !member.silent);
@@ -53,17 +53,18 @@ pub async fn findings(
     let shared_names = shared.first().map(|first| {
         let all: Vec<String> = shared.iter().map(DuplicateNodeName::what).collect();
         Finding::new("agent-names", Severity::Warning, all.join(", "))
-            .why("each gets the identities of all entries below its name")
+            .with_reason("each gets the identities of all entries below its name")
             .fix(first.fix())
     });
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
-    let connected = finding(all, there, &missing, path);
+    let connected = finding(all, there, &missing, config_path);
     [connected].into_iter().chain(shared_names).collect()
 }
 
 /// Looks at agents until that is enough.
 async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> Vec<AgentSight> {
-    let mut client = AgentClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client =
+        AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut seen, mut page_token) = (Vec::new(), String::new());
     for _ in 0..PAGES_MAX {
         if is_enough(&seen) {
@@ -123,7 +124,7 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
         _ => (Severity::Warning, "agents are not connected to any server"),
     };
     Finding::new("agents", severity, format!("{what}: {named}{others}"))
-        .why("their workloads keep their identities until these expire, and new ones get none")
+        .with_reason("their workloads keep their identities until these expire, and new ones get none")
         .fix(format!(
             "start them: {start}. `mintmark agent prune --expired-for 30d` forgets those that are gone for good"
         ))

@@ -14,14 +14,14 @@ const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
 /// All findings about them.
 pub fn authority_findings(
-    listed: &ListAuthoritiesResponse,
+    authority_list: &ListAuthoritiesResponse,
     status: &Status,
     now: Timestamp,
 ) -> Vec<Finding> {
     vec![
-        in_time(listed, now),
-        tainted(listed),
-        development(listed, status),
+        in_time(authority_list, now),
+        tainted(authority_list),
+        development(authority_list, status),
     ]
 }
 
@@ -37,7 +37,7 @@ fn in_time(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
         let Some(authority) = active.next() else {
             let what = format!("no authority signs {name}");
             return Finding::new("authorities", Severity::Critical, what)
-                .why("nobody gets a new identity of this kind")
+                .with_reason("nobody gets a new identity of this kind")
                 .fix("correct what else is found here: the next one then signs by itself within a minute");
         };
         if soonest.is_none_or(|soonest| authority.not_after_ms < soonest.not_after_ms) {
@@ -70,7 +70,7 @@ fn in_time(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
     };
     let what = format!("an authority expires at {expires}{waits}");
     Finding::new("authorities", Severity::Critical, what)
-        .why("without a successor nothing is issued any more")
+        .with_reason("without a successor nothing is issued any more")
         .fix(fix)
 }
 
@@ -87,7 +87,7 @@ fn tainted(listed: &ListAuthoritiesResponse) -> Finding {
         Severity::Warning,
         "a tainted authority is still trusted",
     )
-    .why("whoever has its key can make identities until you revoke it")
+    .with_reason("whoever has its key can make identities until you revoke it")
     .fix(match tainted.state() {
         AuthorityState::Old => format!("mintmark authority revoke {}", tainted.id),
         _ => "wait until the next one signs: this one can be revoked then".to_owned(),
@@ -105,7 +105,7 @@ fn development(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
             Severity::Warning,
             "this is a development cluster",
         )
-        .why("its authorities are marked as such, and others may refuse them")
+        .with_reason("its authorities are marked as such, and others may refuse them")
         .fix("mintmark cluster settings --development false");
     }
     let mark = DEVELOPMENT_SUBJECT_MARKER.as_bytes();

@@ -48,20 +48,25 @@ const WITNESS_ADVICE: &str = "ask the operators of the missing witnesses, or cha
 /// Operators who make backups at all make one a week.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
 
-/// All of them. `restart` is the command that starts the server again, `key` says where its key-encryption key belongs.
-pub fn cluster_findings(status: &Status, now: Timestamp, restart: &str, key: &str) -> Vec<Finding> {
+/// All of them. `restart_command` is the command that starts the server again, `kek_location_hint` says where its key-encryption key belongs.
+pub fn cluster_findings(
+    status: &Status,
+    now: Timestamp,
+    restart_command: &str,
+    kek_location_hint: &str,
+) -> Vec<Finding> {
     vec![
         clock(status),
-        vault(status, key),
+        vault(status, kek_location_hint),
         states(status),
         backup(status, now),
         restore(status),
         witnesses(status),
         compromise(status),
         pins(status),
-        release(DaemonRole::Server, &status.version, restart),
+        release(DaemonRole::Server, &status.version, restart_command),
         upgrade(status),
-        open_files(status, restart),
+        open_files(status, restart_command),
         audit_log(status),
     ]
 }
@@ -74,7 +79,7 @@ fn clock(status: &Status) -> Finding {
     if status.cluster_time_ahead_ms > CLOCK_AHEAD_MAX_MS {
         let what = format!("the cluster's time is {seconds} s ahead of the clock");
         return Finding::new("clock", Severity::Critical, what)
-            .why("nothing is issued until the clocks have caught up")
+            .with_reason("nothing is issued until the clocks have caught up")
             .fix(format!("wait {seconds} s: issuing then goes on by itself"));
     }
     if status.members.len() < 2 {
@@ -101,7 +106,7 @@ fn states(status: &Status) -> Finding {
     }
     let what = format!("the state of {} servers differs", status.differing_members);
     Finding::new("states", Severity::Critical, what)
-        .why("a server was changed from outside, or its disk is broken")
+        .with_reason("a server was changed from outside, or its disk is broken")
         .fix("mintmark help MM-1012")
 }
 
@@ -113,7 +118,7 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
         _ => return Finding::ok("backup", format!("the last backup is of {made}")),
     };
     Finding::new("backup", Severity::Warning, what)
-        .why("if the disks of all servers are lost, so are the authorities, the entries and the audit log")
+        .with_reason("if the disks of all servers are lost, so are the authorities, the entries and the audit log")
         .fix(format!(
             "{} # and keep backup.key away from the servers",
             BACKUP_INSTRUCTIONS.join(" && ")
@@ -127,7 +132,7 @@ fn restore(status: &Status) -> Finding {
     let since = Timestamp::from_unix_millis(hold.since_ms);
     let what = format!("nothing has been issued since {since}");
     Finding::new("restore", Severity::Critical, what)
-        .why(
+        .with_reason(
             "agents have SVIDs that the servers do not remember, as after a restore of their disks",
         )
         .fix(
@@ -153,7 +158,7 @@ fn compromise(status: &Status) -> Finding {
         Severity::Critical,
         "the trust-domain key is not replaced yet",
     )
-    .why("whoever broke into the removed server can still pass for a server");
+    .with_reason("whoever broke into the removed server can still pass for a server");
     if down.is_empty() {
         finding.fix("wait a minute: the servers do it by themselves, and go on trying")
     } else {
@@ -189,12 +194,13 @@ fn witnesses(status: &Status) -> Finding {
         };
         let what = format!("too few witnesses have cosigned the audit log for {missing}: {absent}");
         return Finding::new("witnesses", severity, what)
-            .why(why)
+            .with_reason(why)
             .fix(WITNESS_ADVICE);
     }
     if !absent.is_empty() && has_quorum(&found) {
         let what = format!("a witness does not cosign the audit log: {absent}");
-        return Finding::new("witnesses", Severity::Info, what).why("there are enough others");
+        return Finding::new("witnesses", Severity::Info, what)
+            .with_reason("there are enough others");
     }
     if !absent.is_empty() {
         let left = DurationText(Duration::from_secs(
@@ -212,7 +218,7 @@ fn witnesses(status: &Status) -> Finding {
             ),
         };
         return Finding::new("witnesses", severity, format!("{what}; {left} are left"))
-            .why(why)
+            .with_reason(why)
             .fix(WITNESS_ADVICE);
     }
     Finding::ok("witnesses", "the witnesses cosign the audit log")
@@ -238,7 +244,7 @@ fn pins(status: &Status) -> Finding {
     let pin = hex::encode(&status.trust_domain_key_pin);
     let what = format!("the configuration of {first}{more} pins an earlier trust-domain key");
     Finding::new("pins", Severity::Warning, what)
-        .why("such an agent cannot return after an outage that is longer than its bundle lasts")
+        .with_reason("such an agent cannot return after an outage that is longer than its bundle lasts")
         .fix(format!(
             "write trust_domain_key = \"{pin}\" into its configuration, in place of the old one, and restart it"
         ))
@@ -247,13 +253,13 @@ fn pins(status: &Status) -> Finding {
 fn upgrade(status: &Status) -> Finding {
     match UpgradeProgress::from_status(status) {
         UpgradeProgress::Finished => Finding::ok("upgrade", "no upgrade is under way"),
-        UpgradeProgress::Ready(_) => Finding::new("upgrade", Severity::Info, "an upgrade is not finished")
-            .why("that happens by itself a day after the last server was upgraded; until then you can go back")
+        UpgradeProgress::ReadyForFormat(_) => Finding::new("upgrade", Severity::Info, "an upgrade is not finished")
+            .with_reason("that happens by itself a day after the last server was upgraded; until then you can go back")
             .fix("mintmark cluster finish-upgrade"),
-        UpgradeProgress::Waiting(servers) => {
+        UpgradeProgress::WaitingForServers(servers) => {
             let what = format!("an upgrade waits for {}", servers.join(", "));
             Finding::new("upgrade", Severity::Info, what)
-                .why("these servers run an older release, or have not said which one they run")
+                .with_reason("these servers run an older release, or have not said which one they run")
                 .fix("upgrade them, and start those that are down")
         }
     }
@@ -267,7 +273,7 @@ fn open_files(status: &Status, restart: &str) -> Finding {
     }
     let what = format!("the server may open only {limit} files");
     Finding::new("open-files", Severity::Warning, what)
-        .why("each connection of an agent needs one or two")
+        .with_reason("each connection of an agent needs one or two")
         .fix(format!(
             "allow it 65536 (LimitNOFILE= in systemd, `ulimit -n` in a shell), then {restart}"
         ))
@@ -300,7 +306,7 @@ fn audit_log(status: &Status) -> Finding {
         Severity::Warning,
         format!("{what}: the disk is full in {days} days"),
     )
-    .why("a server with a full disk stops")
+    .with_reason("a server with a full disk stops")
     .fix(format!(
         "get a larger disk, or have the log forget who got which identity after some time: `mintmark cluster \
          settings` with --audit-keep-issuances {fitting}d"

@@ -54,7 +54,7 @@ pub fn finding(config: &Path, host: &Host) -> Option<Finding> {
     let finding = Finding::new("running", Severity::Critical, what);
     Some(
         finding
-            .why("such an agent comes back only with a new join token")
+            .with_reason("such an agent comes back only with a new join token")
             .fix(fix),
     )
 }

@@ -8,12 +8,12 @@ use crate::command::dev::presence::ExistingDevCluster;
 const PRODUCTION_FINDING_IDS: [&str; 5] = ["address", "backup", "clock", "kek", "servers"];
 
 /// A cluster of which nothing runs.
-pub fn stopped_cluster_finding(site: &ExistingDevCluster) -> Finding {
+pub fn stopped_cluster_finding(dev_cluster: &ExistingDevCluster) -> Finding {
     let what = format!(
         "the development cluster in {} does not run",
-        site.layout.root().display()
+        dev_cluster.layout.root().display()
     );
-    Finding::new("running", Severity::Critical, what).fix(site.start_command())
+    Finding::new("running", Severity::Critical, what).fix(dev_cluster.start_command())
 }
 
 /// Says in one line what a development cluster is not, in the place of advice that would make no sense there.

@@ -42,7 +42,11 @@ fn finding(domain: &Domain, now: Timestamp) -> Option<Finding> {
         ),
     };
     let fix = "mintmark federation refresh ".to_owned() + name;
-    Some(Finding::new("federation", severity, what).why(why).fix(fix))
+    Some(
+        Finding::new("federation", severity, what)
+            .with_reason(why)
+            .fix(fix),
+    )
 }
 
 #[cfg(test)]

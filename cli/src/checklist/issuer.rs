@@ -23,7 +23,7 @@ use super::{Finding, Severity};
 use crate::command::bundle::fetch_bundle;
 use crate::command::entry::document::spiffe_id_from_wire;
 use crate::command::oidc::GOOGLE_SUBJECT_MAX;
-use crate::connect::ANSWER_BYTES_MAX;
+use crate::connect::RESPONSE_BYTES_MAX;
 
 /// What is found about the issuer itself, and about the tokens.
 const ISSUER_FINDING_ID: &str = "issuer";
@@ -75,7 +75,7 @@ pub async fn findings(channel: Channel, settings: &Settings, host: &Host) -> Vec
 fn refused_by_some(issuer: &str, problem: IssuerError) -> Finding {
     let what = format!("the issuer {issuer} {problem}");
     Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
-        .why("services outside, such as AWS, Google and Azure, refuse tokens with it")
+        .with_reason("services outside, such as AWS, Google and Azure, refuse tokens with it")
         .fix("mintmark cluster settings --jwt-issuer https://id.example.org # with a name of yours")
 }
 
@@ -94,7 +94,7 @@ async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
             format!("services outside can read the keys at {issuer}"),
         ),
         Err((what, fix)) => Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
-            .why("services outside that trust this issuer cannot verify JWT-SVIDs")
+            .with_reason("services outside that trust this issuer cannot verify JWT-SVIDs")
             .fix(fix),
     }
 }
@@ -160,7 +160,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
             "the keys of JWT-SVIDs change every few days, and sign soon after they are published";
         return Some(
             Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
-                .why("services outside keep the keys that they know for a while, and some accept RS256 only")
+                .with_reason("services outside keep the keys that they know for a while, and some accept RS256 only")
                 .fix("mintmark cluster settings --jwt-key rs256"),
         );
     }
@@ -169,7 +169,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
         let what = format!("JWT-SVIDs are valid for {hours} h or more");
         return Some(
             Finding::new(TOKENS_FINDING_ID, Severity::Warning, what)
-                .why("whoever finds one can use it until then, because services outside cannot be told that it was withdrawn")
+                .with_reason("whoever finds one can use it until then, because services outside cannot be told that it was withdrawn")
                 .fix("mintmark cluster settings --ttl-jwt-svid 5m"),
         );
     }
@@ -183,7 +183,7 @@ fn subject_finding(longest: &str) -> Finding {
     }
     let what = format!("{longest} has {length} bytes");
     Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
-        .why("Google accepts subjects of at most 127 bytes")
+        .with_reason("Google accepts subjects of at most 127 bytes")
         .fix(format!(
             "give workloads that sign in at Google a shorter ID; {GUIDE}"
         ))
@@ -191,7 +191,7 @@ fn subject_finding(longest: &str) -> Finding {
 
 /// The longest identity among those that are looked at.
 async fn longest_subject(channel: Channel) -> String {
-    let mut client = EntryClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut longest, mut page_token) = (String::new(), String::new());
     for _ in 0..PAGES_MAX {
         let asked = ListEntriesRequest {
@@ -252,7 +252,7 @@ mod tests {
         let id = |length: usize| "a".repeat(length);
         assert_eq!(subject_finding(&id(127)).severity, Severity::Ok);
         assert_eq!(subject_finding(&id(128)).severity, Severity::Info);
-        let port = refused_by_some("https://id.example.org:8444", IssuerError::Port);
+        let port = refused_by_some("https://id.example.org:8444", IssuerError::HasPort);
         assert!(port.what.contains("port"), "{}", port.what);
     }
 

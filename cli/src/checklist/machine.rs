@@ -47,7 +47,7 @@ fn open(paths: &[&Path]) -> Finding {
     let paths = paths.join(" ");
     let what = format!("others may use {paths}");
     Finding::new("secrets", Severity::Critical, what)
-        .why("whoever has these keys or this socket can issue identities")
+        .with_reason("whoever has these keys or this socket can issue identities")
         .fix(format!("chmod go-rwx {paths}"))
 }
 
@@ -58,9 +58,9 @@ fn exposed_inside(folder: &Path, disk: &dyn Disk) -> Option<PathBuf> {
     files.find(|file| disk.is_file(file) && matches!(disk.exposed_mode(file), Ok(Some(_))))
 }
 
-/// Whether the disk of a directory has room, and how long it needs to keep something for good. `start` is the command that
+/// Whether the disk of a directory has room, and how long it needs to keep something for good. `start_command` is the command that
 /// starts the daemon when there is room.
-pub async fn check_disk(folder: &Path, disk: &Arc<dyn Disk>, start: &str) -> Vec<Finding> {
+pub async fn check_disk(folder: &Path, disk: &Arc<dyn Disk>, start_command: &str) -> Vec<Finding> {
     let space = disk.space(folder).unwrap_or_default();
     let file = folder.join(".doctor");
     let timed = timed_writes(disk, &file).await;
@@ -75,7 +75,7 @@ pub async fn check_disk(folder: &Path, disk: &Arc<dyn Disk>, start: &str) -> Vec
     {
         let folder = folder.display();
         let fix = format!(
-            "free some space on the disk of {folder}, but delete nothing in there; then {start}"
+            "free some space on the disk of {folder}, but delete nothing in there; then {start_command}"
         );
         return vec![members::full_disk_finding(fix)];
     }
@@ -111,7 +111,7 @@ fn speed(middle: Duration, folder: &Path) -> Finding {
         return Finding::ok("disk", what);
     }
     Finding::new("disk", Severity::Warning, what)
-        .why("every identity waits until most servers have written it")
+        .with_reason("every identity waits until most servers have written it")
         .fix(format!("move {} to a local SSD", folder.display()))
 }
 

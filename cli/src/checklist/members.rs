@@ -68,14 +68,14 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
 pub fn sealed_finding() -> Finding {
     let what = "the key-encryption key is missing";
     Finding::new("vault", Severity::Critical, what)
-        .why("this server replicates the log, but issues nothing")
+        .with_reason("this server replicates the log, but issues nothing")
 }
 
 /// A server whose clock is wrong.
 pub fn wrong_clock_finding(offset_ms: i64) -> Finding {
     let what = format!("the clock is off by {offset_ms} ms");
     Finding::new("clock", Severity::Critical, what)
-        .why("this server neither leads nor issues")
+        .with_reason("this server neither leads nor issues")
         .fix("timedatectl set-ntp true")
 }
 
@@ -89,20 +89,23 @@ fn is_full(free: u64, size: u64) -> bool {
 }
 
 /// A disk that has little room left, or none.
-pub fn check_disk_space(free: u64, size: u64) -> Option<Finding> {
-    if free >= size / NEARLY_FULL_DIVISOR {
+pub fn check_disk_space(free_bytes: u64, total_bytes: u64) -> Option<Finding> {
+    if free_bytes >= total_bytes / NEARLY_FULL_DIVISOR {
         return None;
     }
-    if is_full(free, size) {
+    if is_full(free_bytes, total_bytes) {
         return Some(full_disk_finding(
             "free some space on it, but delete nothing in the server's data directory; then start the server",
         ));
     }
-    let percent = free.saturating_mul(100).checked_div(size).unwrap_or(0);
+    let percent = free_bytes
+        .saturating_mul(100)
+        .checked_div(total_bytes)
+        .unwrap_or(0);
     let what = format!("the disk with the server's data has only {percent}% left");
     Some(
         Finding::new("disk-space", Severity::Warning, what)
-            .why("a server with a full disk stops")
+            .with_reason("a server with a full disk stops")
             .fix("free some space on it, but delete nothing in the server's data directory"),
     )
 }
@@ -111,7 +114,7 @@ pub fn check_disk_space(free: u64, size: u64) -> Option<Finding> {
 pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
     let what = "the disk with the server's data is full";
     Finding::new("disk-space", Severity::Critical, what)
-        .why(
+        .with_reason(
             "a server with a full disk stops, and starts again when there is room; nothing is lost",
         )
         .fix(fix)
@@ -176,7 +179,7 @@ pub fn trouble(trouble: &Trouble) -> Finding {
             "correct what the message names",
         ),
     };
-    Finding::new(id, severity, what).why(why).fix(fix)
+    Finding::new(id, severity, what).with_reason(why).fix(fix)
 }
 
 #[cfg(test)]

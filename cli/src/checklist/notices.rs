@@ -10,11 +10,11 @@ use super::{Finding, Severity};
 const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];
 const RUNBOOK: &str = "docs/runbooks/split-cluster.md";
 
-/// Adds them to what else was found. `stop` is the command that stops the server that was asked.
-pub fn add_notices(findings: &mut Vec<Finding>, status: &Status, stop: &str) {
+/// Adds them to what else was found. `stop_command` is the command that stops the server that was asked.
+pub fn add_notices(findings: &mut Vec<Finding>, status: &Status, stop_command: &str) {
     if let Some(part) = status.other_parts.first() {
         findings.retain(|finding| !MISLEADING_DURING_SPLIT.contains(&finding.id));
-        findings.push(split(part, status, stop));
+        findings.push(split(part, status, stop_command));
     }
     findings.extend(unconfirmed(status));
     if !status.backup_problem.is_empty() {
@@ -25,7 +25,7 @@ pub fn add_notices(findings: &mut Vec<Finding>, status: &Status, stop: &str) {
         let finding = Finding::new("backup-failed", Severity::Warning, what);
         findings.push(
             finding
-                .why("if the disks of all servers are lost, so is everything since the backup before")
+                .with_reason("if the disks of all servers are lost, so is everything since the backup before")
                 .fix("let the server write to that folder, or make room there: it tries again every minute. Or name another one as `backup.dir`, and start the server again"),
         );
     }
@@ -52,7 +52,7 @@ fn unconfirmed(status: &Status) -> Option<Finding> {
     let finding = Finding::new("emergency", severity, what);
     Some(
         finding
-            .why("if the one who did it was not allowed to, nobody else knows yet")
+            .with_reason("if the one who did it was not allowed to, nobody else knows yet")
             .fix("look at them with `mintmark request list`; if they were right, confirm each: `mintmark request approve ID`"),
     )
 }
@@ -88,7 +88,7 @@ fn split(part: &OtherPart, status: &Status, stop: &str) -> Finding {
         )
     };
     Finding::new("split", Severity::Critical, what)
-        .why("two clusters issue the same identities, and neither knows what the other one withdraws")
+        .with_reason("two clusters issue the same identities, and neither knows what the other one withdraws")
         .fix(fix)
 }
 

@@ -10,9 +10,9 @@ use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 use super::{Finding, Severity};
 use crate::service::DaemonRole;
 
-/// Both points. `path` is the configuration of this machine's server.
-pub fn quorum_findings(status: &Status, path: &Path) -> [Finding; 2] {
-    [quorum(status, path), servers(status)]
+/// Both points. `config_path` is the configuration of this machine's server.
+pub fn quorum_findings(status: &Status, config_path: &Path) -> [Finding; 2] {
+    [quorum(status, config_path), servers(status)]
 }
 
 fn quorum(status: &Status, path: &Path) -> Finding {
@@ -21,7 +21,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         let what = format!("all servers answer ({})", status.members.len());
         return match status.leader {
             0 => Finding::new("quorum", Severity::Critical, "there is no leader")
-                .why("nothing can be changed or issued")
+                .with_reason("nothing can be changed or issued")
                 .fix(
                     "wait ten seconds for the election, then repeat `mintmark doctor`: if there is still none, it says \
                      which clock is wrong",
@@ -38,7 +38,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     if spare == 0 {
         let what = format!("nothing is issued, because most servers do not answer: {names}");
         return Finding::new("quorum", Severity::Critical, what)
-            .why("workloads keep their identities until these expire; nothing is lost")
+            .with_reason("workloads keep their identities until these expire; nothing is lost")
             .fix(start(&silent, path));
     }
     let why = match spare {
@@ -50,7 +50,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         Severity::Warning,
         format!("no answer from {names}"),
     )
-    .why(why)
+    .with_reason(why)
     .fix(start(&silent, path))
 }
 
@@ -82,7 +82,7 @@ fn servers(status: &Status) -> Finding {
         count => return Finding::ok("servers", format!("there are {count} servers")),
     };
     Finding::new("servers", Severity::Warning, what)
-        .why("with three, one may fail, and a damaged disk loses nothing")
+        .with_reason("with three, one may fail, and a damaged disk loses nothing")
         .fix("mintmark token server")
 }
 

@@ -55,7 +55,7 @@ fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
     };
     let what = format!("{} lies beside the data", key.display());
     Finding::new("kek", Severity::Warning, what)
-        .why("whoever gets a copy of the server's directory can sign identities")
+        .with_reason("whoever gets a copy of the server's directory can sign identities")
         .fix(moving(key, &absolute(state), path, disk))
 }
 
@@ -138,7 +138,7 @@ fn new_place(state: &Path, path: &Path) -> PathBuf {
 fn kubernetes(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let clusters = config.attestation.k8s_psat.iter();
     let missing = clusters.filter_map(|cluster| match &cluster.access {
-        KubernetesAccess::File(file) if !disk.exists(file).unwrap_or(false) => {
+        KubernetesAccess::Kubeconfig(file) if !disk.exists(file).unwrap_or(false) => {
             Some(format!("{} of cluster {}", file.display(), cluster.name))
         }
         _ => None,
@@ -147,7 +147,7 @@ fn kubernetes(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     (!missing.is_empty()).then(|| {
         let what = format!("there is no kubeconfig file {}", missing.join(", "));
         Finding::new("kubernetes", Severity::Warning, what)
-            .why("no agent of that cluster can attest")
+            .with_reason("no agent of that cluster can attest")
             .fix("write the file as docs/node-attestation.md shows, or correct `kubeconfig`")
     })
 }
@@ -159,7 +159,7 @@ fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let what = format!("there is no file {} with authorities", missing.display());
     Some(
         Finding::new("machine-authorities", Severity::Warning, what)
-            .why("no machine can attest by its certificate")
+            .with_reason("no machine can attest by its certificate")
             .fix("put the authorities there in PEM, or correct `ca_bundle_paths`"),
     )
 }
@@ -217,7 +217,7 @@ fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let faults = faults.filter_map(|path| file_problem_and_fix(path, true, disk));
     let findings = faults.map(|(what, fix)| {
         Finding::new("files", Severity::Critical, what)
-            .why("the server does not start without it, or stays sealed")
+            .with_reason("the server does not start without it, or stays sealed")
             .fix(fix)
     });
     findings.collect()
@@ -234,7 +234,7 @@ fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         let finding = Finding::new("audit sinks", Severity::Warning, what);
         Some(
             finding
-                .why("the audit log is not sent where this file is needed")
+                .with_reason("the audit log is not sent where this file is needed")
                 .fix(fix),
         )
     });
@@ -253,7 +253,7 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         let what = format!("the folder {folder} is missing, where a copy of the audit log belongs");
         // It has to belong to the server's user, who owns the data directory.
         Finding::new("audit sinks", Severity::Warning, what)
-            .why("that copy is not written; nothing is lost, because the server goes on with it later")
+            .with_reason("that copy is not written; nothing is lost, because the server goes on with it later")
             .fix(format!("install -d -m 700 -o $(stat -c %u {data}) {folder}"))
     };
     missing.map(finding).collect()
@@ -283,7 +283,7 @@ fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Findin
     let finding = Finding::new("backup-folder", Severity::Warning, what);
     Some(
         finding
-            .why("no automatic backup is made")
+            .with_reason("no automatic backup is made")
             .fix(format!("sed -i 's|{old}|{new}|' {file} {restart}")),
     )
 }

@@ -54,7 +54,7 @@ async fn look(
         let what =
             format!("the certificates of the upstream authority {name} do not end with a root");
         return Ok(Finding::new("upstream", Severity::Warning, what)
-            .why("programs that verify with OpenSSL, such as nginx and PostgreSQL, accept no SVID below it")
+            .with_reason("programs that verify with OpenSSL, such as nginx and PostgreSQL, accept no SVID below it")
             .fix("append the certificates above the last one to that file, up to the root"));
     }
     if let Some(first) = above.iter().find(|one| expires_soon(one.validity(), now)) {

@@ -25,7 +25,7 @@ use super::entry::document::spiffe_id_from_wire;
 use crate::agent_sightings::{
     DuplicateNodeName, fetch_sightings, format_last_seen, format_node_names,
 };
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -230,7 +230,8 @@ pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure
 
 async fn administer(command: AgentCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
-    let mut client = AgentClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client =
+        AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     match command {
         AgentCommand::Run(_) | AgentCommand::Init(_) => Ok(()),
         AgentCommand::List(freshness) => {
@@ -264,7 +265,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
                 ("serial", agent.serial.clone()),
                 ("svid expires", agent.expires()),
             ];
-            context.output.item(&agent, &fields)
+            context.output.print_item(&agent, &fields)
         }
         AgentCommand::Ban { id } => {
             let whole = find_agent(&channel, &id, context).await?;
@@ -272,7 +273,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             let asked = wire::BanAgentRequest { id: Some(whole) };
             send_request("ban the agent", client.ban_agent(asked)).await?;
             let fields = [("banned", id.clone())];
-            context.output.item(
+            context.output.print_item(
                 &AgentActionDocument {
                     banned: Some(id),
                     ..AgentActionDocument::default()
@@ -286,7 +287,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
             let asked = wire::DeleteAgentRequest { id: Some(whole) };
             send_request("evict the agent", client.delete_agent(asked)).await?;
             let fields = [("evicted", id.clone())];
-            context.output.item(
+            context.output.print_item(
                 &AgentActionDocument {
                     evicted: Some(id),
                     ..AgentActionDocument::default()

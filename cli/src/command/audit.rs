@@ -10,7 +10,7 @@ use mintmark_tlog::tree::{Frontier, Hash};
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -229,7 +229,7 @@ async fn connect(context: &Context) -> Result<Client, Failure> {
 
 /// The same by a channel that there is.
 pub fn audit_client(channel: &Channel) -> AuditClient<Channel> {
-    AuditClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    AuditClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 type Client = AuditClient<Channel>;
@@ -300,10 +300,12 @@ async fn verify(
     let signed = Checkpoint::open(&checkpoint.note, &verifier)
         .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
     if signed.origin != info.origin {
-        return Err(broken("the checkpoint is of another log").why(format!(
-            "it is of {}, the server writes {}",
-            signed.origin, info.origin
-        )));
+        return Err(
+            broken("the checkpoint is of another log").with_reason(format!(
+                "it is of {}, the server writes {}",
+                signed.origin, info.origin
+            )),
+        );
     }
     let witnesses = quorum.check(&checkpoint.note, &verifier)?;
     let rebuilt = rebuild(client, &info, &signed).await?;
@@ -368,7 +370,7 @@ async fn rebuild(
     }
     if size < promised {
         return Err(broken(&format!("the log ends before leaf {size}"))
-            .why(format!("the server says it has {promised} leaves")));
+            .with_reason(format!("the server says it has {promised} leaves")));
     }
     Ok(rebuilt)
 }
@@ -376,8 +378,9 @@ async fn rebuild(
 impl RebuiltTrees {
     fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
         let index = self.leaves.size();
-        leaf::read_leaf_at(index, leaf)
-            .map_err(|e| broken(&format!("leaf {index} breaks the log")).why(e.to_string()))?;
+        leaf::read_leaf_at(index, leaf).map_err(|e| {
+            broken(&format!("leaf {index} breaks the log")).with_reason(e.to_string())
+        })?;
         // Of some leaves only the hash is left.
         let hash = stored_hash(leaf);
         let recorded = recorded
@@ -405,7 +408,7 @@ impl RebuiltTrees {
             Some(index) => format!("leaf {index} is not the one in the log"),
             None => format!("the first {} leaves are not the log", self.leaves.size()),
         };
-        Err(broken(&what).why(format!(
+        Err(broken(&what).with_reason(format!(
             "computed root {}, {whose} has {}",
             hex::encode(computed),
             hex::encode(root)
@@ -430,7 +433,7 @@ impl Verification {
             ("key", self.vkey.clone()),
         ];
         fields.extend(cosigner_field(self.witnesses.as_deref()));
-        context.output.item(self, &fields)?;
+        context.output.print_item(self, &fields)?;
         if context.output.format() != OutputFormat::Table {
             return Ok(());
         }

@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::approval::v1 as wire;
 use serde::Serialize;
 
 use super::login;
-use crate::answer_time::time;
+use crate::answer_time::format_unix_millis;
 use crate::approvals::{connect_approvals, send_with_approval};
 use crate::browser;
 use crate::connect::send_request;
@@ -96,8 +96,8 @@ impl From<wire::Authenticator> for AuthenticatorDocument {
             name: wire.name,
             operator: wire.operator,
             state: if is_withdrawn { "withdrawn" } else { "active" },
-            added_at: time(wire.added_at_ms),
-            withdrawn_at: is_withdrawn.then(|| time(wire.withdrawn_at_ms)),
+            added_at: format_unix_millis(wire.added_at_ms),
+            withdrawn_at: is_withdrawn.then(|| format_unix_millis(wire.withdrawn_at_ms)),
         }
     }
 }
@@ -111,7 +111,7 @@ impl AuthenticatorDocument {
             ("state", self.state.to_owned()),
             ("added", self.added_at.clone()),
         ];
-        context.output.item(self, &fields)
+        context.output.print_item(self, &fields)
     }
 }
 
@@ -174,7 +174,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     show_page(&url, !args.no_browser);
     let nothing_came = |why: &str| {
         let what = "no authenticator was added";
-        Failure::new("MM-3721", Exit::Denied, what).why(why)
+        Failure::new("MM-3721", Exit::Denied, what).with_reason(why)
     };
     let answer = tokio::time::timeout(BROWSER_TIMEOUT, callback.wait_for_code()).await;
     let answer =

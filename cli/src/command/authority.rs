@@ -260,7 +260,9 @@ async fn prepare(
         ("prepared", authority_id.clone()),
         ("next", next.to_owned()),
     ];
-    context.output.item(&Prepared { authority_id }, &fields)
+    context
+        .output
+        .print_item(&Prepared { authority_id }, &fields)
 }
 
 /// Prints how a withdrawn authority stands, and for people what comes next.
@@ -278,7 +280,7 @@ fn show(
         ("state", document.standing()),
         ("next", next(&authority)),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 fn after_taint(authority: &state::Authority) -> String {

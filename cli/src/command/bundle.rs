@@ -65,26 +65,26 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
         Some(other) => fetch_foreign_bundle(channel, &other).await?,
     };
     match (format, context.output.format()) {
-        (BundleFormat::Pem, OutputFormat::Json | OutputFormat::Yaml) => {
-            context.output.structured(&BundleDocument::new(&bundle))
-        }
-        (BundleFormat::Pem, _) => context.output.raw(&to_pem(&bundle)),
+        (BundleFormat::Pem, OutputFormat::Json | OutputFormat::Yaml) => context
+            .output
+            .print_structured(&BundleDocument::new(&bundle)),
+        (BundleFormat::Pem, _) => context.output.print_raw(&to_pem(&bundle)),
         (BundleFormat::Spiffe, OutputFormat::Yaml) => {
             let document: serde_json::Value =
                 serde_json::from_slice(&bundle.to_document()).map_err(|e| unreadable(&e))?;
-            context.output.structured(&document)
+            context.output.print_structured(&document)
         }
-        (BundleFormat::Jwks, OutputFormat::Yaml) => {
-            context.output.structured(&OpenIdKeySet::from(&bundle))
-        }
+        (BundleFormat::Jwks, OutputFormat::Yaml) => context
+            .output
+            .print_structured(&OpenIdKeySet::from(&bundle)),
         (BundleFormat::Jwks, _) => {
             let keys = serde_json::to_string(&OpenIdKeySet::from(&bundle));
-            context.output.raw(&keys.map_err(|e| unreadable(&e))?)
+            context.output.print_raw(&keys.map_err(|e| unreadable(&e))?)
         }
         // The document is JSON in itself.
         (BundleFormat::Spiffe, _) => context
             .output
-            .raw(&String::from_utf8_lossy(&bundle.to_document())),
+            .print_raw(&String::from_utf8_lossy(&bundle.to_document())),
     }
 }
 

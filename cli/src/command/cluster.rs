@@ -17,7 +17,7 @@ use self::settings::{SettingsArgs, SettingsDocument};
 use self::witnesses::WitnessesArgs;
 use super::authority;
 use super::backup::LostDenialsArgs;
-use crate::answer_time::{optional_time, time};
+use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
@@ -194,7 +194,9 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
             )
             .await?;
             let document = status_document(status);
-            context.output.item(&document, &status_fields(&document))
+            context
+                .output
+                .print_item(&document, &status_fields(&document))
         }
         ClusterCommand::Remove(args) => removal::run(&mut client, &args, context).await,
         ClusterCommand::FinishUpgrade => {
@@ -209,7 +211,9 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
                     "servers of the older release can neither start nor join any more".to_owned(),
                 ),
             ];
-            context.output.item(&UpgradeDocument { format }, &fields)
+            context
+                .output
+                .print_item(&UpgradeDocument { format }, &fields)
         }
         ClusterCommand::ConfirmRestore(lost) => {
             recover::confirm_restore(&mut client, &lost, context).await
@@ -246,11 +250,11 @@ fn status_document(status: wire::Status) -> StatusDocument {
         audit_root: hex::encode(status.audit_root),
         trust_domain_key_pin: hex::encode(status.trust_domain_key_pin),
         version: status.version,
-        started_at: time(status.started_at_ms),
+        started_at: format_unix_millis(status.started_at_ms),
         format: status.format,
         understood_format: status.understood_format,
-        held_since: status.hold.map(|hold| time(hold.since_ms)),
-        backed_up_at: optional_time(status.backed_up_at_ms),
+        held_since: status.hold.map(|hold| format_unix_millis(hold.since_ms)),
+        backed_up_at: format_optional_unix_millis(status.backed_up_at_ms),
         backup_problem: status.backup_problem,
         other_parts: status.other_parts.into_iter().map(Into::into).collect(),
         upgrade,
@@ -422,12 +426,12 @@ fn split_line(status: &StatusDocument) -> Option<String> {
 fn upgrade_line(status: &StatusDocument) -> Option<String> {
     match &status.upgrade {
         UpgradeProgress::Finished => None,
-        UpgradeProgress::Ready(format) => Some(format!(
+        UpgradeProgress::ReadyForFormat(format) => Some(format!(
             "every server can read format {format}; the cluster changes to it from {} within a day, or now with `mintmark \
              cluster finish-upgrade`",
             status.format
         )),
-        UpgradeProgress::Waiting(servers) => Some(format!(
+        UpgradeProgress::WaitingForServers(servers) => Some(format!(
             "waits for {}: upgrade them, and start those that are down",
             servers.join(", ")
         )),

@@ -24,5 +24,5 @@ pub struct CompletionsArgs {
 pub fn run(args: &CompletionsArgs, context: &Context) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut args::command(), "mintmark", &mut script);
-    context.output.raw(&String::from_utf8_lossy(&script))
+    context.output.print_raw(&String::from_utf8_lossy(&script))
 }

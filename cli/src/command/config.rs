@@ -76,7 +76,7 @@ pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failur
         DaemonRole::Agent => check_agent(&content, &file, context).await?,
     };
     warnings.retain(|finding| finding.severity > Severity::Ok);
-    report(&file, role.word(), warnings, context)
+    report(&file, role.name(), warnings, context)
 }
 
 fn report(
@@ -95,7 +95,7 @@ fn report(
         ("kind", document.kind.to_owned()),
         ("errors", "none".to_owned()),
     ];
-    context.output.item(&document, &fields)?;
+    context.output.print_item(&document, &fields)?;
     if !context.output.is_machine_readable() {
         document
             .warnings
@@ -143,10 +143,10 @@ fn refused(error: &dyn std::error::Error) -> Failure {
 /// Whose configuration a file is.
 pub fn daemon_kind(
     path: &Path,
-    given: Option<DaemonKindArg>,
+    explicit_kind: Option<DaemonKindArg>,
     context: &Context,
 ) -> Result<DaemonRole, Failure> {
-    kind_of(&context.read(path)?, path, given)
+    kind_of(&context.read(path)?, path, explicit_kind)
 }
 
 /// The one that has most of its keys. Also a file that cannot be parsed has some.
@@ -182,7 +182,7 @@ fn kind_of(
                 .map_err(|error| refused(&error))?;
             let what = format!("{} may be a server's or an agent's", path.display());
             Err(Failure::new("MM-3521", Exit::Usage, what)
-                .why("it has no key that only one of them knows")
+                .with_reason("it has no key that only one of them knows")
                 .next("say which with --kind server or --kind agent"))
         }
     }
@@ -191,7 +191,9 @@ fn kind_of(
 /// The outermost keys of a daemon, which its parser tells whoever gives a wrong one.
 fn keys<T: DeserializeOwned>() -> Vec<String> {
     match parse::<T>(UNKNOWN_KEY_LINE, ConfigFormat::Toml, Path::new("")) {
-        Err(ConfigError::UnknownKeys(keys)) => keys.into_iter().flat_map(|key| key.known).collect(),
+        Err(ConfigError::UnknownKeys(keys)) => {
+            keys.into_iter().flat_map(|key| key.valid_keys).collect()
+        }
         _ => Vec::new(),
     }
 }

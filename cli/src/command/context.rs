@@ -164,7 +164,7 @@ pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failu
             }
             let removed = name.as_str();
             let fields = [("removed", removed.to_owned())];
-            context.output.item(&Removed { removed }, &fields)
+            context.output.print_item(&Removed { removed }, &fields)
         }
         ContextCommand::Invite { name } => invite(name, context).await,
     }
@@ -176,7 +176,7 @@ fn tell_current(current: &str, context: &Context) -> Result<(), Failure> {
         current: &'a str,
     }
     let fields = [("current", current.to_owned())];
-    context.output.item(&Current { current }, &fields)
+    context.output.print_item(&Current { current }, &fields)
 }
 
 async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
@@ -195,7 +195,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
                 servers: &given.servers,
                 trust_domain: &trust_domain,
                 pin,
-                seen: (0, 0),
+                min_position: (0, 0),
             };
             let statement = asked.send(host).await?;
             (trust_domain, statement)
@@ -230,7 +230,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         ),
     ];
     fields.extend(document.identity.clone().map(|from| ("identity", from)));
-    context.output.item(&document, &fields)?;
+    context.output.print_item(&document, &fields)?;
     if !document.current && !context.output.is_machine_readable() {
         let name = &document.name;
         print_note(&format!(
@@ -250,7 +250,7 @@ async fn recognised(
     let (own, bundle) = own.map_err(|failure| {
         let what = "the cluster cannot be recognised without a pin";
         Failure::new("MM-3622", Exit::Usage, what)
-            .why(failure.reason())
+            .with_reason(failure.reason())
             .next("on a server, run `mintmark context invite`, and paste the line that it prints")
     })?;
     let trust_domain = bundle.trust_domain.clone();
@@ -273,7 +273,7 @@ async fn invite(name: Option<String>, context: &Context) -> Result<(), Failure> 
     }
     let command = invitation.for_operator(name.as_str());
     if context.output.is_machine_readable() {
-        return context.output.structured(&Line { command });
+        return context.output.print_structured(&Line { command });
     }
-    context.output.raw(&command)
+    context.output.print_raw(&command)
 }

@@ -121,7 +121,7 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             let ending = send_request("end the delegation", client.end_delegation(asked));
             ending.await.map_err(name_sign_in)?;
             let fields = [("ended", ended.clone())];
-            context.output.item(&Ended { ended }, &fields)
+            context.output.print_item(&Ended { ended }, &fields)
         }
     }
 }
@@ -157,5 +157,5 @@ fn print_created(made: wire::CreateDelegationResponse, context: &Context) -> Res
         delegation,
         spiffe_id: made.spiffe_id.clone(),
     };
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }

@@ -91,7 +91,7 @@ pub struct DevArgs {
 /// Runs `mintmark dev`; the result is the exit code of the command that `--exec` ran.
 pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     let started = tokio::time::Instant::now();
-    let (root, temporary) = directory(&args, &context.host)?;
+    let (root, is_directory_temporary) = directory(&args, &context.host)?;
     let layout = DevDirectory::new(root)?;
     // Looked at once more when the directory is ours; here nothing is touched yet.
     let disk = &*context.host.disk;
@@ -106,8 +106,8 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
             "{root} has other files; the cluster puts its own beside them"
         ));
     }
-    let outcome = cluster(&args, &layout, temporary, started, context).await;
-    if temporary {
+    let outcome = cluster(&args, &layout, is_directory_temporary, started, context).await;
+    if is_directory_temporary {
         let logs_are_wanted = outcome.as_ref().is_err_and(Failure::daemon_logs_may_help);
         remove(layout.root(), logs_are_wanted, &*context.host.disk);
     }
@@ -117,13 +117,13 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
 async fn cluster(
     args: &DevArgs,
     layout: &DevDirectory,
-    temporary: bool,
+    is_directory_temporary: bool,
     started: tokio::time::Instant,
     context: &Context,
 ) -> Result<u8, Failure> {
     let disk = &*context.host.disk;
     // Others may pass through a temporary one to the workloads' socket, and see and change nothing.
-    let mode = if temporary { 0o711 } else { 0o755 };
+    let mode = if is_directory_temporary { 0o711 } else { 0o755 };
     disk.create_dir_all(layout.root(), mode)
         .map_err(|e| unusable(layout.root(), &e))?;
     let _held = disk
@@ -134,7 +134,15 @@ async fn cluster(
         })?;
     relocation::update_paths(layout, disk)?;
     let mut running = RunningDaemons::default();
-    let outcome = start_and_stay(args, layout, temporary, started, &mut running, context).await;
+    let outcome = start_and_stay(
+        args,
+        layout,
+        is_directory_temporary,
+        started,
+        &mut running,
+        context,
+    )
+    .await;
     if outcome.as_ref().is_err_and(Failure::daemon_logs_may_help) {
         running.print_log_paths(layout);
     }
@@ -146,7 +154,7 @@ async fn cluster(
 async fn start_and_stay(
     args: &DevArgs,
     layout: &DevDirectory,
-    temporary: bool,
+    is_directory_temporary: bool,
     started: tokio::time::Instant,
     running: &mut RunningDaemons,
     context: &Context,
@@ -176,14 +184,16 @@ async fn start_and_stay(
             endpoints: &endpoints,
             directory: &layout.root().display().to_string(),
             dir_missing_from_path: exec::binary_dir_missing_from_path(),
-            temporary,
+            is_directory_temporary,
             ready_after_ms: elapsed,
         };
         match context.output.format() {
             OutputFormat::Table | OutputFormat::Wide | OutputFormat::Name => {
-                context.output.raw(&banner.text())?
+                context.output.print_raw(&banner.text())?
             }
-            OutputFormat::Json | OutputFormat::Yaml => context.output.structured(&endpoints)?,
+            OutputFormat::Json | OutputFormat::Yaml => {
+                context.output.print_structured(&endpoints)?
+            }
         }
         tokio::select! {
             outcome = running.run_until_unusable(layout, &ready, &*context.host.disk) => outcome,
@@ -233,10 +243,10 @@ fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let failure = Failure::new("MM-3120", Exit::Timeout, what);
     let limit = format!("not within {} s", START_TIMEOUT.as_secs());
     match running.missing_servers() {
-        Some(missing) => failure.why(format!("{limit}: {missing}")).next(
+        Some(missing) => failure.with_reason(format!("{limit}: {missing}")).next(
             "start them again (`mintmark server run --config FILE`), then this cluster; or begin a new one with another --dir",
         ),
-        None => failure.why(limit).next(format!(
+        None => failure.with_reason(limit).next(format!(
             "look at {}",
             layout.root().join(layout::LOGS_DIRECTORY).display()
         )),
@@ -310,12 +320,15 @@ fn directory(args: &DevArgs, host: &Host) -> Result<(PathBuf, bool), Failure> {
         .map(PathBuf::from)
         .filter(|path| path.is_absolute() && path.is_dir());
     let tag = hex::encode(draw_bytes::<8>(&*host.entropy));
-    Ok((temporary(runtime, &std::env::temp_dir(), &tag), true))
+    Ok((
+        temporary_directory(runtime, &std::env::temp_dir(), &tag),
+        true,
+    ))
 }
 
 /// A directory of our own. In the temporary directory of all users nothing of it is shared: a folder
 /// between would be of whoever came first, who could put another cluster in its place.
-fn temporary(runtime: Option<PathBuf>, everybodys: &Path, tag: &str) -> PathBuf {
+fn temporary_directory(runtime: Option<PathBuf>, everybodys: &Path, tag: &str) -> PathBuf {
     match runtime {
         Some(ours) => ours.join("mintmark").join(format!("dev-{tag}")),
         None => everybodys.join(format!("mintmark-dev-{tag}")),
@@ -374,7 +387,7 @@ fn unusable(path: &Path, cause: &std::io::Error) -> Failure {
 fn held(path: &Path) -> Failure {
     let what = format!("cannot use {}", path.display());
     Failure::new("MM-3100", Exit::Failure, what)
-        .why("another `mintmark dev` is using it")
+        .with_reason("another `mintmark dev` is using it")
         .next("stop that one first, or choose another directory with --dir")
 }
 
@@ -421,10 +434,10 @@ mod tests {
     #[test]
     fn nothing_of_a_temporary_cluster_lies_in_a_folder_that_others_may_own() {
         let everybodys = Path::new("/tmp");
-        let root = temporary(None, everybodys, "00ff");
+        let root = temporary_directory(None, everybodys, "00ff");
         assert_eq!(root.parent(), Some(everybodys));
         let ours = PathBuf::from("/run/user/7");
-        let root = temporary(Some(ours.clone()), everybodys, "00ff");
+        let root = temporary_directory(Some(ours.clone()), everybodys, "00ff");
         assert!(root.starts_with(ours));
     }
 }

@@ -93,7 +93,7 @@ pub fn report_findings(
     match reached.count() {
         0 => Ok(()),
         count => {
-            let word = fail_on.word();
+            let word = fail_on.name();
             let what = format!("{count} of {} findings reach `{word}`", findings.len());
             Err(Failure::new("MM-3520", Exit::Unhealthy, what))
         }

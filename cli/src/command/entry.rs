@@ -11,7 +11,7 @@ use mintmark_proto::spire::types;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::connect::ANSWER_BYTES_MAX;
+use crate::connect::RESPONSE_BYTES_MAX;
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -226,13 +226,13 @@ pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure
         _ => Vec::new(),
     };
     let channel = context.args.connect_server(&context.host).await?;
-    let mut client = EntryClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     match command {
         EntryCommand::Create(args) => create(&mut client, new, args.file.as_deref(), context).await,
         EntryCommand::Show { id, freshness } => {
             let id = resolve_entry_id(&mut client, id).await?;
             let entry = get(&mut client, &id, "show the entry", freshness.consistency).await?;
-            context.output.item(&entry, &entry.fields())
+            context.output.print_item(&entry, &entry.fields())
         }
         EntryCommand::List(filter) => {
             let entries = list(&mut client, &filter).await?;
@@ -347,7 +347,7 @@ fn report(
     let mut failure = None;
     let entries = requests::collect_results(outcomes, asked, verb, &mut failure);
     let shown = match (entries.as_slice(), printed) {
-        ([entry], EntryLayout::One) => context.output.item(entry, &entry.fields()),
+        ([entry], EntryLayout::One) => context.output.print_item(entry, &entry.fields()),
         ([], _) => Ok(()),
         (entries, _) => context.output.list(entries, "entries"),
     };
@@ -361,29 +361,29 @@ fn report(
 /// The identifier of an entry: given as it is, by its beginning or its end, or by the SPIFFE ID that only this entry gives.
 pub async fn resolve_entry_id(
     client: &mut EntryClient<Channel>,
-    given: String,
+    id_or_spiffe_id: String,
 ) -> Result<String, Failure> {
     let mut filter = wire::list_entries_request::Filter::default();
-    let is_spiffe_id = given.contains("://") && !given.contains('…');
+    let is_spiffe_id = id_or_spiffe_id.contains("://") && !id_or_spiffe_id.contains('…');
     if is_spiffe_id {
-        filter.by_spiffe_id = Some(spiffe_id_to_wire("the entry", &given)?);
-    } else if !is_partial_id(&given) {
-        return Ok(given);
+        filter.by_spiffe_id = Some(spiffe_id_to_wire("the entry", &id_or_spiffe_id)?);
+    } else if !is_partial_id(&id_or_spiffe_id) {
+        return Ok(id_or_spiffe_id);
     }
     let entries = requests::list(client, filter, Consistency::Linearizable).await?;
     let ids = entries.iter().map(|entry| &*entry.id);
     let found: Vec<&str> = ids
-        .filter(|id| is_spiffe_id || matches_partial_id(id, &given))
+        .filter(|id| is_spiffe_id || matches_partial_id(id, &id_or_spiffe_id))
         .collect();
     if found.len() > 1 && is_spiffe_id {
-        return Err(several_entries(&given, &entries));
+        return Err(several_entries(&id_or_spiffe_id, &entries));
     }
     if found.is_empty() && is_spiffe_id {
-        let what = format!("no entry gives {given}");
+        let what = format!("no entry gives {id_or_spiffe_id}");
         return Err(Failure::new("MM-3010", Exit::NotFound, what)
             .next("see which there are with `mintmark entry list`"));
     }
-    resolve_unique_id(&given, &found)
+    resolve_unique_id(&id_or_spiffe_id, &found)
 }
 
 /// Their selectors or their parents tell them apart.
@@ -392,7 +392,7 @@ fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
     let described: Vec<String> = described.collect();
     let what = format!("{} entries give {spiffe_id}", described.len());
     Failure::new("MM-3210", Exit::Usage, what)
-        .why(described.join("\n"))
+        .with_reason(described.join("\n"))
         .next("give the identifier of the one that you mean")
 }
 
@@ -443,7 +443,7 @@ async fn delete(
         let text = deleted.join("\n");
         context
             .output
-            .item(&Deleted { deleted }, &[("deleted", text)])?;
+            .print_item(&Deleted { deleted }, &[("deleted", text)])?;
         if !context.output.is_machine_readable() {
             print_note("Programs may use the certificates that they have until these expire.");
         }
@@ -453,7 +453,7 @@ async fn delete(
     };
     let what = format!("{} entries that name a node were not deleted", kept.len());
     let refused = Failure::new("MM-3211", Exit::Usage, what)
-        .why("without them, the entries below these nodes would give nobody an identity")
+        .with_reason("without them, the entries below these nodes would give nobody an identity")
         .next(format!(
             "if no entry needs the node, delete its name alone: mintmark entry delete {first}"
         ));
@@ -477,7 +477,7 @@ async fn count(
         .send_request("count entries", asked, |asked| client.count_entries(asked))
         .await?;
     let text = response.count.to_string();
-    context.output.item(
+    context.output.print_item(
         &Count {
             count: response.count,
         },

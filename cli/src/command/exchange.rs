@@ -160,7 +160,7 @@ impl ExchangeArgs {
             servers: &servers,
             trust_domain,
             pin,
-            seen: (0, 0),
+            min_position: (0, 0),
         };
         let statement = asked.send(host).await?;
         let channel = remote.connect_trusted(None, &statement.trust, host).await;
@@ -246,5 +246,5 @@ fn print(svid: &ExchangedSvid, files: &[String], context: &Context) -> Result<u8
         ("expires", document.not_after.clone()),
         ("files", files.join("\n")),
     ];
-    context.output.item(&document, &fields).map(|()| 0)
+    context.output.print_item(&document, &fields).map(|()| 0)
 }

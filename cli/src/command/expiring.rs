@@ -18,7 +18,7 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::grant;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -47,7 +47,7 @@ pub struct ExpiringArgs {
 
 /// Something that ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Expiring {
+pub struct ExpiringItem {
     pub kind: &'static str,
     /// What people call it.
     pub name: String,
@@ -60,7 +60,7 @@ pub struct Expiring {
     pub end: Timestamp,
 }
 
-impl Expiring {
+impl ExpiringItem {
     fn new(
         kind: &'static str,
         name: String,
@@ -79,7 +79,7 @@ impl Expiring {
     }
 }
 
-impl TableRow for Expiring {
+impl TableRow for ExpiringItem {
     fn titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["KIND", "NAME", "EXPIRES", "THEN"];
         titles.extend(wide.then_some("ID"));
@@ -106,7 +106,7 @@ impl TableRow for Expiring {
 #[derive(Debug, Default)]
 pub struct ExpiringItems {
     /// The nearest end first.
-    pub items: Vec<Expiring>,
+    pub items: Vec<ExpiringItem>,
     /// Whether there are things that this operator may not see.
     pub is_partial: bool,
 }
@@ -164,9 +164,9 @@ async fn scoped(
     limit: u32,
     since: Timestamp,
     consistency: Consistency,
-) -> Result<Vec<Expiring>, Failure> {
+) -> Result<Vec<ExpiringItem>, Failure> {
     let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = wire::ListExpiringRequest {
         since_ms: since.unix_millis(),
         limit,
@@ -179,7 +179,7 @@ async fn scoped(
     Ok(answer.items.into_iter().map(from_wire).collect())
 }
 
-fn from_wire(item: wire::Expiring) -> Expiring {
+fn from_wire(item: wire::Expiring) -> ExpiringItem {
     let end = Timestamp::from_unix_millis(item.ends_at_ms);
     let name = match item.spiffe_id.is_empty() {
         true => item.id.clone(),
@@ -194,7 +194,7 @@ fn from_wire(item: wire::Expiring) -> Expiring {
         "join-token" => ("join token", "no machine can join with it"),
         _ => ("other", ""),
     };
-    Expiring::new(kind, name, item.id, end, then)
+    ExpiringItem::new(kind, name, item.id, end, then)
 }
 
 /// Authorities that are late, and certificates above those that sign.
@@ -202,9 +202,9 @@ async fn authorities(
     channel: &Channel,
     now: Timestamp,
     consistency: Consistency,
-) -> Result<Vec<Expiring>, Failure> {
+) -> Result<Vec<ExpiringItem>, Failure> {
     let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = wire::ListAuthoritiesRequest {};
     let listed = consistency
         .send_request("list authorities", asked, |asked| {
@@ -223,7 +223,7 @@ async fn authorities(
             let then =
                 "nothing is issued any more: `mintmark doctor` says what keeps its successor";
             let id = authority.id.clone();
-            found.push(Expiring::new("authority", id.clone(), id, end, then));
+            found.push(ExpiringItem::new("authority", id.clone(), id, end, then));
         }
         let above = authority.upstream_chain.iter();
         let above = above.filter_map(|der| CaCertificate::parse(der).ok());
@@ -232,7 +232,7 @@ async fn authorities(
             let then = "nobody believes SVIDs below it: replace it and its files before";
             let end = first.validity().not_after;
             let name = format!("above {}", authority.id);
-            found.push(Expiring::new(
+            found.push(ExpiringItem::new(
                 "upstream authority",
                 name,
                 authority.id.clone(),
@@ -248,9 +248,9 @@ async fn grants(
     channel: &Channel,
     now: Timestamp,
     consistency: Consistency,
-) -> Result<Vec<Expiring>, Failure> {
+) -> Result<Vec<ExpiringItem>, Failure> {
     let mut client =
-        GovernanceClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        GovernanceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let grants = grant::list_grants(&mut client, consistency).await?;
     let ending = grants.into_iter().filter_map(|grant| {
         let ends = [
@@ -266,20 +266,21 @@ async fn grants(
         let (end, then) = ends.min_by_key(|(end, _)| *end)?;
         let who: Vec<String> = grant.who.iter().map(ToString::to_string).collect();
         let name = format!("{} in {} for {}", grant.role, grant.scope, who.join(" "));
-        (end > now).then(|| Expiring::new("grant", name, grant.id.to_string(), end, then))
+        (end > now).then(|| ExpiringItem::new("grant", name, grant.id.to_string(), end, then))
     });
     Ok(ending.collect())
 }
 
-async fn api_keys(channel: &Channel) -> Result<Vec<Expiring>, Failure> {
-    let mut client = SignInClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+async fn api_keys(channel: &Channel) -> Result<Vec<ExpiringItem>, Failure> {
+    let mut client =
+        SignInClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let listed = send_request("list the keys", client.list_keys(ListKeysRequest {})).await?;
     let ending = listed.keys.into_iter().filter_map(|key| {
         // While one of its secrets is good, the tool can sign in.
         let last = key.until_ms.iter().max()?;
         let end = Timestamp::from_unix_millis(*last);
         let then = "the tool can no longer sign in: rotate the key before";
-        Some(Expiring::new("API key", key.label, key.id, end, then))
+        Some(ExpiringItem::new("API key", key.label, key.id, end, then))
     });
     Ok(ending.collect())
 }

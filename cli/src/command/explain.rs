@@ -18,7 +18,7 @@ pub use self::explanation::{Explanation, RegisteredEntry};
 use crate::command::entry::document::spiffe_id_from_wire;
 use crate::command::entry::local_selectors::{join_reasons, no_local_match_reason};
 use crate::command::entry::parents::closest_id;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{OutputFormat, print_note};
@@ -110,8 +110,11 @@ pub fn print(explanation: &Explanation, context: &Context) -> Result<(), Failure
         _ => explanation.fields(),
     };
     let fields = fields.into_iter();
-    let fields = fields.map(|(name, text)| (name, context.output.short(&text).into_owned()));
-    context.output.item(explanation, &Vec::from_iter(fields))
+    let fields =
+        fields.map(|(name, text)| (name, context.output.abbreviate_ids(&text).into_owned()));
+    context
+        .output
+        .print_item(explanation, &Vec::from_iter(fields))
 }
 
 /// Asks the agent of this machine, if it can know, and a server.
@@ -156,7 +159,7 @@ pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation
             reason if reason.contains("is gone") => {
                 failed(format!("there is no process {pid} on the agent's machine"))
             }
-            reason => failed(format!("the agent cannot look at process {pid}")).why(reason),
+            reason => failed(format!("the agent cannot look at process {pid}")).with_reason(reason),
         });
     }
     // One side is enough: operators sit by a server, workload owners by an agent.
@@ -176,7 +179,7 @@ const IDENTITIES_MAX: i32 = 500;
 /// The registered SPIFFE ID that is nearly this one.
 async fn find_near_identity(id: &SpiffeId, context: &Context) -> Option<String> {
     let channel = context.args.connect_server(&context.host).await.ok()?;
-    let mut client = EntryClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = ListEntriesRequest {
         page_size: IDENTITIES_MAX,
         ..ListEntriesRequest::default()

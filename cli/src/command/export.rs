@@ -209,7 +209,7 @@ fn usable(wishes: Vec<ExportSpec>, context: &Context) -> (Vec<ExportTarget>, Vec
 fn late(limit: Seconds) -> Failure {
     let (what, uid) = ("the files were not written", Uid::effective());
     Failure::new("MM-3434", Exit::Timeout, what)
-        .why(format!("the identity did not arrive within {limit}"))
+        .with_reason(format!("the identity did not arrive within {limit}"))
         .next(format!(
             "see the lines above, or what this user gets: mintmark explain --uid {uid}"
         ))
@@ -257,7 +257,7 @@ fn check_directories(targets: &[ExportTarget]) -> Result<(), Failure> {
             .any(|one| one.directory == target.directory)
         {
             let directory = target.directory.display();
-            return Err(wrong("the file").why(format!("two exports write to {directory}")));
+            return Err(wrong("the file").with_reason(format!("two exports write to {directory}")));
         }
     }
     Ok(())
@@ -266,7 +266,8 @@ fn check_directories(targets: &[ExportTarget]) -> Result<(), Failure> {
 impl ExportSpec {
     fn parse(self, context: &Context) -> Result<ExportTarget, Failure> {
         let directory = self.dir.as_ref().filter(|dir| !dir.as_os_str().is_empty());
-        let directory = directory.ok_or_else(|| wrong("an export").why("it has no `dir`"))?;
+        let directory =
+            directory.ok_or_else(|| wrong("an export").with_reason("it has no `dir`"))?;
         let directory = std::path::absolute(directory)
             .map_err(|e| wrong("the directory of an export").with_cause(&e))?;
         let choice = match (&self.spiffe_id, &self.hint) {
@@ -277,10 +278,12 @@ impl ExportSpec {
                     .map_err(|e| wrong("`spiffe_id`").with_cause(&e))?,
             ),
             (Some(_), Some(_)) => {
-                return Err(wrong("an export").why("it has both a `spiffe_id` and a `hint`"));
+                return Err(
+                    wrong("an export").with_reason("it has both a `spiffe_id` and a `hint`")
+                );
             }
         };
-        let forms = FileOptions {
+        let file_options = FileOptions {
             key_mode: self.mode.as_deref().map(key_mode).transpose()?,
             owner: self.owner.as_deref().map(owner).transpose()?,
             combined: self.combined,
@@ -288,7 +291,10 @@ impl ExportSpec {
         };
         Ok(ExportTarget {
             directory,
-            layout: FileLayout::One { choice, forms },
+            layout: FileLayout::SingleIdentity {
+                choice,
+                file_options,
+            },
             reload_action: self.reload_action()?,
         })
     }
@@ -298,7 +304,7 @@ impl ExportSpec {
         let Some(path) = &self.pkcs12_password_file else {
             return Ok(self.pkcs12.then(|| JAVA_DEFAULT_PASSWORD.to_owned()));
         };
-        let unusable = |why: &str| wrong(&path.display().to_string()).why(why);
+        let unusable = |why: &str| wrong(&path.display().to_string()).with_reason(why);
         // A shell hands a password over in a pipe (`<(…)`), which it has open already. Any other pipe may never end.
         let is_handed_over = path.starts_with("/dev/fd") || path.starts_with("/proc/self/fd");
         let disk = &context.host.disk;
@@ -328,18 +334,17 @@ impl ExportSpec {
                 pid_file: pid_file.clone(),
             }),
             _ => {
-                return Err(
-                    wrong("an export").why("`signal` and `pid_file` must be given together")
-                );
+                return Err(wrong("an export")
+                    .with_reason("`signal` and `pid_file` must be given together"));
             }
         };
         let command = self.on_renew.clone().map(ReloadAction::Command);
-        let reload = self.reload.clone().map(ReloadAction::Reload);
+        let reload = self.reload.clone().map(ReloadAction::SystemdUnit);
         let mut ways = command.into_iter().chain(reload).chain(signal);
         let first = ways.next();
         if ways.next().is_some() {
             let why = "it has more than one of `on_renew`, `reload` and `signal`";
-            return Err(wrong("an export").why(why));
+            return Err(wrong("an export").with_reason(why));
         }
         Ok(first)
     }
@@ -350,7 +355,7 @@ fn signal(text: &str) -> Result<Signal, Failure> {
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     Signal::from_str(&format!("SIG{name}"))
-        .map_err(|_| wrong("`signal`").why(format!("there is no signal {text}")))
+        .map_err(|_| wrong("`signal`").with_reason(format!("there is no signal {text}")))
 }
 
 /// A mode for files that hold a key, as `chmod` takes it.
@@ -358,7 +363,7 @@ fn key_mode(text: &str) -> Result<u32, Failure> {
     let mode = u32::from_str_radix(text, 8).ok();
     let mode = mode.filter(|mode| mode & !0o660 == 0 && mode & 0o400 != 0);
     mode.ok_or_else(|| {
-        wrong("`mode`").why(format!(
+        wrong("`mode`").with_reason(format!(
             "{text} is not a mode that lets the owner, and at most a group, read a key: write 0600 or 0640"
         ))
     })
@@ -366,7 +371,7 @@ fn key_mode(text: &str) -> Result<u32, Failure> {
 
 /// `postgres`, `postgres:ssl-cert` or `26:26`.
 fn owner(text: &str) -> Result<FileOwner, Failure> {
-    let unknown = |what: &str| wrong("`owner`").why(format!("this machine has no {what}"));
+    let unknown = |what: &str| wrong("`owner`").with_reason(format!("this machine has no {what}"));
     let (user, group) = text
         .split_once(':')
         .map_or((text, None), |(user, group)| (user, Some(group)));
@@ -438,14 +443,21 @@ mod tests {
         };
         assert_eq!(
             web.reload_action,
-            Some(ReloadAction::Reload("nginx".to_owned()))
+            Some(ReloadAction::SystemdUnit("nginx".to_owned()))
         );
-        let FileLayout::One { choice, forms } = &db.layout else {
+        let FileLayout::SingleIdentity {
+            choice,
+            file_options,
+        } = &db.layout
+        else {
             panic!("{db:?}");
         };
         assert_eq!(*choice, IdentityChoice::Hint("db".to_owned()));
-        assert_eq!((forms.key_mode, forms.combined), (Some(0o640), true));
-        assert_eq!(forms.owner, Some(FileOwner { user: 0, group: 0 }));
+        assert_eq!(
+            (file_options.key_mode, file_options.combined),
+            (Some(0o640), true)
+        );
+        assert_eq!(file_options.owner, Some(FileOwner { user: 0, group: 0 }));
         assert!(matches!(
             db.reload_action,
             Some(ReloadAction::Signal {

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 
 use self::accept::{AcceptArgs, write_accept_command};
 use self::document::DomainDocument;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -149,7 +149,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     if context.output.is_machine_readable() {
         return context
             .output
-            .item(&document, &[("command", document.command.clone())]);
+            .print_item(&document, &[("command", document.command.clone())]);
     }
     context.output.lines(&document.command)?;
     let until = document.valid_until.as_ref();
@@ -165,7 +165,7 @@ pub async fn list_domains(
     channel: Channel,
     consistency: Consistency,
 ) -> Result<Vec<wire::Domain>, Failure> {
-    let mut client = FederationClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let mut domains = BTreeMap::new();
     let mut page_token = String::new();
     for _ in 0..PAGES_MAX {
@@ -201,7 +201,7 @@ async fn show(
         return Err(Failure::new("MM-3660", Exit::NotFound, what));
     };
     let document = DomainDocument::new(domain);
-    context.output.item(&document, &document.fields())
+    context.output.print_item(&document, &document.fields())
 }
 
 async fn remove(
@@ -226,5 +226,7 @@ async fn remove(
         ("removed", removed.clone()),
         ("entries that still name it", entries.to_string()),
     ];
-    context.output.item(&Removed { removed, entries }, &fields)
+    context
+        .output
+        .print_item(&Removed { removed, entries }, &fields)
 }

@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::governance::v1 as wire;
 use serde::Serialize;
 
 use super::grant::{self, EndTime};
-use crate::answer_time::optional_time;
+use crate::answer_time::format_optional_unix_millis;
 use crate::approvals::{connect_approvals, send_with_approval};
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
@@ -143,7 +143,7 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
     let mut fields = document.fields();
     let next = "give others their roles with `mintmark grant create`";
     fields.push(("next", next.to_owned()));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failure> {
@@ -202,7 +202,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
         fields.push(("page for authenticators", document.page.clone()));
     }
     fields.extend(missing_approvers(&rule, document.possible_approvers));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// What to do if too few people can approve anything. Whoever asks does not count.
@@ -246,7 +246,7 @@ async fn status(consistency: ConsistencyArgs, context: &Context) -> Result<(), F
     let since = status.governed_since_ms;
     let document = StatusDocument {
         enabled: since != 0,
-        enabled_at: optional_time(since),
+        enabled_at: format_optional_unix_millis(since),
         grants: status.grants,
         lapsed_grants: status.lapsed_grants,
         operators: status.operators,
@@ -268,7 +268,7 @@ async fn status(consistency: ConsistencyArgs, context: &Context) -> Result<(), F
         ),
         ("admin by entry", document.admin_entries.join("\n")),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use self::create_args::CreateArgs;
 pub use self::end_time::EndTime;
 use crate::approvals::send_with_approval;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, invalid_response_error};
@@ -162,7 +162,7 @@ pub(super) async fn connect_governance(
     context: &Context,
 ) -> Result<GovernanceClient<Channel>, Failure> {
     let channel = context.args.connect_server(&context.host).await?;
-    Ok(GovernanceClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(GovernanceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Runs `mintmark grant …`.
@@ -187,7 +187,7 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
                 return Err(Failure::new("MM-3602", Exit::NotFound, what));
             };
             let document = GrantDocument::new(grant, context.now());
-            context.output.item(&document, &document.fields())
+            context.output.print_item(&document, &document.fields())
         }
         GrantCommand::Delete { ids } => delete(&ids, context).await,
     }
@@ -218,7 +218,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
 /// Prints one grant with all of its fields, and several as a list.
 pub(super) fn print_grants(grants: &[GrantDocument], context: &Context) -> Result<(), Failure> {
     match grants {
-        [only] => context.output.item(only, &only.fields()),
+        [only] => context.output.print_item(only, &only.fields()),
         all => context.output.list(all, "grants"),
     }
 }
@@ -250,7 +250,7 @@ async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
         deleted.push(id.to_string());
     }
     let fields = [("deleted", deleted.join("\n"))];
-    context.output.item(&Deleted { deleted }, &fields)
+    context.output.print_item(&Deleted { deleted }, &fields)
 }
 
 /// All grants, page by page.

@@ -36,7 +36,7 @@ use super::entry::document::EntryDocument;
 use super::entry::{advice, requests};
 use super::federation::{accept, list_domains};
 use crate::approvals::send_with_approval;
-use crate::connect::{ANSWER_BYTES_MAX, socket_channel};
+use crate::connect::{RESPONSE_BYTES_MAX, socket_channel};
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -287,20 +287,20 @@ impl Importer<'_> {
                 Err(failure) => {
                     report.record_skipped(
                         entry.spiffe_id,
-                        format!("{}: {}", failure.what(), failure.reason()),
+                        format!("{}: {}", failure.message(), failure.reason()),
                     );
                     continue;
                 }
             };
             wanted.push(DesiredEntry {
-                place: "SPIRE".to_owned(),
+                source_file: "SPIRE".to_owned(),
                 origin,
                 revision: 0,
                 entry: EntryDocument::from_wire(&wire),
             });
         }
         let channel = self.channel.clone();
-        let mut client = EntryClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let existing =
             requests::list(&mut client, Filter::default(), Consistency::Linearizable).await?;
         let changes = EntryChanges::between(wanted, existing, None, now);

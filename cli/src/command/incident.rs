@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 
 use super::audit::{INCIDENT_KIND, IncidentEvidence, SearchStart, export_incident};
 use super::report::LogProver;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
@@ -149,8 +149,8 @@ impl From<DutyArg> for NotificationDuty {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DetectionTime {
     /// Seconds after midnight: the last time that it was so late.
-    OfDay(i64),
-    Other(SearchStart),
+    SecondsAfterMidnight(i64),
+    DateOrAge(SearchStart),
 }
 
 impl FromStr for DetectionTime {
@@ -159,12 +159,12 @@ impl FromStr for DetectionTime {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let clock = text.split_once(':').filter(|(hours, _)| hours.len() <= 2);
         let Some((hours, minutes)) = clock else {
-            return text.parse().map(Self::Other);
+            return text.parse().map(Self::DateOrAge);
         };
         match (hours.parse::<i64>(), minutes.parse::<i64>()) {
             (Ok(hours @ 0..24), Ok(minutes @ 0..60)) if minutes_have_two_digits(text) => {
                 let minutes = hours.saturating_mul(60).saturating_add(minutes);
-                Ok(Self::OfDay(minutes.saturating_mul(60)))
+                Ok(Self::SecondsAfterMidnight(minutes.saturating_mul(60)))
             }
             _ => Err("write a time such as 09:40, 2h or 2027-01-31T09:40:00Z".to_owned()),
         }
@@ -179,8 +179,8 @@ impl DetectionTime {
     fn resolve(self, now: Timestamp) -> Timestamp {
         const DAY: i64 = 86_400;
         let seconds = match self {
-            Self::OfDay(seconds) => seconds,
-            Self::Other(time) => return time.resolve(now),
+            Self::SecondsAfterMidnight(seconds) => seconds,
+            Self::DateOrAge(time) => return time.resolve(now),
         };
         let midnight = now.unix_secs().div_euclid(DAY).saturating_mul(DAY);
         let today = midnight.saturating_add(seconds);
@@ -195,7 +195,7 @@ impl DetectionTime {
 pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client =
-        ComplianceClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ComplianceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let now = context.now();
     let changed = match command {
         IncidentCommand::Open(args) => {
@@ -238,7 +238,7 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
         }
     };
     let document = IncidentDocument::new(&changed, now);
-    context.output.item(&document, &document.fields())
+    context.output.print_item(&document, &document.fields())
 }
 
 impl OpenArgs {

@@ -224,7 +224,7 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
                 ("audience", document.audience.clone()),
                 ("next", next),
             ];
-            context.output.item(&document, &fields)
+            context.output.print_item(&document, &fields)
         }
         IssuerCommand::List => {
             let asked = client.list_issuers(wire::ListIssuersRequest {});
@@ -247,7 +247,9 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
             let asked = wire::RemoveIssuerRequest { name: name.clone() };
             send_request("remove the issuer", client.remove_issuer(asked)).await?;
             let fields = [("removed", name.clone())];
-            context.output.item(&Removed { removed: &name }, &fields)
+            context
+                .output
+                .print_item(&Removed { removed: &name }, &fields)
         }
     }
 }

@@ -12,7 +12,7 @@ use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_workload_api::client::jwt::JwtToken;
 use serde::Serialize;
 
-use self::token_file::WantedToken;
+use self::token_file::TokenRequest;
 use super::entry::document::spiffe_id_to_wire;
 use crate::approvals::send_with_approval;
 use crate::context::Context;
@@ -92,7 +92,7 @@ pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> 
             write,
             watch,
         } => {
-            let wanted = WantedToken {
+            let wanted = TokenRequest {
                 audience: &audience,
                 spiffe_id: spiffe_id.as_ref(),
             };
@@ -112,7 +112,7 @@ pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> 
 }
 
 async fn write_once(
-    wanted: WantedToken<'_>,
+    wanted: TokenRequest<'_>,
     path: &Path,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -133,7 +133,7 @@ async fn write_once(
         ("file", document.file.clone()),
         ("expires", until.to_string()),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 async fn fetch(
@@ -152,13 +152,13 @@ async fn fetch(
 fn print(tokens: &[JwtToken], context: &Context) -> Result<(), Failure> {
     if context.output.format() == OutputFormat::Name {
         let ids: Vec<String> = tokens.iter().map(|one| one.spiffe_id.to_string()).collect();
-        return context.output.raw(&ids.join("\n"));
+        return context.output.print_raw(&ids.join("\n"));
     }
     if !context.output.is_machine_readable() {
         for token in tokens {
             context
                 .output
-                .raw(&format!("{}\n{}", token.spiffe_id, token.token))?;
+                .print_raw(&format!("{}\n{}", token.spiffe_id, token.token))?;
         }
         return Ok(());
     }
@@ -171,7 +171,7 @@ fn print(tokens: &[JwtToken], context: &Context) -> Result<(), Failure> {
             expires_at: None,
         })
         .collect();
-    context.output.structured(&documents)
+    context.output.print_structured(&documents)
 }
 
 async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), Failure> {
@@ -187,7 +187,7 @@ async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), 
         Ok(valid) => valid,
         Err(ClientError::Invalid(why)) => {
             return Err(
-                Failure::new("MM-3402", Exit::Unhealthy, "the token is not valid").why(why),
+                Failure::new("MM-3402", Exit::Unhealthy, "the token is not valid").with_reason(why),
             );
         }
         Err(e) => return Err(workload_api_failure("validate the token", &e)),
@@ -211,7 +211,7 @@ async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), 
         spiffe_id: valid.spiffe_id.to_string(),
         claims: &valid.claims,
     };
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// A claim as people read it.
@@ -261,7 +261,7 @@ async fn mint(
         ),
         ("token", document.token.clone()),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use serde::Serialize;
 
-use crate::answer_time::{optional_time, time};
+use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
@@ -157,7 +157,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             let asked = client.revoke_key(wire::RevokeKeyRequest { id: id.clone() });
             send_request("revoke the key", asked).await?;
             let fields = [("revoked", id.clone())];
-            context.output.item(&Revoked { revoked: id }, &fields)
+            context.output.print_item(&Revoked { revoked: id }, &fields)
         }
     }
 }
@@ -167,8 +167,8 @@ impl From<wire::Key> for KeyDocument {
         Self {
             id: key.id,
             label: key.label,
-            until: key.until_ms.into_iter().map(time).collect(),
-            last_used: optional_time(key.last_used_at_ms),
+            until: key.until_ms.into_iter().map(format_unix_millis).collect(),
+            last_used: format_optional_unix_millis(key.last_used_at_ms),
         }
     }
 }
@@ -186,7 +186,7 @@ fn hand_out(
         selector: format!("key:id:{}", made.id),
         key: write.is_none().then_some(made.key),
         file,
-        until: time(made.until_ms),
+        until: format_unix_millis(made.until_ms),
         id: made.id,
     };
     let mut fields = vec![("id", document.id.clone())];
@@ -194,5 +194,5 @@ fn hand_out(
     fields.extend(document.file.clone().map(|file| ("key in", file)));
     fields.push(("until", document.until.clone()));
     fields.push(("in grants", document.selector.clone()));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }

@@ -164,7 +164,7 @@ fn print_new_session(signed_in: &NewSession, context: &Context) -> Result<(), Fa
     // A browser may remember somebody else.
     fields.extend(document.name.map(|name| ("name", to_one_line(name))));
     fields.push(("until", until));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// Lets the provider say who sits here.
@@ -191,13 +191,14 @@ async fn by_browser(
     let given = application.sign_in(key, &context.host).await?;
     let given = given.map_err(|refusal| {
         let what = "the identity provider did not sign you in";
-        Failure::new("MM-3630", Exit::Denied, what).why(refusal.to_string())
+        Failure::new("MM-3630", Exit::Denied, what).with_reason(refusal.to_string())
     })?;
     let name = given.name();
     let id_token = given.id_token.ok_or_else(|| {
         let what = "the identity provider did not say who you are";
-        Failure::new("MM-3630", Exit::Denied, what)
-            .why("it gave no ID token: this client may not be registered there for OpenID Connect")
+        Failure::new("MM-3630", Exit::Denied, what).with_reason(
+            "it gave no ID token: this client may not be registered there for OpenID Connect",
+        )
     })?;
     let asked = client.sign_in_by_token(wire::SignInByTokenRequest {
         nonce: start.nonce,
@@ -363,7 +364,9 @@ pub async fn logout(context: &Context) -> Result<(), Failure> {
     }
     let signed_out = named.name.as_str();
     let fields = [("signed out of", signed_out.to_owned())];
-    context.output.item(&SignedOut { signed_out }, &fields)
+    context
+        .output
+        .print_item(&SignedOut { signed_out }, &fields)
 }
 
 /// Runs `mintmark whoami`.
@@ -415,5 +418,5 @@ pub async fn whoami(context: &Context) -> Result<(), Failure> {
             .clone()
             .map(|until| ("signed in until", until)),
     );
-    context.output.item(&me, &fields)
+    context.output.print_item(&me, &fields)
 }

@@ -90,14 +90,16 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     }
     let text = args.service.instructions(&facts);
     match context.output.format() {
-        OutputFormat::Json | OutputFormat::Yaml => context.output.structured(&SetupDocument {
-            service: args.service.name(),
-            subject: args.spiffe_id.to_string(),
-            issuer,
-            audience,
-            text,
-        }),
-        _ => context.output.raw(text.trim_end()),
+        OutputFormat::Json | OutputFormat::Yaml => {
+            context.output.print_structured(&SetupDocument {
+                service: args.service.name(),
+                subject: args.spiffe_id.to_string(),
+                issuer,
+                audience,
+                text,
+            })
+        }
+        _ => context.output.print_raw(text.trim_end()),
     }
 }
 

@@ -116,7 +116,7 @@ impl OperatorDocument {
             ("session until", self.session_until.clone()),
             ("selectors", self.selectors.join("\n")),
         ];
-        context.output.item(self, &fields)
+        context.output.print_item(self, &fields)
     }
 }
 
@@ -167,7 +167,9 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
             send_request("erase the name", client.erase_name(asked)).await?;
             let fields = [("erased the name of", operator_id.clone())];
             let erased_name_of = operator_id;
-            context.output.item(&Erased { erased_name_of }, &fields)
+            context
+                .output
+                .print_item(&Erased { erased_name_of }, &fields)
         }
         OperatorCommand::Resume {
             id: OperatorArg(id),

@@ -99,7 +99,7 @@ fn read_policy(file: &std::path::Path, context: &Context) -> Result<String, Fail
         }
         _ => return Ok(text),
     };
-    Err(unusable(&file.display().to_string()).why(problem))
+    Err(unusable(&file.display().to_string()).with_reason(problem))
 }
 
 fn unusable(name: &str) -> Failure {
@@ -119,7 +119,7 @@ async fn show(context: &Context) -> Result<(), Failure> {
     let policy = found.policy.unwrap_or_default();
     if context.output.is_machine_readable() {
         let changed_at = Timestamp::from_unix_millis(policy.changed_at_ms).to_string();
-        return context.output.structured(&PolicyDocument {
+        return context.output.print_structured(&PolicyDocument {
             policy: &policy.text,
             changed_at,
         });
@@ -127,7 +127,7 @@ async fn show(context: &Context) -> Result<(), Failure> {
     if policy.text.is_empty() {
         print_note("there is no policy");
     }
-    context.output.raw(&policy.text)
+    context.output.print_raw(&policy.text)
 }
 
 async fn change(text: String, context: &Context) -> Result<(), Failure> {
@@ -153,7 +153,7 @@ async fn change(text: String, context: &Context) -> Result<(), Failure> {
         ("policy", document.policy.to_owned()),
         ("since", document.changed_at.clone()),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// An action of the past that a policy objects to.
@@ -217,7 +217,7 @@ impl TableRow for PolicyObjection {
 
 async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let policy = read_policy(&args.file, context)?;
-    let wrong = |why: String| unusable(&args.file.display().to_string()).why(why);
+    let wrong = |why: String| unusable(&args.file.display().to_string()).with_reason(why);
     let evaluator = PolicyEvaluator::default();
     evaluator.check(&policy).await.map_err(wrong)?;
     let now = context.now();

@@ -150,7 +150,7 @@ async fn report(
     };
     let content = form.strip_closing_text(&content);
     let proof = prover.record_report(&framework.kind, content).await?;
-    context.output.raw(&form.seal(content, &proof)?)
+    context.output.print_raw(&form.seal(content, &proof)?)
 }
 
 /// Reads each leaf of the time once.

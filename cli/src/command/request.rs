@@ -28,7 +28,7 @@ use serde::Serialize;
 use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, show_page};
 use super::grant::EndTime;
 use super::login;
-use crate::answer_time::{optional_time, time};
+use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::{APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval};
 use crate::connect::send_request;
 use crate::context::Context;
@@ -164,7 +164,7 @@ impl RequestDocument {
     fn new(request: &ActionRequest) -> Self {
         let approvals = request.approvals.iter().map(|one| ApprovalDocument {
             operator: one.operator.clone(),
-            at: time(one.at_ms),
+            at: format_unix_millis(one.at_ms),
             leaf: one.leaf_index,
         });
         Self {
@@ -173,12 +173,12 @@ impl RequestDocument {
             action: words(request).unwrap_or_else(|_| vec!["unknown to this version".to_owned()]),
             requester: request.requester.clone(),
             reason: request.reason.clone(),
-            opened_at: time(request.opened_at_ms),
-            expires_at: time(request.expires_at_ms),
+            opened_at: format_unix_millis(request.opened_at_ms),
+            expires_at: format_unix_millis(request.expires_at_ms),
             approvals: approvals.collect(),
             approvals_needed: request.approvals_needed,
-            due_at: optional_time(request.due_at_ms),
-            confirm_by: optional_time(request.confirm_by_ms),
+            due_at: format_optional_unix_millis(request.due_at_ms),
+            confirm_by: format_optional_unix_millis(request.confirm_by_ms),
             ended_by: request.ended_by.clone(),
             emergency: request.emergency,
         }
@@ -301,7 +301,7 @@ pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failu
 
 fn show(request: &ActionRequest, context: &Context) -> Result<(), Failure> {
     let document = RequestDocument::new(request);
-    context.output.item(&document, &document.fields())
+    context.output.print_item(&document, &document.fields())
 }
 
 async fn list(all: bool, context: &Context) -> Result<(), Failure> {
@@ -391,7 +391,7 @@ async fn approve_in_browser(
     let signed = tokio::time::timeout(BROWSER_TIMEOUT, signed).await;
     signed.unwrap_or_else(|_| {
         let why = "no authenticator of yours signed on the page within 10 minutes";
-        Err(Failure::new("MM-3702", Exit::Usage, "nothing was approved").why(why))
+        Err(Failure::new("MM-3702", Exit::Usage, "nothing was approved").with_reason(why))
     })
 }
 
@@ -435,7 +435,7 @@ fn question(requester: &str, request: &ActionRequest, action: &[String]) -> Stri
 fn check_consent() -> Result<(), Failure> {
     let not_approved = |why: &str| {
         Failure::new("MM-3702", Exit::Usage, "nothing was approved")
-            .why(why)
+            .with_reason(why)
             .next("to approve it without being asked, add --yes")
     };
     if !std::io::stdin().is_terminal() {
@@ -536,8 +536,14 @@ mod tests {
             ..ActionRequest::default()
         };
         let ends = |request: &ActionRequest| RequestDocument::new(request).cells(false).pop();
-        assert_eq!(ends(&request), Some(time(request.confirm_by_ms)));
+        assert_eq!(
+            ends(&request),
+            Some(format_unix_millis(request.confirm_by_ms))
+        );
         request.confirm_by_ms = 0;
-        assert_eq!(ends(&request), Some(time(request.expires_at_ms)));
+        assert_eq!(
+            ends(&request),
+            Some(format_unix_millis(request.expires_at_ms))
+        );
     }
 }

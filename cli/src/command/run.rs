@@ -147,7 +147,7 @@ fn environment_value<'a>(
             binding.variable
         );
         return Err(Failure::new("MM-3750", Exit::Usage, what)
-            .why("it has a zero byte")
+            .with_reason("it has a zero byte")
             .next("use --secret-file instead of --secret"));
     }
     Ok(OsStr::from_bytes(value.expose()))

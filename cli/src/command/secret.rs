@@ -173,7 +173,7 @@ struct SecretDocument {
 
 impl From<wire::Secret> for SecretDocument {
     fn from(secret: wire::Secret) -> Self {
-        let due = rotation_due(&secret);
+        let due = rotation_due_at(&secret);
         Self {
             name: secret.name,
             scope: secret.scope,
@@ -209,7 +209,7 @@ impl TableRow for SecretDocument {
     }
 }
 
-fn rotation_due(secret: &wire::Secret) -> Option<Timestamp> {
+fn rotation_due_at(secret: &wire::Secret) -> Option<Timestamp> {
     let period = std::time::Duration::from_secs(secret.rotate_every_seconds);
     let changed = Timestamp::from_unix_millis(secret.changed_at_ms);
     (!period.is_zero()).then(|| changed.saturating_add(period))
@@ -235,7 +235,7 @@ fn print(secret: Option<wire::Secret>, context: &Context) -> Result<(), Failure>
         ids => ids.join("\n"),
     };
     fields.push(("entries", entries));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// Runs `mintmark secret …`.
@@ -293,7 +293,9 @@ pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failur
             let asked = wire::DeleteSecretRequest { name: name.clone() };
             send_request("delete the secret", client.delete_secret(asked)).await?;
             let fields = [("deleted", name.clone())];
-            context.output.item(&Deleted { deleted: name }, &fields)
+            context
+                .output
+                .print_item(&Deleted { deleted: name }, &fields)
         }
         SecretCommand::Allow(SecretEntryArgs { name, entry }) => {
             let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;
@@ -317,7 +319,7 @@ async fn show_all(
 ) -> Result<(), Failure> {
     let now = context.now();
     let is_shown =
-        |secret: &wire::Secret| !overdue || rotation_due(secret).is_some_and(|due| due <= now);
+        |secret: &wire::Secret| !overdue || rotation_due_at(secret).is_some_and(|due| due <= now);
     let secrets = list(client).await?.into_iter().filter(is_shown);
     let documents: Vec<SecretDocument> = secrets.map(Into::into).collect();
     let kind = match overdue {
@@ -363,7 +365,7 @@ async fn read_value(
     let asked = client.read_secret(wire::ReadSecretRequest { name: name.clone() });
     let read = send_request("read the value", asked).await?;
     if context.output.is_machine_readable() {
-        return context.output.structured(&ValueDocument {
+        return context.output.print_structured(&ValueDocument {
             name,
             version: read.version,
             base64: STANDARD.encode(&read.value),
@@ -371,7 +373,7 @@ async fn read_value(
     }
     let text = crate::context::decode_text(Path::new("the value"), &read.value);
     let text = text.map_err(|failure| failure.next("add -o json, which has it in base64"))?;
-    context.output.raw(&text)
+    context.output.print_raw(&text)
 }
 
 #[cfg(test)]
@@ -397,8 +399,11 @@ mod tests {
             changed_at_ms: 1_000,
             ..wire::Secret::default()
         };
-        assert_eq!(rotation_due(&secret), None);
+        assert_eq!(rotation_due_at(&secret), None);
         secret.rotate_every_seconds = 60;
-        assert_eq!(rotation_due(&secret), Some(Timestamp::from_unix_secs(61)));
+        assert_eq!(
+            rotation_due_at(&secret),
+            Some(Timestamp::from_unix_secs(61))
+        );
     }
 }

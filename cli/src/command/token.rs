@@ -118,7 +118,9 @@ fn written(path: &Path, expires_at: i64, context: &Context) -> Result<(), Failur
     let file = path.display().to_string();
     let expires = Timestamp::from_unix_secs(expires_at).to_string();
     let fields = [("token in", file.clone()), ("expires", expires)];
-    context.output.item(&Written { file, expires_at }, &fields)
+    context
+        .output
+        .print_item(&Written { file, expires_at }, &fields)
 }
 
 /// Writes or prints an agent's token, and says what else its configuration needs.
@@ -152,7 +154,7 @@ fn hand_out(
         let expires = Timestamp::from_unix_secs(document.expires_at).to_string();
         let mut fields = vec![("token", document.token.clone()), ("expires", expires)];
         fields.extend(join.map(|join| ("on its machine", join.paste_text())));
-        context.output.item(&document, &fields)?;
+        context.output.print_item(&document, &fields)?;
         if let Some(lines) = &mut lines {
             lines.join_token = Some(document.token);
         }
@@ -217,7 +219,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
                 ("expires", expires.to_string()),
             ];
             fields.extend(join.map(|join| ("on its machine", join.paste_text())));
-            context.output.item(&document, &fields)
+            context.output.print_item(&document, &fields)
         }
     }
 }

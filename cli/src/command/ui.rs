@@ -85,7 +85,7 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
         address: format!("{origin}{}", access.link()),
     };
     let fields = [("open", printed.address.clone())];
-    context.output.item(&printed, &fields)?;
+    context.output.print_item(&printed, &fields)?;
     let opened = !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_link()));
     print_note(match opened {
         true => "Your browser opens it. Ctrl-C ends the page.",

@@ -47,7 +47,7 @@ pub fn run(context: &Context) -> Result<(), Failure> {
         ("peer protocol", version.peer_protocol.to_owned()),
         ("cryptography", version.cryptography.clone()),
     ];
-    context.output.item(&version, &fields)
+    context.output.print_item(&version, &fields)
 }
 
 /// The module that computes signatures and encrypts, with its version.

@@ -180,7 +180,7 @@ impl WitnessDocument {
             ("logs", self.logs.join("\n")),
             ("policy line", self.policy.clone()),
         ];
-        context.output.item(self, &fields)?;
+        context.output.print_item(self, &fields)?;
         if !context.output.is_machine_readable() {
             print_note(
                 "Give the policy line to the operators of the logs. The URL in it has to be the one at which their servers \

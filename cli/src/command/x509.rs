@@ -98,13 +98,13 @@ fn print_certificates<T: Serialize>(
     context: &Context,
 ) -> Result<(), Failure> {
     if context.output.is_machine_readable() {
-        return context.output.structured(&documents);
+        return context.output.print_structured(&documents);
     }
     for (index, document) in documents.iter().enumerate() {
         if index > 0 {
-            context.output.raw("")?;
+            context.output.print_raw("")?;
         }
-        context.output.item(document, &fields(document))?;
+        context.output.print_item(document, &fields(document))?;
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ impl Kubectl {
     pub async fn get<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T, Failure> {
         let failed = |why: String| {
             let what = "kubectl cannot ask the cluster";
-            Failure::new("MM-3022", Exit::Unavailable, what).why(why)
+            Failure::new("MM-3022", Exit::Unavailable, what).with_reason(why)
         };
         let mut command = self.command();
         command.arg("get").args(arguments).args(["-o", "json"]);

@@ -25,10 +25,10 @@ pub enum FileLayout {
     /// All identities, numbered in the agent's order, as SPIRE names them.
     Numbered,
     /// One identity, whatever others come and go.
-    One {
+    SingleIdentity {
         /// The identity to write.
         choice: IdentityChoice,
-        forms: FileOptions,
+        file_options: FileOptions,
     },
 }
 
@@ -47,21 +47,21 @@ pub struct FileOptions {
 
 impl FileLayout {
     /// Where the files lie.
-    pub fn place<'a>(&self, directory: &'a Path) -> FileSetLocation<'a> {
+    pub fn location_in<'a>(&self, directory: &'a Path) -> FileSetLocation<'a> {
         match self {
             Self::Numbered => FileSetLocation {
                 directory,
-                current: ".numbered",
+                current_link_name: ".numbered",
                 mode: MODE_DIRECTORY,
                 owner: None,
                 is_managed_name: is_numbered,
                 removes_legacy_files: true,
             },
-            Self::One { forms, .. } => FileSetLocation {
+            Self::SingleIdentity { file_options, .. } => FileSetLocation {
                 directory,
-                current: ".current",
+                current_link_name: ".current",
                 mode: MODE_PARENT_DIRECTORY,
-                owner: forms.owner,
+                owner: file_options.owner,
                 is_managed_name: is_named,
                 removes_legacy_files: false,
             },
@@ -78,7 +78,7 @@ impl FileLayout {
     ) -> Result<Vec<&'a X509Identity>, Failure> {
         match self {
             Self::Numbered => Ok(update.identities.iter().collect()),
-            Self::One { choice, .. } => {
+            Self::SingleIdentity { choice, .. } => {
                 let found = choice
                     .select(update)
                     .ok_or_else(|| choice.not_found_error(update))?;
@@ -101,7 +101,9 @@ impl FileLayout {
         for (number, identity) in chosen.into_iter().enumerate() {
             match self {
                 Self::Numbered => files.extend(basic(identity, &format!(".{number}"), MODE_SECRET)),
-                Self::One { forms, .. } => files.extend(forms.files(identity, context)?),
+                Self::SingleIdentity { file_options, .. } => {
+                    files.extend(file_options.files(identity, context)?)
+                }
             }
         }
         files.extend(self.federated(update));
@@ -128,7 +130,7 @@ impl FileLayout {
         domains.map(|(number, (domain, authorities))| {
             let name = match self {
                 Self::Numbered => number.to_string(),
-                Self::One { .. } => domain.to_string(),
+                Self::SingleIdentity { .. } => domain.to_string(),
             };
             let text = pem::encode_certificates(authorities);
             let name = format!("federated_bundle.{name}.pem");
@@ -252,9 +254,9 @@ mod tests {
                 identity("spiffe://a/web", web),
                 identity("spiffe://a/b", other),
             );
-            let one = FileLayout::One {
+            let one = FileLayout::SingleIdentity {
                 choice: IdentityChoice::Id(web.spiffe_id.clone()),
-                forms: FileOptions::default(),
+                file_options: FileOptions::default(),
             };
             let update = X509Update {
                 identities: vec![other, web],

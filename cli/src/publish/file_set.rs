@@ -34,7 +34,7 @@ pub struct FileSetEntry {
 pub struct FileSetLocation<'a> {
     pub directory: &'a Path,
     /// The link that leads to the set in force. Its name also begins those of the sets' folders.
-    pub current: &'static str,
+    pub current_link_name: &'static str,
     /// Mode of the directory, if it is made.
     pub mode: u32,
     /// The owner of the files, if not this process's user.
@@ -108,7 +108,7 @@ pub fn remove_file_set(location: FileSetLocation<'_>, context: &Context) -> Resu
         return Err(failure);
     }
     if in_force.is_some() && !is_shared {
-        context.remove(&location.directory.join(location.current))?;
+        context.remove(&location.directory.join(location.current_link_name))?;
     }
     Ok(found)
 }
@@ -123,14 +123,14 @@ fn put_in_force(
     folder: &str,
     context: &Context,
 ) -> Result<(), Failure> {
-    let current = location.directory.join(location.current);
-    let link = || context.link(&current, Path::new(folder));
+    let current_link_name = location.directory.join(location.current_link_name);
+    let link = || context.link(&current_link_name, Path::new(folder));
     let Err(failure) = link() else {
         return Ok(());
     };
     // `cp -rL` turns the link into a folder.
-    if matches!(context.link_target(&current), Ok(None))
-        && remove_folder(location, location.current, context).is_ok()
+    if matches!(context.link_target(&current_link_name), Ok(None))
+        && remove_folder(location, location.current_link_name, context).is_ok()
         && link().is_ok()
     {
         return Ok(());
@@ -184,24 +184,26 @@ impl FileSetLocation<'_> {
         };
         let what = format!("cannot write to {} as root", self.directory.display());
         Err(Failure::new("MM-3436", Exit::Usage, what)
-            .why(why)
+            .with_reason(why)
             .next(next))
     }
 
     /// The folder of the set in force.
     fn in_force(&self, context: &Context) -> Result<Option<String>, Failure> {
-        let target = context.link_target(&self.directory.join(self.current))?;
+        let target = context.link_target(&self.directory.join(self.current_link_name))?;
         let name = target.and_then(|target| target.into_os_string().into_string().ok());
         Ok(name.filter(|name| self.number(name).is_some()))
     }
 
     fn through(&self, name: &str) -> PathBuf {
-        Path::new(self.current).join(name)
+        Path::new(self.current_link_name).join(name)
     }
 
     /// The number of a set's folder, if it is one. Later sets have higher ones.
     fn number(&self, name: &str) -> Option<u64> {
-        let name = name.strip_prefix(self.current)?.strip_prefix('.')?;
+        let name = name
+            .strip_prefix(self.current_link_name)?
+            .strip_prefix('.')?;
         let (number, process) = name.split_once('-')?;
         process.parse::<u32>().ok()?;
         number.parse().ok()
@@ -257,7 +259,7 @@ fn write(
         .filter_map(|name| location.number(name))
         .max();
     let next = last.unwrap_or(0).wrapping_add(1);
-    let folder = format!("{}.{next}{}", location.current, own_ending());
+    let folder = format!("{}.{next}{}", location.current_link_name, own_ending());
     let path = location.directory.join(&folder);
     if context.link_target(&path)?.is_some() {
         // It would lead the files elsewhere.
@@ -375,7 +377,7 @@ mod tests {
     fn place(directory: &Path, removes_legacy_files: bool) -> FileSetLocation<'_> {
         FileSetLocation {
             directory,
-            current: ".current",
+            current_link_name: ".current",
             mode: 0o700,
             owner: None,
             is_managed_name: |name| name.starts_with("svid."),

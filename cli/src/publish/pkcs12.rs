@@ -42,7 +42,7 @@ const SHA256: [u64; 9] = [2, 16, 840, 1, 101, 3, 4, 2, 1];
 pub enum Pkcs12Error {
     /// Programs disagree about how other characters are encoded.
     #[error("the password of a PKCS#12 store has to be ASCII")]
-    Password,
+    NonAsciiPassword,
     /// The cryptographic library refused.
     #[error("the key cannot be encrypted")]
     Encryption,
@@ -200,7 +200,7 @@ fn encrypt(pkcs8: &[u8], password: &str, entropy: &dyn Entropy) -> Result<Vec<u8
 /// The whole store around its contents, with its MAC.
 fn sealed(contents: &[u8], password: &str, entropy: &dyn Entropy) -> Result<Vec<u8>, Pkcs12Error> {
     if !password.is_ascii() {
-        return Err(Pkcs12Error::Password);
+        return Err(Pkcs12Error::NonAsciiPassword);
     }
     let safe =
         construct_der(|writer| writer.write_sequence_of(|it| tagged(it.next(), &DATA, contents)));

@@ -36,7 +36,7 @@ pub enum ReloadAction {
         pid_file: PathBuf,
     },
     /// Has systemd reload a unit, if it runs.
-    Reload(String),
+    SystemdUnit(String),
 }
 
 impl ReloadAction {
@@ -51,7 +51,7 @@ impl ReloadAction {
                 command.args(["-c", line]);
                 run(command, line, directory, COMMAND_TIMEOUT).await
             }
-            Self::Reload(unit) => {
+            Self::SystemdUnit(unit) => {
                 let mut command = Command::new("systemctl");
                 // Restarts a unit that cannot reload, and leaves one alone that does not run.
                 command.args(["try-reload-or-restart", "--", unit]);
@@ -62,7 +62,7 @@ impl ReloadAction {
                 let failed = |(why, next): ReloadObstacle| {
                     let what = format!("cannot send {signal} to the process of this certificate");
                     Failure::new("MM-3433", Exit::Failure, what)
-                        .why(why)
+                        .with_reason(why)
                         .next(next)
                 };
                 let is_silent = |why: String| failed((why, CHECK_RUNNING_HINT));
@@ -154,7 +154,7 @@ async fn run(
     let failed = |why: String| {
         let what = format!("`{line}` did not take the new certificate");
         Failure::new("MM-3432", Exit::Failure, what)
-            .why(why)
+            .with_reason(why)
             .next("run it by hand to see what is wrong")
     };
     // Our own output is data, which others read.

@@ -128,8 +128,8 @@ impl<'a> SvidFileUpdater<'a> {
     pub async fn write_once(
         mut self,
         mut events: Watch<X509Context>,
-        limit: Duration,
-        late: impl FnOnce() -> Failure,
+        time_limit: Duration,
+        timeout_error: impl FnOnce() -> Failure,
     ) -> Result<(), Failure> {
         let first = async {
             while !self.written
@@ -141,9 +141,9 @@ impl<'a> SvidFileUpdater<'a> {
             }
             Ok(())
         };
-        timeout(limit, first)
+        timeout(time_limit, first)
             .await
-            .unwrap_or_else(|_| Err(late()))?;
+            .unwrap_or_else(|_| Err(timeout_error()))?;
         self.run_reload_action().await
     }
 
@@ -196,7 +196,7 @@ impl<'a> SvidFileUpdater<'a> {
 
     fn write(&mut self) -> Result<(), Failure> {
         let (target, context) = (self.target, self.context);
-        let place = target.layout.place(&target.directory);
+        let place = target.layout.location_in(&target.directory);
         if let WantedFiles::Identities(identities) = &self.wanted_files {
             let update = identities.to_update();
             match target.layout.digest(&update) {
@@ -227,7 +227,7 @@ impl<'a> SvidFileUpdater<'a> {
         // Nobody is to load files that are gone.
         self.untold = false;
         self.in_force = None;
-        let place = self.target.layout.place(&self.target.directory);
+        let place = self.target.layout.location_in(&self.target.directory);
         if self.written {
             file_set::remove_file_set(place, self.context)?;
         }

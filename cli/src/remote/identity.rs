@@ -82,7 +82,7 @@ impl IdentitySource {
         let what = format!("the identity from {} is not valid now", identity.source);
         let (from, until) = (validity.not_before, validity.not_after);
         Err(Failure::new("MM-3622", Exit::Usage, what)
-            .why(format!("it is valid from {from} to {until}"))
+            .with_reason(format!("it is valid from {from} to {until}"))
             .next("write a new one there with `mintmark x509 fetch --write DIR`, and check this machine's clock"))
     }
 }
@@ -154,7 +154,7 @@ async fn from_agent(
     let update = fetching.await.map_err(|failure| {
         let what = "there is no identity to show to the server";
         Failure::new("MM-3622", Exit::Usage, what)
-            .why(failure.reason())
+            .with_reason(failure.reason())
             .next("sign in with `mintmark login`, or name a directory that has an identity with --identity DIR")
     })?;
     let chosen = choice.select(&update);

@@ -15,7 +15,7 @@ use mintmark_identity::pem;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
-use mintmark_proto::mintmark::signin::v1::{RenewRequest, Session as Given};
+use mintmark_proto::mintmark::signin::v1::{RenewRequest, Session as IssuedSession};
 use mintmark_runtime::disk::DiskLock;
 use mintmark_runtime::host::Host;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
@@ -121,16 +121,16 @@ impl SessionKey {
     /// The session that the servers gave for this key.
     pub fn session(
         &self,
-        given: &Given,
+        issued: &IssuedSession,
         renewal: Option<RefreshCredentials>,
     ) -> Result<SignInSession, Failure> {
         let pkcs8 = self.key.to_pkcs8().map_err(|e| {
             Failure::new("MM-3425", Exit::Usage, "cannot write the key").with_cause(&e)
         })?;
         Ok(SignInSession {
-            certificate: pem::encode_certificates(&given.certificate_chain),
+            certificate: pem::encode_certificates(&issued.certificate_chain),
             private_key: pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8),
-            until: Timestamp::from_unix_millis(given.session_until_ms).unix_secs(),
+            until: Timestamp::from_unix_millis(issued.session_until_ms).unix_secs(),
             renewal,
             tried_at: None,
         })
@@ -256,7 +256,7 @@ async fn next(
     remote: &RemoteCluster,
     named: &NamedCluster,
     host: &Host,
-) -> Result<(Given, String), Failure> {
+) -> Result<(IssuedSession, String), Failure> {
     let mut fields = vec![
         ("grant_type", "refresh_token"),
         ("refresh_token", &renewal.refresh_token),
@@ -330,7 +330,7 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
     let named = remote.and_then(|remote| remote.cluster);
     let named = named.ok_or_else(|| {
         no_context_error()
-            .why("people approve from their own machines, not at a server's private socket")
+            .with_reason("people approve from their own machines, not at a server's private socket")
     })?;
     let session = SignInSession::read(&named)?;
     let session = session.ok_or_else(|| {
@@ -354,12 +354,12 @@ pub async fn is_signed_by_revoked(authority_id: &str, context: &Context) -> Resu
         return Ok(false);
     }
     let known = load_or_fetch_trust(named, &remote.servers, true, &context.host).await?;
-    Ok(known.trust.verify_own(own.chain(), now).is_err())
+    Ok(known.trust.verify_own_svid(own.chain(), now).is_err())
 }
 
 /// The session is over.
-pub fn session_ended_error(why: &str) -> Failure {
-    Failure::new("MM-3631", Exit::Denied, "the sign-in is over").why(why)
+pub fn session_ended_error(reason: &str) -> Failure {
+    Failure::new("MM-3631", Exit::Denied, "the sign-in is over").with_reason(reason)
 }
 
 /// The provider cannot be asked.
@@ -403,12 +403,12 @@ mod tests {
         params.not_before = time(-60).into();
         params.not_after = time(minutes).into();
         let certificate = params.self_signed(&pair).unwrap();
-        let given = Given {
+        let issued = IssuedSession {
             certificate_chain: vec![certificate.der().to_vec()],
             spiffe_id: String::new(),
             session_until_ms: at(600).unix_millis(),
         };
-        key.session(&given, renewal).unwrap()
+        key.session(&issued, renewal).unwrap()
     }
 
     fn named(host: &Host) -> NamedCluster {

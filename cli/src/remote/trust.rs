@@ -35,7 +35,7 @@ pub struct BundleStatementRequest<'a> {
     /// Hash of its key.
     pub pin: TrustDomainKeyPin,
     /// An older statement than this is not believed.
-    pub seen: (u64, u64),
+    pub min_position: (u64, u64),
 }
 
 impl BundleStatementRequest<'_> {
@@ -61,7 +61,7 @@ impl BundleStatementRequest<'_> {
         };
         let domain = self.trust_domain;
         let what = format!("{server} does not belong to the trust domain {domain} with this pin");
-        Err(Failure::new("MM-3623", Exit::Unhealthy, what).why(why))
+        Err(Failure::new("MM-3623", Exit::Unhealthy, what).with_reason(why))
     }
 
     async fn ask_one(
@@ -75,18 +75,22 @@ impl BundleStatementRequest<'_> {
         let target = DialTarget::tcp(server.clone(), Some(tls));
         let channel = create_channel(Arc::clone(&host.network), target, channel_options());
         let entropy = &*host.entropy;
-        let (domain, seen) = (self.trust_domain, self.seen);
-        Ok(statement::fetch_statement(channel, entropy, domain, Some(self.pin), seen).await)
+        let (domain, min_position) = (self.trust_domain, self.min_position);
+        Ok(
+            statement::fetch_statement(channel, entropy, domain, Some(self.pin), min_position)
+                .await,
+        )
     }
 }
 
 /// The pin that a server shows over a connection that has verified it.
 pub async fn fetch_pin(
-    verified: Channel,
+    verified_channel: Channel,
     trust_domain: &TrustDomain,
     host: &Host,
 ) -> Result<VerifiedStatement, Failure> {
-    let asked = statement::fetch_statement(verified, &*host.entropy, trust_domain, None, (0, 0));
+    let asked =
+        statement::fetch_statement(verified_channel, &*host.entropy, trust_domain, None, (0, 0));
     asked.await.map_err(|e| {
         let what = "the server does not show its trust-domain key";
         Failure::new("MM-3623", Exit::Unhealthy, what).with_cause(&e)
@@ -103,7 +107,7 @@ pub struct CurrentTrust {
 
 /// The authorities of a context's cluster: those that were trusted last, or those that its servers name now.
 pub async fn load_or_fetch_trust(
-    named: &NamedCluster,
+    named_cluster: &NamedCluster,
     servers: &[Address],
     force_refresh: bool,
     host: &Host,
@@ -112,7 +116,7 @@ pub async fn load_or_fetch_trust(
         contexts,
         name,
         cluster,
-    } = named;
+    } = named_cluster;
     let trusted = contexts.load_trust(name)?;
     let now = host.clock.now();
     let asked_at = Timestamp::from_unix_secs(trusted.asked_at);
@@ -129,7 +133,7 @@ pub async fn load_or_fetch_trust(
         servers,
         trust_domain: &cluster.trust_domain,
         pin: cluster.pin,
-        seen: trusted.position,
+        min_position: trusted.position,
     };
     let statement = asked.send(host).await?;
     // Where nothing can be written, the next command asks again.

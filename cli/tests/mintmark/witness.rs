@@ -160,7 +160,7 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
                     assert!(
                         witness
                             .key
-                            .add_cosignature_from_answer(&mut log.note(), &body)
+                            .add_cosignature_from_response(&mut log.note(), &body)
                             .is_ok()
                     );
                     cosigned = log.frontier.size();

@@ -45,13 +45,13 @@ pub enum DocumentError {
     Json(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// A name occurs twice at the top of the document.
     #[error("member {name:?} occurs twice")]
-    Duplicate {
+    DuplicateMember {
         /// The name that occurs twice.
         name: String,
     },
     /// `keys` is missing or not an array.
     #[error("member \"keys\" is missing or not an array")]
-    Keys,
+    MissingKeysArray,
     /// There are more than 4096 keys.
     #[error("document has {count} keys; at most 4096 are read")]
     TooManyKeys {
@@ -60,7 +60,7 @@ pub enum DocumentError {
     },
     /// `spiffe_sequence` is not an unsigned 64-bit integer.
     #[error("member \"spiffe_sequence\" is not an unsigned 64-bit integer")]
-    Sequence,
+    InvalidSequenceNumber,
 }
 
 /// A key that was left out.
@@ -81,7 +81,7 @@ pub enum SkipReason {
     NotAnObject,
     /// A name occurs twice in the entry.
     #[error("member {name:?} occurs twice")]
-    Duplicate {
+    DuplicateMember {
         /// The name that occurs twice.
         name: String,
     },
@@ -90,10 +90,10 @@ pub enum SkipReason {
     UnknownUse,
     /// The key itself is unknown or malformed.
     #[error("key cannot be used")]
-    Key(#[source] JwkError),
+    InvalidKey(#[source] JwkError),
     /// The key or its `kid` cannot be used for tokens.
     #[error("key cannot verify tokens")]
-    Authority(#[source] JwtAuthorityError),
+    InvalidJwtAuthority(#[source] JwtAuthorityError),
     /// An earlier key of the same use has the same `kid`.
     #[error("kid {kid:?} is taken by an earlier key")]
     DuplicateKid {
@@ -102,13 +102,13 @@ pub enum SkipReason {
     },
     /// `x5c` is missing, empty or not standard base64.
     #[error("x5c is missing, empty or not base64")]
-    X5c,
+    InvalidX5c,
     /// The certificate is not an authority's.
     #[error("certificate cannot be an anchor")]
-    Anchor(#[source] AnchorError),
+    InvalidAnchor(#[source] AnchorError),
     /// The certificate is for another key than the entry shows.
     #[error("certificate is for another key")]
-    CertificateKey,
+    CertificateKeyMismatch,
 }
 
 /// Which keys a JWK Set may hold.
@@ -182,7 +182,7 @@ pub(crate) fn parse_object(document: &[u8]) -> Result<JsonObject, DocumentError>
         });
     }
     JsonObject::parse(document).map_err(|error| match error {
-        JsonError::Duplicate { name } => DocumentError::Duplicate { name },
+        JsonError::DuplicateMember { name } => DocumentError::DuplicateMember { name },
         other => DocumentError::Json(Box::new(other)),
     })
 }
@@ -190,8 +190,12 @@ pub(crate) fn parse_object(document: &[u8]) -> Result<JsonObject, DocumentError>
 fn sequence(object: &JsonObject) -> Result<Option<u64>, DocumentError> {
     match object.get("spiffe_sequence") {
         None | Some(JsonNode::Null) => Ok(None),
-        Some(JsonNode::Number(number)) => Ok(Some(number.as_u64().ok_or(DocumentError::Sequence)?)),
-        Some(_) => Err(DocumentError::Sequence),
+        Some(JsonNode::Number(number)) => Ok(Some(
+            number
+                .as_u64()
+                .ok_or(DocumentError::InvalidSequenceNumber)?,
+        )),
+        Some(_) => Err(DocumentError::InvalidSequenceNumber),
     }
 }
 
@@ -210,7 +214,7 @@ fn read_keys(
     holds: AllowedKeys,
 ) -> Result<Vec<SkippedKey>, DocumentError> {
     let Some(JsonNode::Array(keys)) = object.get("keys") else {
-        return Err(DocumentError::Keys);
+        return Err(DocumentError::MissingKeysArray);
     };
     if keys.len() > DOCUMENT_KEYS_MAX {
         return Err(DocumentError::TooManyKeys { count: keys.len() });
@@ -228,8 +232,8 @@ fn read_key(bundle: &mut Bundle, key: &JsonNode, holds: AllowedKeys) -> Result<(
     let JsonNode::Object(key) = key else {
         return Err(SkipReason::NotAnObject);
     };
-    if let Some(name) = key.duplicate() {
-        return Err(SkipReason::Duplicate {
+    if let Some(name) = key.duplicate_member_name() {
+        return Err(SkipReason::DuplicateMember {
             name: name.to_owned(),
         });
     }
@@ -263,31 +267,33 @@ fn read_key(bundle: &mut Bundle, key: &JsonNode, holds: AllowedKeys) -> Result<(
 
 /// X509-SVID section 6.2: the first certificate counts, further ones are ignored.
 fn read_anchor(key: &JsonObject) -> Result<BundleCertificate, SkipReason> {
-    let public_key = Jwk::from_object(key).map_err(SkipReason::Key)?;
+    let public_key = Jwk::from_object(key).map_err(SkipReason::InvalidKey)?;
     let Some(JsonNode::Array(certificates)) = key.get("x5c") else {
-        return Err(SkipReason::X5c);
+        return Err(SkipReason::InvalidX5c);
     };
     let Some(JsonNode::String(certificate)) = certificates.first() else {
-        return Err(SkipReason::X5c);
+        return Err(SkipReason::InvalidX5c);
     };
-    let certificate = STANDARD.decode(certificate).map_err(|_| SkipReason::X5c)?;
-    let anchor = BundleCertificate::parse(&certificate).map_err(SkipReason::Anchor)?;
+    let certificate = STANDARD
+        .decode(certificate)
+        .map_err(|_| SkipReason::InvalidX5c)?;
+    let anchor = BundleCertificate::parse(&certificate).map_err(SkipReason::InvalidAnchor)?;
     if *anchor.public_key() != public_key {
-        return Err(SkipReason::CertificateKey);
+        return Err(SkipReason::CertificateKeyMismatch);
     }
     Ok(anchor)
 }
 
 fn read_authority(key: &JsonObject, earlier: &[JwtAuthority]) -> Result<JwtAuthority, SkipReason> {
-    let public_key = Jwk::from_object(key).map_err(SkipReason::Key)?;
-    let spki = public_key.to_spki().map_err(SkipReason::Key)?;
+    let public_key = Jwk::from_object(key).map_err(SkipReason::InvalidKey)?;
+    let spki = public_key.to_spki().map_err(SkipReason::InvalidKey)?;
     let kid = key.text("kid").unwrap_or_default();
     if earlier.iter().any(|authority| authority.kid() == kid) {
         return Err(SkipReason::DuplicateKid {
             kid: kid.to_owned(),
         });
     }
-    JwtAuthority::parse(kid, &spki).map_err(SkipReason::Authority)
+    JwtAuthority::parse(kid, &spki).map_err(SkipReason::InvalidJwtAuthority)
 }
 
 /// A document as it is written; the order of members is that of this type.

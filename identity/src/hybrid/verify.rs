@@ -24,19 +24,19 @@ use crate::svid::x509::structure::{
 pub enum HybridError {
     /// The issuer makes alternative signatures, and the certificate bears none or half of one.
     #[error("alternative signature is missing (no extension {oid}), but the issuer makes them")]
-    Missing {
+    MissingExtension {
         /// The extension that is not there.
         oid: ObjectIdentifier,
     },
     /// An extension of the alternative signature is critical, which unaware verifiers refuse.
     #[error("extension {oid} is critical")]
-    Critical {
+    CriticalExtension {
         /// Which one.
         oid: ObjectIdentifier,
     },
     /// An alternative key or signature cannot be decoded or has the wrong length.
     #[error("extension {oid} is malformed")]
-    Malformed {
+    MalformedExtension {
         /// Extension that contains the malformed value.
         oid: ObjectIdentifier,
     },
@@ -48,7 +48,7 @@ pub enum HybridError {
     UnknownAlgorithm,
     /// The issuer's alternative key did not make this signature over this certificate.
     #[error("alternative signature does not match")]
-    Mismatch,
+    SignatureMismatch,
     /// The anchor makes alternative signatures, and a signing certificate below it does not.
     #[error("intermediate has no alternative key, but the anchor has one")]
     IntermediateWithoutKey,
@@ -60,14 +60,15 @@ pub enum HybridError {
 /// The alternative key in a certificate, a DER SubjectPublicKeyInfo.
 ///
 /// # Errors
-/// [`HybridError::Malformed`] or [`HybridError::UnknownAlgorithm`] for a key that is there and
+/// [`HybridError::MalformedExtension`] or [`HybridError::UnknownAlgorithm`] for a key that is there and
 /// cannot be used: it must not pass for "none".
 pub fn alternative_spki<'a>(tbs: &TbsParts<'a>) -> Result<Option<&'a [u8]>, HybridError> {
     let Some(extension) = tbs.extension(SUBJECT_ALT_PUBLIC_KEY_INFO) else {
         return Ok(None);
     };
     let oid = SUBJECT_ALT_PUBLIC_KEY_INFO;
-    let key = PublicKeyParts::parse(extension.value).map_err(|_| HybridError::Malformed { oid })?;
+    let key = PublicKeyParts::parse(extension.value)
+        .map_err(|_| HybridError::MalformedExtension { oid })?;
     AlternativeAlgorithm::from_identifier(key.algorithm).ok_or(HybridError::UnknownAlgorithm)?;
     Ok(Some(extension.value))
 }
@@ -80,7 +81,7 @@ pub fn verify_alternative(
     certificate: &CertificateParts<'_>,
     issuer_spki: &[u8],
 ) -> Result<(), HybridError> {
-    let key = PublicKeyParts::parse(issuer_spki).map_err(|_| HybridError::Malformed {
+    let key = PublicKeyParts::parse(issuer_spki).map_err(|_| HybridError::MalformedExtension {
         oid: SUBJECT_ALT_PUBLIC_KEY_INFO,
     })?;
     let algorithm = AlternativeAlgorithm::from_identifier(key.algorithm)
@@ -90,7 +91,7 @@ pub fn verify_alternative(
     if named.value != key.algorithm {
         return Err(HybridError::AlgorithmMismatch);
     }
-    let malformed = HybridError::Malformed {
+    let malformed = HybridError::MalformedExtension {
         oid: ALT_SIGNATURE_VALUE,
     };
     let signature = BitStringRef::from_der(value.value).and_then(bit_string_bytes);
@@ -100,18 +101,20 @@ pub fn verify_alternative(
     }
     let message = pre_tbs(&certificate.tbs).map_err(|_| malformed)?;
     algorithm
-        .verification()
+        .verification_algorithm()
         .verify_signature(key.key, &message, signature)
-        .map_err(|_| HybridError::Mismatch)
+        .map_err(|_| HybridError::SignatureMismatch)
 }
 
 fn demand<'t, 'a>(
     tbs: &'t TbsParts<'a>,
     oid: ObjectIdentifier,
 ) -> Result<&'t ExtensionParts<'a>, HybridError> {
-    let extension = tbs.extension(oid).ok_or(HybridError::Missing { oid })?;
+    let extension = tbs
+        .extension(oid)
+        .ok_or(HybridError::MissingExtension { oid })?;
     if extension.critical {
-        Err(HybridError::Critical { oid })
+        Err(HybridError::CriticalExtension { oid })
     } else {
         Ok(extension)
     }

@@ -67,14 +67,17 @@ fn a_token_of_a_program_is_for_one_audience_alone() {
     ] {
         let refused = verify(json!({ "aud": wrong }));
         assert!(
-            matches!(refused, Err(IdTokenError::Audience { .. })),
+            matches!(refused, Err(IdTokenError::AudienceMismatch { .. })),
             "{wrong}"
         );
     }
     let absent = verify(json!({ "aud": null }));
-    assert!(matches!(absent, Err(IdTokenError::Claim { claim: "aud" })));
+    assert!(matches!(
+        absent,
+        Err(IdTokenError::InvalidClaim { claim: "aud" })
+    ));
     let other = verify(json!({ "aud": audience, "iss": "https://login.example.org/" }));
-    assert!(matches!(other, Err(IdTokenError::Issuer { .. })));
+    assert!(matches!(other, Err(IdTokenError::IssuerMismatch { .. })));
 }
 
 #[test]
@@ -115,18 +118,18 @@ fn tokens_by_rsa_keys_verify() {
 
 #[test]
 fn every_claim_that_is_wrong_is_named() {
-    use IdTokenError::{Claim, Client, Early, Expired, Issuer};
+    use IdTokenError::{ClientIdMismatch, Expired, InvalidClaim, IssuerMismatch, NotYetValid};
     let signer = TokenSigner::new("k1");
     let refused =
         |changes: Value| verify(&signer.sign(&with(&changes)), &signer.key_set()).unwrap_err();
     assert!(matches!(
         refused(json!({ "iss": "https://evil.example" })),
-        Issuer { .. }
+        IssuerMismatch { .. }
     ));
     // A slash more is another issuer.
     assert!(matches!(
         refused(json!({ "iss": "https://login.example.org/" })),
-        Issuer { .. }
+        IssuerMismatch { .. }
     ));
     for other in [
         json!({ "aud": "wiki" }),
@@ -135,14 +138,20 @@ fn every_claim_that_is_wrong_is_named() {
         json!({ "azp": "wiki" }),
         json!({ "azp": ["mintmark"] }),
     ] {
-        assert!(matches!(refused(other), Client { .. }));
+        assert!(matches!(refused(other), ClientIdMismatch { .. }));
     }
     assert!(matches!(
         refused(json!({ "exp": NOW - 61 })),
         Expired { .. }
     ));
-    assert!(matches!(refused(json!({ "iat": NOW + 61 })), Early { .. }));
-    assert!(matches!(refused(json!({ "nbf": NOW + 61 })), Early { .. }));
+    assert!(matches!(
+        refused(json!({ "iat": NOW + 61 })),
+        NotYetValid { .. }
+    ));
+    assert!(matches!(
+        refused(json!({ "nbf": NOW + 61 })),
+        NotYetValid { .. }
+    ));
     for (name, value) in [
         ("sub", json!("")),
         ("sub", json!(7)),
@@ -154,7 +163,7 @@ fn every_claim_that_is_wrong_is_named() {
     ] {
         let refused = refused(json!({ name: value }));
         assert!(
-            matches!(refused, Claim { claim } if claim == name),
+            matches!(refused, InvalidClaim { claim } if claim == name),
             "{refused}"
         );
     }
@@ -176,7 +185,7 @@ fn a_token_does_not_choose_how_it_is_verified() {
         let token = signer.sign_with(&header(alg), &claims());
         let refused = verify(&token, &signer.key_set());
         assert!(
-            matches!(refused, Err(IdTokenError::Algorithm { .. })),
+            matches!(refused, Err(IdTokenError::UnsupportedAlgorithm { .. })),
             "{alg}"
         );
     }
@@ -184,7 +193,7 @@ fn a_token_does_not_choose_how_it_is_verified() {
     let token = signer.sign_with(&header("RS256"), &claims());
     assert!(matches!(
         verify(&token, &signer.key_set()),
-        Err(IdTokenError::Signature)
+        Err(IdTokenError::InvalidSignature)
     ));
     for other in [
         json!({ "alg": "ES256", "kid": "k1", "typ": "at+jwt" }),
@@ -193,7 +202,10 @@ fn a_token_does_not_choose_how_it_is_verified() {
     ] {
         let token = signer.sign_with(&other, &claims());
         let refused = verify(&token, &signer.key_set());
-        assert!(matches!(refused, Err(IdTokenError::Kind { .. })), "{other}");
+        assert!(
+            matches!(refused, Err(IdTokenError::WrongTokenType { .. })),
+            "{other}"
+        );
     }
 }
 
@@ -203,7 +215,7 @@ fn altered_and_foreign_tokens_are_refused() {
     let forged = TokenSigner::new("k1").sign(&claims());
     assert!(matches!(
         verify(&forged, &signer.key_set()),
-        Err(IdTokenError::Signature)
+        Err(IdTokenError::InvalidSignature)
     ));
     let unknown = verify(&other.sign(&claims()), &signer.key_set());
     assert!(matches!(unknown, Err(IdTokenError::UnknownKey { kid }) if kid == "k2"));
@@ -217,7 +229,7 @@ fn altered_and_foreign_tokens_are_refused() {
     ] {
         assert!(matches!(
             verify(&token, &signer.key_set()),
-            Err(IdTokenError::Signature)
+            Err(IdTokenError::InvalidSignature)
         ));
     }
     for token in [

@@ -110,13 +110,13 @@ pub enum JwkError {
     UnknownCurve,
     /// A member is missing, not base64url, or of the wrong length.
     #[error("member {member:?} is missing or malformed")]
-    Member {
+    InvalidMember {
         /// Its name in the JSON object.
         member: &'static str,
     },
     /// The key carries private members; whoever published it has given the key away.
     #[error("key carries the private member {member:?}")]
-    Private {
+    HasPrivateMember {
         /// Its name in the JSON object.
         member: &'static str,
     },
@@ -125,13 +125,13 @@ pub enum JwkError {
     NotOnCurve,
     /// The RSA modulus or exponent is outside what is safe.
     #[error("RSA key has {bits} bits or a bad exponent; 2048 to 8192 bits are allowed")]
-    RsaParameters {
+    InvalidRsaParameters {
         /// Bits of the modulus.
         bits: usize,
     },
     /// The bytes are not a SubjectPublicKeyInfo of a known algorithm.
     #[error("not a SubjectPublicKeyInfo of a known algorithm")]
-    Spki,
+    InvalidSpki,
 }
 
 /// The members of a JWK that describe the key itself, in the order in which they are written.
@@ -161,11 +161,11 @@ impl Jwk {
     pub(crate) fn from_object(object: &JsonObject) -> Result<Self, JwkError> {
         let member = |member| -> Result<Vec<u8>, JwkError> {
             let Some(JsonNode::String(text)) = object.get(member) else {
-                return Err(JwkError::Member { member });
+                return Err(JwkError::InvalidMember { member });
             };
             URL_SAFE_NO_PAD
                 .decode(text)
-                .map_err(|_| JwkError::Member { member })
+                .map_err(|_| JwkError::InvalidMember { member })
         };
         let kty = object.text("kty").ok_or(JwkError::UnknownKeyType)?;
         if !["EC", "RSA", "OKP"].contains(&kty) {
@@ -175,7 +175,7 @@ impl Jwk {
             .into_iter()
             .find(|name| object.get(name).is_some())
         {
-            return Err(JwkError::Private { member });
+            return Err(JwkError::HasPrivateMember { member });
         }
         if kty == "RSA" {
             return Self::rsa(&member("n")?, &member("e")?);
@@ -198,26 +198,29 @@ impl Jwk {
     /// Reads a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`JwkError::Spki`] when the bytes are something else or the algorithm is unknown, and the
+    /// [`JwkError::InvalidSpki`] when the bytes are something else or the algorithm is unknown, and the
     /// rule that the key breaks otherwise.
     pub fn from_spki(spki: &[u8]) -> Result<Self, JwkError> {
-        let info = SubjectPublicKeyInfoRef::from_der(spki).map_err(|_| JwkError::Spki)?;
-        let key = info.subject_public_key.as_bytes().ok_or(JwkError::Spki)?;
+        let info = SubjectPublicKeyInfoRef::from_der(spki).map_err(|_| JwkError::InvalidSpki)?;
+        let key = info
+            .subject_public_key
+            .as_bytes()
+            .ok_or(JwkError::InvalidSpki)?;
         match info.algorithm.oid {
             EC_PUBLIC_KEY => {
                 let curve = info
                     .algorithm
                     .parameters_oid()
-                    .map_err(|_| JwkError::Spki)?;
+                    .map_err(|_| JwkError::InvalidSpki)?;
                 let curve = Curve::ALL.into_iter().find(|known| known.oid() == curve);
                 Self::from_point(curve.ok_or(JwkError::UnknownCurve)?, key)
             }
             RSA => {
-                let key = RsaPublicKey::from_der(key).map_err(|_| JwkError::Spki)?;
+                let key = RsaPublicKey::from_der(key).map_err(|_| JwkError::InvalidSpki)?;
                 Self::rsa(key.modulus.as_bytes(), key.public_exponent.as_bytes())
             }
             ED25519 => Self::ed25519(key.to_vec()),
-            _ => Err(JwkError::Spki),
+            _ => Err(JwkError::InvalidSpki),
         }
     }
 
@@ -234,7 +237,7 @@ impl Jwk {
     fn ec(curve: Curve, x: Vec<u8>, y: Vec<u8>) -> Result<Self, JwkError> {
         for (member, coordinate) in [("x", &x), ("y", &y)] {
             if coordinate.len() != curve.size() {
-                return Err(JwkError::Member { member });
+                return Err(JwkError::InvalidMember { member });
             }
         }
         let point = [&[0x04], x.as_slice(), y.as_slice()].concat();
@@ -253,7 +256,7 @@ impl Jwk {
         let odd = |number: &[u8]| number.last().is_some_and(|byte| byte & 1 == 1);
         let exponent_fits = exponent.len() <= 8 && odd(exponent) && exponent != [1];
         if !RSA_BITS.contains(&bits) || !odd(modulus) || !exponent_fits {
-            return Err(JwkError::RsaParameters { bits });
+            return Err(JwkError::InvalidRsaParameters { bits });
         }
         Ok(Self(Key::Rsa {
             modulus: modulus.to_vec(),
@@ -263,7 +266,7 @@ impl Jwk {
 
     fn ed25519(x: Vec<u8>) -> Result<Self, JwkError> {
         if x.len() != 32 {
-            return Err(JwkError::Member { member: "x" });
+            return Err(JwkError::InvalidMember { member: "x" });
         }
         Ok(Self(Key::Ed25519 { x }))
     }
@@ -320,9 +323,9 @@ impl Jwk {
     /// The key as a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`JwkError::Spki`] when the encoder refuses, which no key that was parsed makes it do.
+    /// [`JwkError::InvalidSpki`] when the encoder refuses, which no key that was parsed makes it do.
     pub fn to_spki(&self) -> Result<Vec<u8>, JwkError> {
-        self.encode_spki().map_err(|_| JwkError::Spki)
+        self.encode_spki().map_err(|_| JwkError::InvalidSpki)
     }
 
     fn encode_spki(&self) -> der::Result<Vec<u8>> {

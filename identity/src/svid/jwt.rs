@@ -6,7 +6,7 @@
 //! is good only for an audience that the verifier named, and an empty expectation cannot be
 //! expressed.
 //! Not here: holding keys. Signing happens between [`jwt_signing_input`] and
-//! [`JwtSigningInput::attach`], wherever the key lives.
+//! [`JwtSigningInput::into_signed_token`], wherever the key lives.
 
 mod audience;
 mod issue;

@@ -5,7 +5,7 @@
 //! X.509-SVID (X509-SVID, RFC 5280).
 //! Always holds: building and signing are two steps, and the hash of what will be issued is
 //! known after the first, before any key is touched. Every verifier in the system, TLS
-//! included, decides through [`verify_x509_svid_with`].
+//! included, decides through [`verify_x509_svid_with_policy`].
 //! Not here: who may have which SVID, and where keys come from.
 
 pub mod anchor;
@@ -30,7 +30,7 @@ pub use serial::Serial;
 pub use subject::{CaSubject, LeafSubject};
 pub use verify::{
     Usage, VerificationPolicy, VerifiedX509Svid, X509SvidError, verify_own_x509_svid,
-    verify_x509_svid, verify_x509_svid_with,
+    verify_x509_svid, verify_x509_svid_with_policy,
 };
 #[cfg(feature = "tls")]
 pub use x509_svid::X509Svid;

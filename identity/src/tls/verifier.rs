@@ -18,7 +18,9 @@ use crate::bundle::BundleSet;
 use crate::clock::Timestamp;
 use crate::spiffe_id::SpiffeId;
 use crate::svid::x509::peer_certificate::{PeerCertificateError, verify_peer_certificate};
-use crate::svid::x509::verify::{Usage, X509SvidError, verify_x509_svid, verify_x509_svid_with};
+use crate::svid::x509::verify::{
+    Usage, X509SvidError, verify_x509_svid, verify_x509_svid_with_policy,
+};
 use crate::tls13_signatures;
 
 /// Why the other side was turned away; found inside the [`rustls::Error`].
@@ -63,7 +65,8 @@ impl PeerVerification {
         let (id, authorizer) = match self {
             Self::Bundles(trust) => {
                 let bundles = trust.bundles.bundles();
-                let svid = verify_x509_svid_with(chain, &bundles, now, usage, &trust.policy)?;
+                let svid =
+                    verify_x509_svid_with_policy(chain, &bundles, now, usage, &trust.policy)?;
                 (svid.spiffe_id, &trust.authorizer)
             }
             Self::Cluster(peers) => {

@@ -80,7 +80,7 @@ fn keys_of_other_kinds_are_refused() {
         let verdict = VerifiedCsr::verify(&request(|_| {}, &rcgen_key(algorithm)));
         assert_eq!(
             verdict.unwrap_err(),
-            CsrError::Key(KeyNotAllowed::Algorithm)
+            CsrError::Key(KeyNotAllowed::UnsupportedAlgorithm)
         );
     }
 }
@@ -101,11 +101,11 @@ fn names_are_shown_and_nothing_more() {
         &key,
     );
     let csr = VerifiedCsr::verify(&der).unwrap();
-    let asked = csr.requested();
+    let asked = csr.requested_names();
     assert!(asked.subject.contains("CN=root"), "{}", asked.subject);
     assert_eq!(asked.uris, ["spiffe://example.org/admin"]);
     assert_eq!(asked.dns_names, ["admin.example.org"]);
-    assert_eq!(asked.others, 1);
+    assert_eq!(asked.other_name_count, 1);
     assert!(
         asked.extensions.contains(&oid("2.5.29.15")),
         "asks for keyUsage"
@@ -320,7 +320,7 @@ fn a_request_signed_by_an_ml_dsa_key_is_refused_for_its_key() {
     let verdict = VerifiedCsr::verify(&Forgery::new(&key).sign(&key));
     assert_eq!(
         verdict.unwrap_err(),
-        CsrError::Key(KeyNotAllowed::Algorithm)
+        CsrError::Key(KeyNotAllowed::UnsupportedAlgorithm)
     );
 }
 

@@ -6,7 +6,7 @@ use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::ManualClock;
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::svid::x509::{
-    Usage, VerificationPolicy, VerifiedX509Svid, X509SvidError, verify_x509_svid_with,
+    Usage, VerificationPolicy, VerifiedX509Svid, X509SvidError, verify_x509_svid_with_policy,
 };
 use mintmark_identity::tls::{
     Authorizer, BundleTrustPolicy, ClientAuth, PeerRejected, crypto_provider, mtls_client_config,
@@ -153,8 +153,9 @@ impl Judge {
         chain: &[CertificateDer<'static>],
         key: &SigningKey,
     ) -> Result<VerifiedX509Svid, X509SvidError> {
-        let judge =
-            |usage| verify_x509_svid_with(chain, &self.bundles, self.now, usage, &self.policy);
+        let judge = |usage| {
+            verify_x509_svid_with_policy(chain, &self.bundles, self.now, usage, &self.policy)
+        };
         let verdict = judge(Usage::Either);
         if chain.is_empty() {
             return verdict;

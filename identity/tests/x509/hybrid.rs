@@ -142,14 +142,14 @@ fn a_stripped_leaf_is_refused() {
     let leaf = classical.sign_by(&world.authority);
     world.refuses(
         &leaf,
-        HybridError::Missing {
+        HybridError::MissingExtension {
             oid: ALT_SIGNATURE_ALGORITHM,
         },
     );
     let half = world.unsigned().sign_by(&world.authority);
     world.refuses(
         &half,
-        HybridError::Missing {
+        HybridError::MissingExtension {
             oid: ALT_SIGNATURE_VALUE,
         },
     );
@@ -165,7 +165,7 @@ fn a_stripped_leaf_is_refused() {
     let other_half = classical.with(signature).sign_by(&world.authority);
     world.refuses(
         &other_half,
-        HybridError::Missing {
+        HybridError::MissingExtension {
             oid: ALT_SIGNATURE_ALGORITHM,
         },
     );
@@ -180,12 +180,15 @@ fn an_alternative_signature_that_was_altered_and_natively_signed_again_is_refuse
         let mut altered = signature.clone();
         altered[position] ^= 1;
         let der = leaf.clone().with(value(&altered)).sign_by(&world.authority);
-        world.refuses(&der, HybridError::Mismatch);
+        world.refuses(&der, HybridError::SignatureMismatch);
     }
     // The other way round: another leaf under the same alternative signature.
     let other = Forge::leaf("spiffe://example.org/admin", &world.leaf_key);
     let other = other.with(named(ML_DSA_65)).with(value(&signature));
-    world.refuses(&other.sign_by(&world.authority), HybridError::Mismatch);
+    world.refuses(
+        &other.sign_by(&world.authority),
+        HybridError::SignatureMismatch,
+    );
 }
 
 #[test]
@@ -196,14 +199,14 @@ fn an_alternative_signature_over_the_whole_tbs_is_refused() {
     assert_ne!(tbs, world.pre_tbs(&leaf));
     let signature = world.alternative().sign(&tbs).unwrap();
     let der = leaf.with(value(&signature)).sign_by(&world.authority);
-    world.refuses(&der, HybridError::Mismatch);
+    world.refuses(&der, HybridError::SignatureMismatch);
 }
 
 #[test]
 fn an_alternative_signature_by_another_issuer_is_refused() {
     let world = World::new();
     let der = world.sign(&world.unsigned(), &ml_dsa());
-    world.refuses(&der, HybridError::Mismatch);
+    world.refuses(&der, HybridError::SignatureMismatch);
 }
 
 #[test]
@@ -224,7 +227,7 @@ fn the_algorithm_must_be_that_of_the_issuers_key() {
 fn an_alternative_signature_of_the_wrong_shape_is_refused() {
     let world = World::new();
     let leaf = world.unsigned();
-    let malformed = || HybridError::Malformed {
+    let malformed = || HybridError::MalformedExtension {
         oid: ALT_SIGNATURE_VALUE,
     };
     let signature = world.alternative().sign(&world.pre_tbs(&leaf)).unwrap();
@@ -267,14 +270,17 @@ fn critical_extensions_are_refused() {
     let leaf = Forge::leaf("spiffe://example.org/w", &world.leaf_key).with(critical);
     let der = world.sign(&leaf, world.alternative());
     // The path builder, which does not know the extension, is the first to refuse it …
-    assert!(matches!(world.judge(&[&der]), Err(X509SvidError::Path(_))));
+    assert!(matches!(
+        world.judge(&[&der]),
+        Err(X509SvidError::InvalidCertificatePath(_))
+    ));
     // … and the check of the alternative signature would, too.
     let spki = world.authority.certificate.alternative_spki().unwrap();
     let parts = CertificateParts::parse(&der).unwrap();
     let oid = ALT_SIGNATURE_ALGORITHM;
     assert_eq!(
         verify_alternative(&parts, spki),
-        Err(HybridError::Critical { oid })
+        Err(HybridError::CriticalExtension { oid })
     );
 }
 
@@ -312,7 +318,7 @@ fn below_a_hybrid_anchor_every_intermediate_is_hybrid() {
     // A leaf that the intermediate signed natively only.
     let classical = Forge::leaf("spiffe://example.org/w", &world.leaf_key);
     let leaf = classical.sign(issuer.subject(), key.native());
-    let missing = HybridError::Missing {
+    let missing = HybridError::MissingExtension {
         oid: ALT_SIGNATURE_ALGORITHM,
     };
     assert_eq!(
@@ -352,7 +358,7 @@ fn of_two_anchors_with_one_name_and_key_the_classical_one_is_no_way_around() {
         vec![twin.clone(), world.authority.anchor()],
     ] {
         let judge = Judge::new(bundles([bundle("example.org", anchors)]));
-        let missing = HybridError::Missing {
+        let missing = HybridError::MissingExtension {
             oid: ALT_SIGNATURE_ALGORITHM,
         };
         let verdict = judge.verify(&classical, &world.leaf_key);

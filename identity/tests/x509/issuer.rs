@@ -61,7 +61,7 @@ fn x509_01_a_leaf_has_the_one_uri_of_its_registration_whatever_the_request_says(
         let request = params.serialize_request(&key).unwrap();
         let csr = VerifiedCsr::verify(request.der()).unwrap();
         assert_eq!(
-            csr.requested().uris,
+            csr.requested_names().uris,
             uris,
             "shown to those who look for mistakes"
         );
@@ -81,7 +81,7 @@ fn x509_03_a_leaf_for_the_trust_domain_itself_is_refused() {
     request.spiffe_id = id("spiffe://example.org");
     assert_eq!(
         prepare_leaf(&request, &authority.certificate).unwrap_err(),
-        ProfileError::RootPath
+        ProfileError::SpiffeIdWithoutPath
     );
     request.spiffe_id = id("spiffe://example.org/w");
     assert!(prepare_leaf(&request, &authority.certificate).is_ok());
@@ -151,7 +151,7 @@ fn x509_06_an_intermediate_has_no_path_and_one_with_a_path_is_not_loaded() {
     };
     assert_eq!(
         forge(&["spiffe://example.org/ca"]).unwrap_err(),
-        CaCertificateError::Path
+        CaCertificateError::SpiffeIdHasPath
     );
     assert!(matches!(
         forge(&["https://example.org"]),
@@ -302,7 +302,7 @@ fn dns_names_follow_the_id_and_bad_ones_are_refused() {
         request.dns_names = vec![bad.to_owned()];
         assert_eq!(
             prepare_leaf(&request, &authority.certificate).unwrap_err(),
-            ProfileError::DnsName(bad.to_owned())
+            ProfileError::InvalidDnsName(bad.to_owned())
         );
     }
     request.dns_names = vec!["a.example.org".to_owned(); 65];
@@ -354,7 +354,7 @@ fn a_leaf_stays_within_its_authority_and_within_what_x509_can_write() {
     for validity in unwritable {
         request.validity = validity;
         let error = prepare_leaf(&request, &authority.certificate).unwrap_err();
-        assert_eq!(error, ProfileError::Validity);
+        assert_eq!(error, ProfileError::UnencodableValidity);
     }
 }
 
@@ -387,7 +387,7 @@ fn dates_are_utc_time_until_2049_and_generalized_time_from_2050() {
     let error = self_signed_authority(&td("example.org"), &key, serial(), beyond, &subject);
     assert!(matches!(
         error,
-        Err(SelfSignError::Profile(ProfileError::Validity))
+        Err(SelfSignError::Profile(ProfileError::UnencodableValidity))
     ));
 }
 
@@ -402,13 +402,16 @@ fn keys_that_may_not_be_certified_are_refused_when_a_leaf_is_prepared() {
     let error = prepare_leaf(&request, &authority.certificate).unwrap_err();
     assert_eq!(
         error,
-        ProfileError::AuthorityKey,
+        ProfileError::ReusesAuthorityKey,
         "else the leaf's owner were the authority"
     );
     for kind in [KeyAlgorithm::Ed25519, KeyAlgorithm::MlDsa65] {
         request.public_key_spki = SigningKey::generate(kind).unwrap().spki_der().to_vec();
         let error = prepare_leaf(&request, &authority.certificate).unwrap_err();
-        assert_eq!(error, ProfileError::PublicKey(KeyNotAllowed::Algorithm));
+        assert_eq!(
+            error,
+            ProfileError::PublicKey(KeyNotAllowed::UnsupportedAlgorithm)
+        );
     }
     request.public_key_spki.push(0);
     let error = prepare_leaf(&request, &authority.certificate).unwrap_err();

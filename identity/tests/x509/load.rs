@@ -72,7 +72,7 @@ fn x509_22_a_leaf_without_path_is_not_loaded() {
     let loaded = load(&[&leaf], &key);
     assert!(matches!(
         loaded,
-        Err(X509SvidLoadError::Leaf(X509SvidError::NoPath))
+        Err(X509SvidLoadError::Leaf(X509SvidError::SpiffeIdWithoutPath))
     ));
 }
 
@@ -86,12 +86,12 @@ fn leaves_that_nobody_would_accept_are_not_loaded() {
     };
     assert!(load(&[&good.sign(&name("ca"), &issuer)], &key).is_ok());
     let ca = good.clone().replace(basic_constraints(true, None));
-    assert_eq!(refusal(ca), X509SvidError::SigningCertificate);
+    assert_eq!(refusal(ca), X509SvidError::LeafIsCa);
     for signing in [KEY_CERT_SIGN, CRL_SIGN] {
         let leaf = good
             .clone()
             .replace(key_usage(&[DIGITAL_SIGNATURE, signing]));
-        assert_eq!(refusal(leaf), X509SvidError::SigningKeyUsage);
+        assert_eq!(refusal(leaf), X509SvidError::LeafHasCaKeyUsage);
     }
     let no_signature = good.clone().replace(key_usage(&[KEY_ENCIPHERMENT]));
     assert_eq!(refusal(no_signature), X509SvidError::NoDigitalSignature);
@@ -105,7 +105,7 @@ fn leaves_that_nobody_would_accept_are_not_loaded() {
         let leaf = good.clone().replace(extension(broken, true, &[0x30, 0x05]));
         assert!(matches!(
             refusal(leaf),
-            X509SvidError::Leaf(CertificateError::Extension { .. })
+            X509SvidError::Leaf(CertificateError::MalformedExtension { .. })
         ));
     }
     let with_dns = good.replace(san(&[dns("a.example.org"), uri(URI)]));

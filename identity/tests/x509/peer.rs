@@ -117,7 +117,7 @@ fn the_alternative_signature_is_always_demanded() {
         matches!(
             verdict,
             Err(PeerCertificateError::Chain(X509SvidError::Hybrid(
-                HybridError::Missing { .. }
+                HybridError::MissingExtension { .. }
             )))
         ),
         "{verdict:?}"

@@ -100,14 +100,17 @@ fn x509_08_a_signing_certificate_authenticates_nobody() {
     // The authority itself, with its own key, on either side of a handshake.
     let own = world.home.certificate.certificate_der();
     let verdict = world.judge.verify(&chain(&[own]), world.home.key.native());
-    assert!(matches!(verdict, Err(X509SvidError::NoPath)), "{verdict:?}");
+    assert!(
+        matches!(verdict, Err(X509SvidError::SpiffeIdWithoutPath)),
+        "{verdict:?}"
+    );
     // Its certificate with a path in the SPIFFE ID, signed by itself and by the real one.
     let key = p256();
     let ca = Forge::ca("ca", &key).with(san(&[uri(URI)]));
     for der in [ca.sign_by(&world.home), ca.self_sign(&key)] {
         let verdict = world.judge.verify(&chain(&[&der]), &key);
         assert!(
-            matches!(verdict, Err(X509SvidError::SigningCertificate)),
+            matches!(verdict, Err(X509SvidError::LeafIsCa)),
             "{verdict:?}"
         );
     }
@@ -125,13 +128,16 @@ fn x509_09_an_intermediate_that_is_no_authority_is_refused() {
     assert_eq!(below(&good).as_deref(), Ok(URI));
     let not = good.clone().replace(basic_constraints(false, None));
     assert!(
-        matches!(below(&not), Err(X509SvidError::Path(_))),
+        matches!(below(&not), Err(X509SvidError::InvalidCertificatePath(_))),
         "{:?}",
         below(&not)
     );
     let without = good.without("2.5.29.19");
     assert!(
-        matches!(below(&without), Err(X509SvidError::Path(_))),
+        matches!(
+            below(&without),
+            Err(X509SvidError::InvalidCertificatePath(_))
+        ),
         "{:?}",
         below(&without)
     );
@@ -146,14 +152,18 @@ fn x509_10_a_leaf_without_basic_constraints_is_accepted_and_a_broken_one_is_not(
         .replace(extension("2.5.29.19", true, &[0x30, 0x01]));
     assert!(matches!(
         world.judge(&broken),
-        Err(X509SvidError::Leaf(CertificateError::Extension { .. }))
+        Err(X509SvidError::Leaf(
+            CertificateError::MalformedExtension { .. }
+        ))
     ));
     let broken = world
         .good()
         .replace(extension("2.5.29.15", true, &[0x04, 0x00]));
     assert!(matches!(
         world.judge(&broken),
-        Err(X509SvidError::Leaf(CertificateError::Extension { .. }))
+        Err(X509SvidError::Leaf(
+            CertificateError::MalformedExtension { .. }
+        ))
     ));
 }
 
@@ -181,7 +191,7 @@ fn x509_11_uri_name_constraints_fail_closed() {
         let leaf = world.good().sign(&intermediate.subject, &key);
         let verdict = world.judge_chain(&[&leaf, &intermediate.sign_by(&world.home)]);
         assert!(
-            matches!(verdict, Err(X509SvidError::Path(_))),
+            matches!(verdict, Err(X509SvidError::InvalidCertificatePath(_))),
             "{verdict:?}"
         );
     }
@@ -215,7 +225,7 @@ fn x509_14_an_intermediate_may_sign_certificates() {
     ] {
         let leaf = world.good().sign(&intermediate.subject, &key);
         let verdict = world.judge_chain(&[&leaf, &intermediate.sign_by(&world.home)]);
-        assert_eq!(verdict, Err(X509SvidError::IntermediateKeyUsage));
+        assert_eq!(verdict, Err(X509SvidError::IntermediateLacksKeyCertSign));
     }
 }
 
@@ -251,7 +261,10 @@ fn a_chain_with_many_strangers_of_one_name_is_refused_before_they_are_tried_in_e
         world.judge_chain(&all)
     };
     assert!(judge(2).is_ok());
-    assert_eq!(judge(3), Err(X509SvidError::SameNames));
+    assert_eq!(
+        judge(3),
+        Err(X509SvidError::TooManyIntermediatesWithSameName)
+    );
 }
 
 #[test]
@@ -270,21 +283,24 @@ fn x509_18_a_purpose_that_is_named_must_be_the_one_in_use() {
     assert_eq!(judge(&only_client, Usage::Client), Ok(()));
     assert_eq!(
         judge(&only_client, Usage::Server),
-        Err(X509SvidError::Purpose)
+        Err(X509SvidError::WrongExtendedKeyUsage)
     );
     assert_eq!(judge(&only_server, Usage::Server), Ok(()));
     assert_eq!(
         judge(&only_server, Usage::Client),
-        Err(X509SvidError::Purpose)
+        Err(X509SvidError::WrongExtendedKeyUsage)
     );
     for usage in [Usage::Client, Usage::Server, Usage::Either] {
         assert_eq!(judge(&without, usage), Ok(()));
-        assert_eq!(judge(&neither, usage), Err(X509SvidError::Purpose));
+        assert_eq!(
+            judge(&neither, usage),
+            Err(X509SvidError::WrongExtendedKeyUsage)
+        );
     }
     // In handshakes too.
     world.accepts(&only_client);
     world.accepts(&only_server);
-    world.refuses(&neither, &X509SvidError::Purpose);
+    world.refuses(&neither, &X509SvidError::WrongExtendedKeyUsage);
 }
 
 #[test]
@@ -348,7 +364,7 @@ fn x509_19_signatures_and_issuers_are_checked() {
     let critical = world.good().with(extension("1.2.3.4", true, &[5, 0]));
     assert!(matches!(
         world.judge(&critical),
-        Err(X509SvidError::Path(_))
+        Err(X509SvidError::InvalidCertificatePath(_))
     ));
     world.accepts(&world.good().with(extension("1.2.3.4", false, &[5, 0])));
 }
@@ -384,7 +400,7 @@ fn x509_19_n5_path_length_counts_for_intermediates_and_for_anchors() {
         &[&leaf, &low, &middle.sign(&root.subject, &keys[0])],
     );
     assert!(
-        matches!(verdict, Err(X509SvidError::Path(_))),
+        matches!(verdict, Err(X509SvidError::InvalidCertificatePath(_))),
         "{verdict:?}"
     );
 }
@@ -457,7 +473,9 @@ fn x509_19_the_signature_algorithm_is_the_one_that_was_signed() {
     let verdict = world.judge_chain(&[&sequence(&[&tbs, &outer, &signature])]);
     assert_eq!(
         verdict,
-        Err(X509SvidError::Leaf(CertificateError::SignatureAlgorithm))
+        Err(X509SvidError::Leaf(
+            CertificateError::SignatureAlgorithmMismatch
+        ))
     );
 }
 
@@ -492,17 +510,14 @@ fn x509_19_intermediates_may_come_in_any_order_and_with_company() {
 fn x509_20_signing_leaves_are_refused_on_both_sides() {
     let world = World::new();
     let refused = [
-        (
-            basic_constraints(true, None),
-            X509SvidError::SigningCertificate,
-        ),
+        (basic_constraints(true, None), X509SvidError::LeafIsCa),
         (
             key_usage(&[DIGITAL_SIGNATURE, KEY_CERT_SIGN]),
-            X509SvidError::SigningKeyUsage,
+            X509SvidError::LeafHasCaKeyUsage,
         ),
         (
             key_usage(&[DIGITAL_SIGNATURE, CRL_SIGN]),
-            X509SvidError::SigningKeyUsage,
+            X509SvidError::LeafHasCaKeyUsage,
         ),
     ];
     for (extension, why) in refused {
@@ -512,7 +527,7 @@ fn x509_20_signing_leaves_are_refused_on_both_sides() {
         .good()
         .replace(basic_constraints(true, None))
         .without("2.5.29.15");
-    world.refuses(&bare, &X509SvidError::SigningCertificate);
+    world.refuses(&bare, &X509SvidError::LeafIsCa);
 }
 
 #[test]
@@ -535,7 +550,9 @@ fn x509_21_the_uri_must_be_a_spiffe_id() {
     );
     assert!(matches!(
         world.judge(&world.good().replace(san(&[binary]))),
-        Err(X509SvidError::Leaf(CertificateError::Extension { .. }))
+        Err(X509SvidError::Leaf(
+            CertificateError::MalformedExtension { .. }
+        ))
     ));
 }
 
@@ -543,7 +560,7 @@ fn x509_21_the_uri_must_be_a_spiffe_id() {
 fn x509_22_the_spiffe_id_must_have_a_path() {
     let world = World::new();
     let root = world.good().replace(san(&[uri("spiffe://example.org")]));
-    world.refuses(&root, &X509SvidError::NoPath);
+    world.refuses(&root, &X509SvidError::SpiffeIdWithoutPath);
     let slash = world.good().replace(san(&[uri("spiffe://example.org/")]));
     world.refuses(
         &slash,

@@ -87,16 +87,16 @@ pub(super) enum AttemptFailure {
     /// Trying again may help once there is another bundle: this one does not verify the server.
     UnverifiedServer(String),
     /// The evidence cannot be obtained or confirmed now. An existing SVID can be renewed without it.
-    Unconfirmed(String),
+    EvidenceUnconfirmed(String),
     /// The SVID expired before it was renewed, so it has to be resumed.
-    Expired,
+    SvidExpired,
     /// No server accepts the agent now. It keeps serving what it has.
     Refused(RefusalReason),
     /// The same, and the agent cannot verify the servers either: their trust-domain key is not the one that it
     /// knows.
     RefusedByUnverifiedServer(RefusalReason),
     /// A person must act.
-    Final(FatalAgentError),
+    Fatal(FatalAgentError),
 }
 
 impl AttemptFailure {
@@ -113,12 +113,12 @@ impl AttemptFailure {
     /// The reason, and whether the bundle could not verify the server; or the error that a person has to see.
     pub(super) fn into_retry_reason(self) -> Result<(String, bool), FatalAgentError> {
         match self {
-            Self::Retryable(reason) | Self::Unconfirmed(reason) => Ok((reason, false)),
+            Self::Retryable(reason) | Self::EvidenceUnconfirmed(reason) => Ok((reason, false)),
             Self::Refused(refused) => Ok((refused.to_string(), false)),
             Self::UnverifiedServer(reason) => Ok((reason, true)),
             Self::RefusedByUnverifiedServer(refused) => Ok((refused.to_string(), true)),
-            Self::Expired => Ok(("it expired".to_owned(), false)),
-            Self::Final(error) => Err(error),
+            Self::SvidExpired => Ok(("it expired".to_owned(), false)),
+            Self::Fatal(error) => Err(error),
         }
     }
 

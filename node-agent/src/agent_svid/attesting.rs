@@ -36,7 +36,7 @@ impl AgentSvidManager {
     ) -> Result<StoredIdentity, AttemptFailure> {
         let key = self.key_for_next_request(identity)?;
         let reason = match self.attest(Some(key)).await {
-            Err(AttemptFailure::Unconfirmed(reason)) => reason,
+            Err(AttemptFailure::EvidenceUnconfirmed(reason)) => reason,
             attested => return attested,
         };
         tracing::warn!(
@@ -56,7 +56,7 @@ impl AgentSvidManager {
         key: Option<KeyWithCsr>,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let Some(attestor) = &self.attestor else {
-            return Err(AttemptFailure::Final(self.nothing_to_attest_with()));
+            return Err(AttemptFailure::Fatal(self.nothing_to_attest_with()));
         };
         let evidence = attestor.fingerprint();
         // A join token works once: after a denial, showing it again would only fail.
@@ -78,7 +78,7 @@ impl AgentSvidManager {
             Err(status) if attestor.can_reattest() => Err(self.refused_for_now(&status).await),
             Err(status) if is_final(&status) => {
                 let reason = describe_with_causes(&status);
-                Err(AttemptFailure::Final(FatalAgentError::Refused { reason }))
+                Err(AttemptFailure::Fatal(FatalAgentError::Refused { reason }))
             }
             Err(status) => Err(AttemptFailure::from_status(&status)),
         }
@@ -88,7 +88,7 @@ impl AgentSvidManager {
     fn check_not_denied(&self, evidence: &str) -> Result<(), AttemptFailure> {
         let denied = self.store.load_denial()?;
         match denied.filter(|denied| denied.evidence == evidence) {
-            Some(denied) => Err(AttemptFailure::Final(denied_error(
+            Some(denied) => Err(AttemptFailure::Fatal(denied_error(
                 denied.denial(),
                 denied.agent_id,
             ))),
@@ -104,10 +104,10 @@ impl AgentSvidManager {
         }
         match stable_code(status).as_deref() {
             Some(EVIDENCE_UNCONFIRMED_CODE) => {
-                AttemptFailure::Unconfirmed(describe_with_causes(status))
+                AttemptFailure::EvidenceUnconfirmed(describe_with_causes(status))
             }
             Some(code) if code == code::NOTHING_TO_ATTEST_WITH.to_string() => {
-                AttemptFailure::Unconfirmed(status.message().to_owned())
+                AttemptFailure::EvidenceUnconfirmed(status.message().to_owned())
             }
             _ => AttemptFailure::from_status(status),
         }

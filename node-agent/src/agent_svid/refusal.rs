@@ -73,8 +73,8 @@ pub struct CurrentRefusal(Arc<ArcSwapOption<RefusalReason>>);
 
 impl CurrentRefusal {
     /// Notes why servers refused the last attempt, or that they did not.
-    pub fn set(&self, refused: Option<RefusalReason>) {
-        self.0.store(refused.map(Arc::new));
+    pub fn set(&self, reason: Option<RefusalReason>) {
+        self.0.store(reason.map(Arc::new));
     }
 
     /// Why servers do not accept this agent, if they do not.

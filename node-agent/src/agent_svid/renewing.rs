@@ -122,12 +122,12 @@ impl AgentSvidManager {
 /// Refuses an SVID that makes another agent of this one.
 pub(super) fn ensure_same_agent(
     identity: &StoredIdentity,
-    fresh: StoredIdentity,
+    new_identity: StoredIdentity,
 ) -> Result<StoredIdentity, AttemptFailure> {
-    if identity.svid.spiffe_id() == fresh.svid.spiffe_id() {
-        return Ok(fresh);
+    if identity.svid.spiffe_id() == new_identity.svid.spiffe_id() {
+        return Ok(new_identity);
     }
-    let (was, is) = (identity.svid.spiffe_id(), fresh.svid.spiffe_id());
+    let (was, is) = (identity.svid.spiffe_id(), new_identity.svid.spiffe_id());
     Err(AttemptFailure::Retryable(format!(
         "the server renewed {was} as {is}"
     )))

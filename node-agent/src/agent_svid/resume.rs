@@ -91,7 +91,7 @@ impl AgentSvidManager {
         let reason = if fresh_evidence {
             tracing::warn!(reason, "attesting again with a new join token");
             match self.attest(None).await {
-                Err(AttemptFailure::Final(error)) => format!("{reason}; {error}"),
+                Err(AttemptFailure::Fatal(error)) => format!("{reason}; {error}"),
                 attested => return attested,
             }
         } else {

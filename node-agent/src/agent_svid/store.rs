@@ -102,7 +102,7 @@ pub enum IdentityStoreError {
     Damaged { path: PathBuf, reason: String },
     /// The identity is of another trust domain.
     #[error("{} holds an identity of trust domain {found}", path.display())]
-    Foreign {
+    TrustDomainMismatch {
         path: PathBuf,
         /// Whose identity it is.
         found: String,
@@ -189,7 +189,7 @@ impl IdentityStore {
         }
         if record.trust_domain != self.trust_domain.as_str() {
             let path = self.record.clone();
-            return Err(IdentityStoreError::Foreign {
+            return Err(IdentityStoreError::TrustDomainMismatch {
                 path,
                 found: record.trust_domain,
             });

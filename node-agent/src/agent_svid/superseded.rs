@@ -43,7 +43,7 @@ impl SupersededSvid {
     }
 
     /// When to replace this identity, if servers do not accept it.
-    pub fn replace_at(
+    pub fn replacement_time(
         &mut self,
         svid_version: u64,
         now: Timestamp,
@@ -79,16 +79,20 @@ mod tests {
     fn only_the_identity_that_was_named_is_replaced() {
         let (tell, rejected_version) = watch::channel(0);
         let mut superseded = SupersededSvid::new(rejected_version);
-        assert_eq!(superseded.replace_at(0, at(0), 0), None, "there is none");
-        assert_eq!(superseded.replace_at(1, at(0), 0), None);
-        tell.send(1).unwrap();
-        assert_eq!(superseded.replace_at(1, at(0), 0), Some(at(250)));
         assert_eq!(
-            superseded.replace_at(1, at(9), 7),
+            superseded.replacement_time(0, at(0), 0),
+            None,
+            "there is none"
+        );
+        assert_eq!(superseded.replacement_time(1, at(0), 0), None);
+        tell.send(1).unwrap();
+        assert_eq!(superseded.replacement_time(1, at(0), 0), Some(at(250)));
+        assert_eq!(
+            superseded.replacement_time(1, at(9), 7),
             Some(at(250)),
             "it stays"
         );
-        assert_eq!(superseded.replace_at(2, at(9), 0), None);
+        assert_eq!(superseded.replacement_time(2, at(9), 0), None);
     }
 
     #[test]
@@ -97,7 +101,7 @@ mod tests {
         let mut superseded = SupersededSvid::new(rejected_version);
         let pause = |superseded: &mut SupersededSvid, svid_version| {
             tell.send(svid_version).unwrap();
-            superseded.replace_at(svid_version, at(0), 0)
+            superseded.replacement_time(svid_version, at(0), 0)
         };
         let pauses: Vec<_> = (1..=3)
             .map(|n| pause(&mut superseded, n).unwrap())

@@ -121,7 +121,7 @@ impl AgentContext {
         let OpenedFiles {
             lock,
             store,
-            identity: own,
+            identity: own_svid,
             trust,
             pinned_trust_domain_key: pinning,
             attestor,
@@ -129,7 +129,7 @@ impl AgentContext {
             state: _,
         } = opened;
         let host = &self.local_api.host;
-        let shown = self.show_kept(own.as_ref());
+        let shown = self.show_kept(own_svid.as_ref());
         let identity = watch::Sender::new(shown);
         let server_reached = LoopWaker::new();
         let (superseded, heard_superseded) = watch::channel(0);
@@ -138,7 +138,7 @@ impl AgentContext {
             trust_domain: config.trust_domain.clone(),
             cache: self.cache.clone(),
             servers: self.servers.clone(),
-            own: self.own_svid.clone(),
+            own_svid: self.own_svid.clone(),
             identity: identity.subscribe(),
             saved_position: cache_writer.watch_saved(),
             saved_trust_sequence: trust.watch_saved(),
@@ -182,7 +182,7 @@ impl AgentContext {
         let (failed, failure) = oneshot::channel();
         let stop = tasks.cancellation_token();
         tasks.spawn("agent svid", async move {
-            if let Err(error) = agent_svid.run(own, stop).await {
+            if let Err(error) = agent_svid.run(own_svid, stop).await {
                 // Nobody listens any more only when the agent is being stopped.
                 let _ = failed.send(error);
             }

@@ -49,7 +49,9 @@ pub(super) fn open_files(host: &Host, config: &Config) -> Result<OpenedFiles, St
         .map_err(StartError::Identity)?;
     let own = match store.load() {
         Ok(own) => own,
-        Err(error @ IdentityStoreError::Foreign { .. }) => return Err(StartError::Foreign(error)),
+        Err(error @ IdentityStoreError::TrustDomainMismatch { .. }) => {
+            return Err(StartError::TrustDomainMismatch(error));
+        }
         Err(error @ IdentityStoreError::Disk { .. }) => return Err(StartError::Identity(error)),
         Err(error @ IdentityStoreError::Damaged { .. })
             if config.evidence == AttestationEvidence::None =>
@@ -101,7 +103,7 @@ fn lock(host: &Host, data_dir: &Path) -> Result<Box<dyn DiskLock>, StartError> {
         .lock_exclusive(&data_dir.join("lock"))
         .map_err(|error| {
             if error.kind() == io::ErrorKind::WouldBlock {
-                StartError::InUse {
+                StartError::DataDirInUse {
                     path: data_dir.to_owned(),
                 }
             } else {

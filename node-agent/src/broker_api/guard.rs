@@ -72,7 +72,7 @@ impl BrokerGuard {
     fn refuse(&self, shown: &SpiffeId) -> Status {
         self.metrics.broker_requests_refused.inc();
         let who = shown.to_string();
-        if self.caller_log.may_log_repeated(&who, "no broker") {
+        if self.caller_log.may_log_deduplicated(&who, "no broker") {
             tracing::warn!(code = %code::BROKER_NOT_ALLOWED, caller = who, "a caller is refused that is no broker");
         }
         let text = format!(

@@ -47,19 +47,19 @@ pub enum ReferenceError {
     #[error("the reference cannot be decoded")]
     Malformed(#[from] prost::DecodeError),
     #[error("{0} is no process ID")]
-    ProcessId(i32),
+    InvalidProcessId(i32),
     #[error("`type.plural` and `type.group` must be set; the group of pods is `core`")]
     NoObjectType,
     #[error(
         "this agent knows the pods of its node, which are `pods` of the group `core`, and no `{plural}` of `{group}`"
     )]
-    OtherObject { plural: String, group: String },
+    UnsupportedObjectType { plural: String, group: String },
     #[error("a pod has a namespace and a name: set both in `key`")]
     IncompleteKey,
     #[error("the UID is not one of Kubernetes")]
-    Uid,
+    InvalidUid,
     #[error("set `key` or `uid` to say which pod it is")]
-    NoPod,
+    MissingKeyAndUid,
 }
 
 impl WorkloadReference {
@@ -78,7 +78,7 @@ impl WorkloadReference {
             let positive = u32::try_from(pid).ok().filter(|pid| *pid > 0);
             return positive
                 .map(Self::Process)
-                .ok_or(ReferenceError::ProcessId(pid));
+                .ok_or(ReferenceError::InvalidProcessId(pid));
         }
         if name == Some(KubernetesObjectReference::full_name().as_str()) {
             return pod(KubernetesObjectReference::decode(value)?).map(Self::Pod);
@@ -110,15 +110,15 @@ fn pod(object: KubernetesObjectReference) -> Result<PodReference, ReferenceError
         return Err(ReferenceError::NoObjectType);
     }
     if (plural.as_str(), group.as_str()) != ("pods", "core") {
-        return Err(ReferenceError::OtherObject { plural, group });
+        return Err(ReferenceError::UnsupportedObjectType { plural, group });
     }
     let key = object.key.map(pod_key).transpose()?;
     let uid = Some(object.uid).filter(|uid| !uid.is_empty());
     if uid.as_deref().is_some_and(|uid| !is_uuid(uid)) {
-        return Err(ReferenceError::Uid);
+        return Err(ReferenceError::InvalidUid);
     }
     if key.is_none() && uid.is_none() {
-        return Err(ReferenceError::NoPod);
+        return Err(ReferenceError::MissingKeyAndUid);
     }
     Ok(PodReference { uid, key })
 }

@@ -122,20 +122,20 @@ pub struct CacheFileWriter {
     agent: Option<String>,
     written: Option<WrittenFile>,
     saved_position: watch::Sender<Option<SavedPosition>>,
-    empty: AgentState,
+    empty_state: AgentState,
 }
 
 impl CacheFileWriter {
     /// A writer without a file: what cannot be stored safely is not stored, and so nothing stale is left behind.
     #[must_use]
-    pub fn without_file(host: Host, empty: AgentState) -> Self {
+    pub fn without_file(host: Host, empty_state: AgentState) -> Self {
         Self {
             host,
             cache_file: None,
             agent: None,
             written: None,
             saved_position: watch::Sender::new(None),
-            empty,
+            empty_state,
         }
     }
 
@@ -146,11 +146,17 @@ impl CacheFileWriter {
         host: Host,
         cache_file: CacheFile,
         agent: Option<String>,
-        empty: AgentState,
+        empty_state: AgentState,
         now: Timestamp,
     ) -> (Self, AgentState) {
         let read = match &agent {
-            Some(agent) => read(&host, &cache_file, &context(&empty, agent), &empty, now),
+            Some(agent) => read(
+                &host,
+                &cache_file,
+                &context(&empty_state, agent),
+                &empty_state,
+                now,
+            ),
             None => Ok(None),
         };
         let (written, state) = match read {
@@ -158,7 +164,7 @@ impl CacheFileWriter {
                 let state = written.state.clone();
                 (Some(written), state)
             }
-            Ok(None) => (None, empty.clone()),
+            Ok(None) => (None, empty_state.clone()),
             Err(error) => {
                 let error: &dyn std::error::Error = &*error;
                 tracing::warn!(
@@ -166,7 +172,7 @@ impl CacheFileWriter {
                     "the sealed cache is discarded; workloads get new SVIDs"
                 );
                 remove(&host, &cache_file.file);
-                (None, empty.clone())
+                (None, empty_state.clone())
             }
         };
         let kept = watch::Sender::new(SavedPosition::of(&state));
@@ -177,7 +183,7 @@ impl CacheFileWriter {
                 agent,
                 written,
                 saved_position: kept,
-                empty,
+                empty_state,
             },
             state,
         )
@@ -189,14 +195,14 @@ impl CacheFileWriter {
         self.saved_position.subscribe()
     }
 
-    /// Follows the cache until the token is cancelled, and writes what is left then. `own` tells
+    /// Follows the cache until the token is cancelled, and writes what is left then. `own_svid` tells
     /// which agent this is, once it is attested.
-    pub async fn run(mut self, cache: AgentCache, own: OwnSvid, stop: CancellationToken) {
+    pub async fn run(mut self, cache: AgentCache, own_svid: OwnSvid, stop: CancellationToken) {
         let mut changes = cache.watch();
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         loop {
             let state = Arc::clone(&changes.borrow_and_update());
-            self.learn_agent(&own);
+            self.learn_agent(&own_svid);
             let retry = match self.keep(&state).await {
                 Ok(()) if self.is_settled(&state) => {
                     backoff.reset();
@@ -282,10 +288,10 @@ impl CacheFileWriter {
             return Ok(());
         };
         let salt = draw_bytes::<KEY_LEN>(self.host.entropy.as_ref());
-        let context = context(&self.empty, agent);
+        let context = context(&self.empty_state, agent);
         let mut sealer = FrameSealer::new(&place.key, salt, &context).map_err(io::Error::other)?;
         let mut file = sealer.header();
-        if let Some(frame) = CacheFrame::diff(&self.empty, state) {
+        if let Some(frame) = CacheFrame::diff(&self.empty_state, state) {
             let plain = Zeroizing::new(frame.encode_to_vec());
             file.extend(sealer.seal(&plain).map_err(io::Error::other)?);
         }
@@ -352,8 +358,8 @@ fn content_size(state: &AgentState) -> usize {
 }
 
 /// What seals a file to one agent.
-fn context(empty: &AgentState, agent: &str) -> Vec<u8> {
-    format!("{}\0{agent}", empty.trust_domain).into_bytes()
+fn context(empty_state: &AgentState, agent: &str) -> Vec<u8> {
+    format!("{}\0{agent}", empty_state.trust_domain).into_bytes()
 }
 
 type ReadError = Box<dyn std::error::Error + Send + Sync>;
@@ -362,7 +368,7 @@ fn read(
     host: &Host,
     cache_file: &CacheFile,
     context: &[u8],
-    empty: &AgentState,
+    empty_state: &AgentState,
     now: Timestamp,
 ) -> Result<Option<WrittenFile>, ReadError> {
     let file = match host.disk.read(&cache_file.file) {
@@ -371,7 +377,7 @@ fn read(
         Err(error) => return Err(error.into()),
     };
     let opened = frames::open(&file, &cache_file.key, context)?;
-    let mut state = empty.clone();
+    let mut state = empty_state.clone();
     for frame in &opened.frames {
         CacheFrame::replay(frame, &mut state, now)?;
     }

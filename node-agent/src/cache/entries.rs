@@ -25,7 +25,7 @@ pub struct CachedEntry {
     pub received_at: Timestamp,
     /// Counts arrivals at this agent: an answer to a question that was asked about an earlier
     /// arrival of the same id is dropped.
-    pub arrival: u64,
+    pub arrival_number: u64,
 }
 
 impl CachedEntry {
@@ -83,7 +83,12 @@ impl CachedEntries {
 
     /// Adds an entry or replaces the one with its id. An equal entry keeps its arrival.
     /// Returns whether anything changed.
-    pub fn put(&mut self, entry: RegistrationEntry, since: Timestamp, arrival: u64) -> bool {
+    pub fn put(
+        &mut self,
+        entry: RegistrationEntry,
+        arrived_at: Timestamp,
+        arrival_number: u64,
+    ) -> bool {
         if self
             .by_id
             .get(&entry.id)
@@ -100,8 +105,8 @@ impl CachedEntries {
         }
         let held = CachedEntry {
             entry: Arc::new(entry),
-            received_at: since,
-            arrival,
+            received_at: arrived_at,
+            arrival_number,
         };
         self.by_id.insert(held.entry.id.clone(), held);
         true
@@ -165,7 +170,7 @@ impl CachedEntries {
             })
             .map(|held| NearMatch {
                 entry: held.clone(),
-                missing: held.entry.missing(caller_selectors),
+                missing: held.entry.missing_selectors(caller_selectors),
             })
             .collect();
         near.sort_by(|a, b| {
@@ -195,13 +200,13 @@ impl CachedEntries {
             .min()
     }
 
-    /// Whether an entry ended after `seen` and by `now`.
+    /// Whether an entry ended after `last_checked_at` and by `now`.
     #[must_use]
-    pub fn expired_between(&self, seen: Timestamp, now: Timestamp) -> bool {
+    pub fn expired_between(&self, last_checked_at: Timestamp, now: Timestamp) -> bool {
         self.by_id
             .values()
             .filter_map(|held| held.entry.expires_at)
-            .any(|end| seen < end && end <= now)
+            .any(|end| last_checked_at < end && end <= now)
     }
 }
 
@@ -231,8 +236,8 @@ mod tests {
 
     fn held(list: Vec<RegistrationEntry>) -> CachedEntries {
         let mut entries = CachedEntries::default();
-        for (arrival, entry) in (1..).zip(list) {
-            entries.put(entry, at(100), arrival);
+        for (arrival_number, entry) in (1..).zip(list) {
+            entries.put(entry, at(100), arrival_number);
         }
         entries
     }
@@ -316,9 +321,9 @@ mod tests {
         let mut entries = held(vec![entry("a", "/a", &["unix:uid:1"])]);
         assert!(!entries.put(entry("a", "/a", &["unix:uid:1"]), at(500), 7));
         let id = EntryId::parse("a").unwrap();
-        assert_eq!(entries.get(&id).unwrap().arrival, 1);
+        assert_eq!(entries.get(&id).unwrap().arrival_number, 1);
         assert!(entries.put(entry("a", "/a", &["unix:uid:2"]), at(500), 7));
-        assert_eq!(entries.get(&id).unwrap().arrival, 7);
+        assert_eq!(entries.get(&id).unwrap().arrival_number, 7);
         assert!(
             entries
                 .matching(&selectors(&["unix:uid:1"]), at(600))

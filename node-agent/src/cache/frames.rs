@@ -37,7 +37,7 @@ pub enum FrameError {
     NotACache,
     /// It was written in another layout.
     #[error("layout version {0}, expected {FORMAT_VERSION}")]
-    Version(u16),
+    UnsupportedVersion(u16),
     /// A piece was altered, moved, or sealed with another key or for another agent.
     #[error("frame {0} does not open")]
     Damaged(u64),
@@ -46,7 +46,7 @@ pub enum FrameError {
     TooLarge(usize),
     /// The cryptographic library refused.
     #[error("sealing failed")]
-    Seal,
+    EncryptionFailed,
 }
 
 /// Seals the frames of one file.
@@ -78,7 +78,7 @@ impl FrameSealer {
     /// must be the same when it is read.
     ///
     /// # Errors
-    /// [`FrameError::Seal`] when the cryptographic library refuses.
+    /// [`FrameError::EncryptionFailed`] when the cryptographic library refuses.
     pub fn new(
         key: &[u8; KEY_LEN],
         salt: [u8; KEY_LEN],
@@ -89,9 +89,9 @@ impl FrameSealer {
             .extract(key)
             .expand(&[b"mintmark-agent-cache", context], SealingKey)
             .and_then(|okm| okm.fill(derived.as_mut_slice()))
-            .map_err(|_| FrameError::Seal)?;
-        let key =
-            UnboundKey::new(&AES_256_GCM, derived.as_slice()).map_err(|_| FrameError::Seal)?;
+            .map_err(|_| FrameError::EncryptionFailed)?;
+        let key = UnboundKey::new(&AES_256_GCM, derived.as_slice())
+            .map_err(|_| FrameError::EncryptionFailed)?;
         Ok(Self {
             key: LessSafeKey::new(key),
             context: context.to_vec(),
@@ -113,17 +113,17 @@ impl FrameSealer {
     ///
     /// # Errors
     /// [`FrameError::TooLarge`] beyond [`FRAME_MAX`].
-    pub fn seal(&mut self, plain: &[u8]) -> Result<Vec<u8>, FrameError> {
-        let sealed_len = plain.len().saturating_add(TAG_LEN);
+    pub fn seal(&mut self, plaintext: &[u8]) -> Result<Vec<u8>, FrameError> {
+        let sealed_len = plaintext.len().saturating_add(TAG_LEN);
         if sealed_len > FRAME_MAX {
             return Err(FrameError::TooLarge(sealed_len));
         }
         let length = u32::try_from(sealed_len).map_err(|_| FrameError::TooLarge(sealed_len))?;
-        let mut sealed = plain.to_vec();
+        let mut sealed = plaintext.to_vec();
         let (nonce, aad) = self.frame(self.next, length);
         self.key
             .seal_in_place_append_tag(nonce, aad, &mut sealed)
-            .map_err(|_| FrameError::Seal)?;
+            .map_err(|_| FrameError::EncryptionFailed)?;
         self.next = self.next.saturating_add(1);
         let mut frame = length.to_be_bytes().to_vec();
         frame.append(&mut sealed);
@@ -180,7 +180,7 @@ pub fn open(file: &[u8], key: &[u8; KEY_LEN], context: &[u8]) -> Result<OpenedFr
         .split_first_chunk::<2>()
         .ok_or(FrameError::NotACache)?;
     if u16::from_be_bytes(*version) != FORMAT_VERSION {
-        return Err(FrameError::Version(u16::from_be_bytes(*version)));
+        return Err(FrameError::UnsupportedVersion(u16::from_be_bytes(*version)));
     }
     let salt = <[u8; KEY_LEN]>::try_from(salt).map_err(|_| FrameError::NotACache)?;
     let mut sealer = FrameSealer::new(key, salt, context)?;
@@ -298,7 +298,7 @@ mod tests {
         newer[MAGIC.len() + 1] = 9;
         assert_eq!(
             open(&newer, &KEY, b"agent").unwrap_err(),
-            FrameError::Version(9)
+            FrameError::UnsupportedVersion(9)
         );
     }
 

@@ -32,7 +32,7 @@ type JwtSvidKey = (EntryId, Audience);
 #[derive(Clone)]
 struct CachedToken {
     token: IssuedToken,
-    arrival: u64,
+    arrival_number: u64,
     refetch_at: Timestamp,
     used: u64,
 }
@@ -110,7 +110,7 @@ impl JwtSvidCache {
             return fetch(FETCH_TIMEOUT).await;
         }
         let key = (entry.entry.id.clone(), audience.clone());
-        if let CacheLookup::Fresh(token) = self.find(&key, entry.arrival, now()) {
+        if let CacheLookup::Fresh(token) = self.find(&key, entry.arrival_number, now()) {
             return Ok(token);
         }
         let turn = self.with(|inner| Arc::clone(inner.fetching.entry(key.clone()).or_default()));
@@ -120,13 +120,13 @@ impl JwtSvidCache {
         };
         let _turn = turn.lock().await;
         // Another caller may have fetched it while this one waited for its turn.
-        match self.find(&key, entry.arrival, now()) {
+        match self.find(&key, entry.arrival_number, now()) {
             CacheLookup::Fresh(token) => Ok(token),
             CacheLookup::Old(old) => {
                 // Callers who come meanwhile, or soon after a failure, do not wait for a silent server.
                 self.postpone(&key, now());
                 match fetch(REFRESH_TIMEOUT).await {
-                    Ok(token) => Ok(self.put(key.clone(), entry.arrival, token)),
+                    Ok(token) => Ok(self.put(key.clone(), entry.arrival_number, token)),
                     Err(error) if error.is_temporary() && now() < old.expires_at => {
                         let (spiffe_id, entry_id) = (&entry.entry.spiffe_id, &entry.entry.id);
                         // Callers choose the audiences, of which there may be many.
@@ -144,7 +144,7 @@ impl JwtSvidCache {
             }
             CacheLookup::Nothing => {
                 let token = fetch(FETCH_TIMEOUT).await?;
-                Ok(self.put(key.clone(), entry.arrival, token))
+                Ok(self.put(key.clone(), entry.arrival_number, token))
             }
         }
     }
@@ -159,14 +159,14 @@ impl JwtSvidCache {
         });
     }
 
-    fn find(&self, key: &JwtSvidKey, arrival: u64, now: Timestamp) -> CacheLookup {
+    fn find(&self, key: &JwtSvidKey, arrival_number: u64, now: Timestamp) -> CacheLookup {
         self.with(|inner| {
             inner.uses = inner.uses.saturating_add(1);
             let uses = inner.uses;
             let Some(cached) = inner.tokens.get_mut(key) else {
                 return CacheLookup::Nothing;
             };
-            if cached.arrival != arrival || cached.token.expires_at <= now {
+            if cached.arrival_number != arrival_number || cached.token.expires_at <= now {
                 inner.tokens.remove(key);
                 return CacheLookup::Nothing;
             }
@@ -180,7 +180,7 @@ impl JwtSvidCache {
         })
     }
 
-    fn put(&self, key: JwtSvidKey, arrival: u64, token: IssuedToken) -> IssuedToken {
+    fn put(&self, key: JwtSvidKey, arrival_number: u64, token: IssuedToken) -> IssuedToken {
         let half = token.expires_at.since(token.issued_at) / 2;
         let refetch_at = token.issued_at.saturating_add(half);
         self.with(|inner| {
@@ -188,7 +188,7 @@ impl JwtSvidCache {
             let used = inner.uses;
             let cached = CachedToken {
                 token: token.clone(),
-                arrival,
+                arrival_number,
                 refetch_at,
                 used,
             };
@@ -218,7 +218,7 @@ impl JwtSvidCache {
                     && state
                         .entries
                         .get(id)
-                        .is_some_and(|held| held.arrival == cached.arrival)
+                        .is_some_and(|held| held.arrival_number == cached.arrival_number)
             });
         });
     }

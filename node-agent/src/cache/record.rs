@@ -144,12 +144,12 @@ fn duration(seconds: u64) -> Option<Duration> {
 }
 
 impl CacheFrame {
-    /// What is in `now` and was not, or was otherwise, in `before`. `None` when nothing is.
+    /// What is in `after` and was not, or was otherwise, in `before`. `None` when nothing is.
     #[must_use]
-    pub fn diff(before: &AgentState, now: &AgentState) -> Option<Self> {
+    pub fn diff(before: &AgentState, after: &AgentState) -> Option<Self> {
         let mut frame = Self::default();
-        if !Arc::ptr_eq(&before.entries, &now.entries) {
-            frame.entries = now
+        if !Arc::ptr_eq(&before.entries, &after.entries) {
+            frame.entries = after
                 .entries
                 .iter()
                 .filter(|held| before.entries.get(&held.entry.id) != Some(held))
@@ -161,17 +161,17 @@ impl CacheFrame {
             frame.removed_entries = before
                 .entries
                 .iter()
-                .filter(|held| now.entries.get(&held.entry.id).is_none())
+                .filter(|held| after.entries.get(&held.entry.id).is_none())
                 .map(|held| held.entry.id.to_string())
                 .collect();
         }
-        if !Arc::ptr_eq(&before.bundles, &now.bundles) {
-            frame.diff_bundles(&before.bundles, now);
+        if !Arc::ptr_eq(&before.bundles, &after.bundles) {
+            frame.diff_bundles(&before.bundles, after);
         }
-        if !Arc::ptr_eq(&before.svids, &now.svids) {
-            frame.diff_svids(before, now);
+        if !Arc::ptr_eq(&before.svids, &after.svids) {
+            frame.diff_svids(before, after);
         }
-        let general = GeneralRecord::of(now);
+        let general = GeneralRecord::of(after);
         if GeneralRecord::of(before) != general {
             frame.general = Some(general);
         }

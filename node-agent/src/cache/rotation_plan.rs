@@ -47,7 +47,7 @@ pub struct IssueAttempt {
     /// Whether it may pass by itself, as an absent server does.
     pub is_temporary: bool,
     /// The arrival of the entry it was about.
-    pub arrival: u64,
+    pub arrival_number: u64,
 }
 
 /// What the driver knows of running and failed attempts.
@@ -65,7 +65,7 @@ pub struct PlanInputs<'a> {
     /// What the agent serves from.
     pub state: &'a AgentState,
     /// Entries that an open stream waits for or uses.
-    pub wanted: &'a BTreeSet<EntryId>,
+    pub wanted_entries: &'a BTreeSet<EntryId>,
     /// Running and failed attempts.
     pub progress: &'a IssueProgress,
     /// How many SVIDs to hold beyond those that are wanted.
@@ -99,7 +99,7 @@ pub enum RotationAction {
     /// Forget the SVID.
     Drop { entry: EntryId, why: DropReason },
     /// Tell streams to look again: an entry ended by itself.
-    Notify,
+    NotifyStreams,
     /// Ask for a first SVID.
     Issue { entry: EntryId },
     /// Ask for the next SVID and keep the present one meanwhile.
@@ -145,7 +145,7 @@ pub fn plan_rotation(inputs: &PlanInputs<'_>) -> RotationPlan {
                 svid.validity.not_after,
                 RotationAction::Renew { entry, why },
             ));
-        } else if inputs.wanted.contains(*id) {
+        } else if inputs.wanted_entries.contains(*id) {
             plan.actions.push(RotationAction::Issue { entry });
         } else {
             prefetch.push(RotationAction::Issue { entry });
@@ -215,9 +215,9 @@ fn kept_fresh<'a>(
         .entries
         .iter()
         .filter(|held| held.is_served(inputs.now));
-    let (wanted, mut rest): (Vec<&CachedEntry>, Vec<&CachedEntry>) =
-        served.partition(|held| inputs.wanted.contains(&held.entry.id));
-    let room = inputs.cache_limit.saturating_sub(wanted.len());
+    let (wanted_entries, mut rest): (Vec<&CachedEntry>, Vec<&CachedEntry>) =
+        served.partition(|held| inputs.wanted_entries.contains(&held.entry.id));
+    let room = inputs.cache_limit.saturating_sub(wanted_entries.len());
     rest.retain(|held| !held.entry.disable_x509_svid_prefetch);
     if rest.len() > room {
         let rank = |held: &CachedEntry| (!live.contains_key(&held.entry.id), held.entry.created_at);
@@ -228,7 +228,7 @@ fn kept_fresh<'a>(
         });
         rest.truncate(room);
     }
-    wanted
+    wanted_entries
         .into_iter()
         .chain(rest)
         .map(|held| (&held.entry.id, held))
@@ -279,7 +279,7 @@ fn drop_unused(
 fn tell_ends(inputs: &PlanInputs<'_>, plan: &mut RotationPlan) {
     let told = inputs.state.expiry_notified_until;
     if told > inputs.now || inputs.state.entries.expired_between(told, inputs.now) {
-        plan.actions.push(RotationAction::Notify);
+        plan.actions.push(RotationAction::NotifyStreams);
     }
     if let Some(end) = inputs.state.entries.next_expiry(inputs.now) {
         wake(plan, end);
@@ -330,7 +330,9 @@ fn not_before(inputs: &PlanInputs<'_>, entry: &CachedEntry, has_svid: bool) -> T
         .progress
         .attempts
         .get(&entry.entry.id)
-        .filter(|attempt| attempt.arrival == entry.arrival && attempt.failed_at <= inputs.now)
+        .filter(|attempt| {
+            attempt.arrival_number == entry.arrival_number && attempt.failed_at <= inputs.now
+        })
         .filter(|attempt| !attempt.is_renewal || has_svid)
         .map_or(Timestamp::UNIX_EPOCH, |attempt| attempt.retry_at)
 }
@@ -363,10 +365,10 @@ pub fn retry_at(
 }
 
 /// The longest pause before the next attempt to renew what ends then: a quarter of what is left of
-/// it, but no less than `least`.
+/// it, but no less than `min_pause`.
 #[must_use]
-pub fn renewal_pause_max(now: Timestamp, end: Timestamp, least: Duration) -> Duration {
-    (end.since(now) / RETRIES_BEFORE_EXPIRY_MIN).max(least)
+pub fn renewal_pause_max(now: Timestamp, expires_at: Timestamp, min_pause: Duration) -> Duration {
+    (expires_at.since(now) / RETRIES_BEFORE_EXPIRY_MIN).max(min_pause)
 }
 
 #[cfg(test)]

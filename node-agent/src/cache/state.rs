@@ -166,7 +166,7 @@ pub struct ServerUpdate {
 pub enum UpdateError {
     /// It is older than what the agent has seen.
     #[error("the update is at position {}/{}, before {}/{}", at.epoch, at.index, seen.epoch, seen.index)]
-    Older {
+    Stale {
         /// Position of the update.
         at: ServerPosition,
         /// Position of the agent.
@@ -174,7 +174,7 @@ pub enum UpdateError {
     },
     /// It changes what the agent does not have.
     #[error("the first update is not complete")]
-    NotComplete,
+    FirstUpdateIncomplete,
     /// Without its own bundle the agent cannot verify anybody.
     #[error("the update leaves no bundle for the agent's own trust domain")]
     NoOwnBundle,
@@ -340,12 +340,12 @@ impl AgentState {
     pub fn apply(&mut self, update: ServerUpdate, now: Timestamp) -> Result<(), UpdateError> {
         match self.position {
             Some(seen) if update.position < seen => {
-                return Err(UpdateError::Older {
+                return Err(UpdateError::Stale {
                     at: update.position,
                     seen,
                 });
             }
-            None if !update.complete => return Err(UpdateError::NotComplete),
+            None if !update.complete => return Err(UpdateError::FirstUpdateIncomplete),
             _ => {}
         }
         let bundles = self.changed_bundles(&update)?;
@@ -495,9 +495,10 @@ impl AgentState {
 
     /// Takes an SVID in, unless its entry is gone, was replaced since the SVID was asked for,
     /// or the agent is denied. Returns whether it was taken.
-    pub fn put_svid(&mut self, svid: Arc<CachedSvid>, asked_at_arrival: u64) -> bool {
+    pub fn put_svid(&mut self, svid: Arc<CachedSvid>, requested_arrival_number: u64) -> bool {
         let current = self.entries.get(&svid.entry_id).is_some_and(|held| {
-            held.arrival == asked_at_arrival && held.entry.spiffe_id == svid.issued_for.spiffe_id
+            held.arrival_number == requested_arrival_number
+                && held.entry.spiffe_id == svid.issued_for.spiffe_id
         });
         if self.denied.is_some() || !current {
             return false;
@@ -533,8 +534,8 @@ impl AgentState {
     }
 
     /// Takes back an entry that was read from the disk, with the moment it first arrived.
-    pub fn restore_entry(&mut self, entry: RegistrationEntry, since: Timestamp) {
-        if Arc::make_mut(&mut self.entries).put(entry, since, self.next_arrival) {
+    pub fn restore_entry(&mut self, entry: RegistrationEntry, arrived_at: Timestamp) {
+        if Arc::make_mut(&mut self.entries).put(entry, arrived_at, self.next_arrival) {
             self.next_arrival = self.next_arrival.saturating_add(1);
         }
     }

@@ -370,8 +370,8 @@ impl FaultCollector {
         None
     }
 
-    pub(super) fn path(&mut self, key: &'static str, given: Option<&PathBuf>) -> PathBuf {
-        match given {
+    pub(super) fn path(&mut self, key: &'static str, configured_path: Option<&PathBuf>) -> PathBuf {
+        match configured_path {
             Some(path) if !path.as_os_str().is_empty() => return path.clone(),
             Some(_) => self.add(key, "it is empty"),
             None => self.add(key, "it must be given"),
@@ -379,9 +379,13 @@ impl FaultCollector {
         PathBuf::new()
     }
 
-    pub(super) fn addresses(&mut self, key: &'static str, given: &[String]) -> Vec<Address> {
+    pub(super) fn addresses(
+        &mut self,
+        key: &'static str,
+        configured_addresses: &[String],
+    ) -> Vec<Address> {
         let mut addresses = Vec::new();
-        for text in given {
+        for text in configured_addresses {
             match Address::parse(text) {
                 Ok(address) => addresses.push(address),
                 Err(error) => self.add(key, &format!("{text:?}: {error}")),

@@ -73,7 +73,7 @@ struct VolumeFile {
 
 /// The agent's public socket and those of pods as one: their clients share its limits.
 pub struct PublicListener {
-    shared: Box<dyn Listener>,
+    shared_listener: Box<dyn Listener>,
     of_pods: mpsc::Receiver<AcceptedConnection>,
 }
 
@@ -81,17 +81,17 @@ pub struct PublicListener {
 impl Listener for PublicListener {
     async fn accept(&mut self) -> io::Result<AcceptedConnection> {
         tokio::select! {
-            accepted = self.shared.accept() => accepted,
+            accepted = self.shared_listener.accept() => accepted,
             Some(accepted) = self.of_pods.recv() => Ok(accepted),
         }
     }
 
     fn local_address(&self) -> String {
-        self.shared.local_address()
+        self.shared_listener.local_address()
     }
 
     fn watch_reachable(&self) -> Option<watch::Receiver<bool>> {
-        self.shared.watch_reachable()
+        self.shared_listener.watch_reachable()
     }
 }
 
@@ -101,7 +101,7 @@ impl PodSockets {
     pub fn new(
         host: &Host,
         options: &CsiOptions,
-        shared: Box<dyn Listener>,
+        shared_listener: Box<dyn Listener>,
         tasks: &Tasks,
         drain: &DrainWatch,
     ) -> (Self, PublicListener) {
@@ -115,7 +115,13 @@ impl PodSockets {
             tasks: tasks.clone(),
             drain: drain.clone(),
         };
-        (sockets, PublicListener { shared, of_pods })
+        (
+            sockets,
+            PublicListener {
+                shared_listener,
+                of_pods,
+            },
+        )
     }
 
     /// Makes the socket of a volume, if there is none.

@@ -80,8 +80,12 @@ impl ReferencedWorkload {
                 attested
                     .map(|attested| attested.selectors)
                     .map_err(|error| match error {
-                        AttestError::Gone => grpc_status::workload_not_found("it has ended"),
-                        AttestError::Changed => not_attested("its user or group changed meanwhile"),
+                        AttestError::ProcessExited => {
+                            grpc_status::workload_not_found("it has ended")
+                        }
+                        AttestError::CredentialsChanged => {
+                            not_attested("its user or group changed meanwhile")
+                        }
                         error => not_attested(&error.to_string()),
                     })
             }

@@ -16,17 +16,17 @@ use crate::{code, grpc_status};
 #[derive(Clone, Debug)]
 pub struct StreamLimiter {
     open: Arc<Mutex<BTreeMap<String, usize>>>,
-    per_owner: usize,
+    max_streams_per_owner: usize,
     open_streams: Gauge,
 }
 
 impl StreamLimiter {
     /// At most this many streams for each; `counted` shows how many there are in all.
     #[must_use]
-    pub fn new(per_owner: usize, open_streams: Gauge) -> Self {
+    pub fn new(max_streams_per_owner: usize, open_streams: Gauge) -> Self {
         Self {
             open: Arc::default(),
-            per_owner,
+            max_streams_per_owner,
             open_streams,
         }
     }
@@ -46,7 +46,7 @@ impl StreamLimiter {
     pub fn open_for(&self, owner: &str) -> Result<StreamSlot, Status> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let count = open.entry(owner.to_owned()).or_insert(0);
-        if *count >= self.per_owner {
+        if *count >= self.max_streams_per_owner {
             let text = format!("{owner} has {count} open streams already");
             return Err(grpc_status::status_with_code(
                 Code::ResourceExhausted,

@@ -142,7 +142,7 @@ impl SdsStream {
             if self
                 .local_api
                 .caller_log
-                .may_log_repeated(&uid, "refused secret")
+                .may_log_deduplicated(&uid, "refused secret")
             {
                 let reason: String = error.message.chars().take(500).collect();
                 tracing::warn!(code = error.code, reason, "Envoy refused a secret");

@@ -22,8 +22,8 @@ pub(super) struct ResponseTimes {
 
 impl ResponseTimes {
     /// Takes note of how long an answer took. One answer does not make a habit.
-    pub(super) fn record(&mut self, took: Duration) {
-        self.usual = self.usual.saturating_mul(3).saturating_add(took) / 4;
+    pub(super) fn record(&mut self, response_time: Duration) {
+        self.usual = self.usual.saturating_mul(3).saturating_add(response_time) / 4;
     }
 
     /// How long the first server of a call is waited for: twice the usual, within bounds.

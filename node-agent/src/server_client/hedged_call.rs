@@ -31,15 +31,15 @@ const CONCURRENT_CALLS_MAX: usize = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CallFailure {
     /// That this server cannot answer; another may.
-    Server,
+    ServerUnavailable,
     /// That it cannot be verified with the bundle at hand. When most cannot, the bundle is outdated, and
     /// it helps to say so rather than to ask on.
     UnverifiedServer,
     /// What is believed when no other server contradicts, or most servers say so: that the agent is denied, or
     /// that it has missed nothing.
-    Denial,
+    NeedsConfirmation,
     /// What every server would say.
-    Request,
+    RequestRejected,
 }
 
 /// What was seen of a server.
@@ -92,13 +92,13 @@ where
                     let failure = classify_failure(&asked.server, &error);
                     failures.note(failure, error);
                     match failure {
-                        CallFailure::Server => {
+                        CallFailure::ServerUnavailable => {
                             observe(&asked.server, ServerObservation::Failed);
                             // Only such a server may have another answer later.
                             round.again.push_back(asked.server);
                         }
                         CallFailure::UnverifiedServer => observe(&asked.server, ServerObservation::Failed),
-                        CallFailure::Denial | CallFailure::Request => {}
+                        CallFailure::NeedsConfirmation | CallFailure::RequestRejected => {}
                     }
                     if failures.most_agree() {
                         break;
@@ -236,13 +236,13 @@ impl<E: From<Status>> Failures<E> {
 
     fn note(&mut self, failure: CallFailure, error: E) {
         // Neither is asked again.
-        self.denials += usize::from(failure == CallFailure::Denial);
+        self.denials += usize::from(failure == CallFailure::NeedsConfirmation);
         self.strangers += usize::from(failure == CallFailure::UnverifiedServer);
         let kept = match failure {
-            CallFailure::Request => &mut self.of_request,
-            CallFailure::Denial => &mut self.denial,
+            CallFailure::RequestRejected => &mut self.of_request,
+            CallFailure::NeedsConfirmation => &mut self.denial,
             CallFailure::UnverifiedServer => &mut self.stranger,
-            CallFailure::Server => &mut self.of_server,
+            CallFailure::ServerUnavailable => &mut self.of_server,
         };
         *kept = Some(error);
     }

@@ -17,13 +17,14 @@ pub(super) struct ServerOrder {
 }
 
 impl ServerOrder {
-    /// In the order of the configuration, begun at the one that `turn` chooses.
-    pub(super) fn new(configured: Vec<Address>, turn: u64) -> Self {
+    /// In the order of the configuration, begun at the one that `start_offset` chooses.
+    pub(super) fn new(configured: Vec<Address>, start_offset: u64) -> Self {
         let mut order = Self::default();
         order.set_configured(configured);
         let count = u64::try_from(order.order.len()).unwrap_or(1).max(1);
-        let turn = usize::try_from(turn.checked_rem(count).unwrap_or(0)).unwrap_or(0);
-        order.order.rotate_left(turn);
+        let start_offset =
+            usize::try_from(start_offset.checked_rem(count).unwrap_or(0)).unwrap_or(0);
+        order.order.rotate_left(start_offset);
         order
     }
 

@@ -78,7 +78,7 @@ fn check(
     pin: Option<TrustDomainKeyPin>,
     min_position: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
-    verify_answer(response, b"nonce", &test_trust_domain(), pin, min_position)
+    verify_statement_response(response, b"nonce", &test_trust_domain(), pin, min_position)
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn whatever_is_wrong_with_it_a_statement_is_refused() {
                 refused,
                 Err(StatementError::Refused { .. }
                     | StatementError::InvalidSignature(_)
-                    | StatementError::Older)
+                    | StatementError::Outdated)
             ),
             "{what}: {refused:?}"
         );

@@ -48,7 +48,10 @@ fn taint_spreads(wire: Vec<pb::TaintSpread>) -> BTreeMap<String, Duration> {
 ///
 /// # Errors
 /// When nothing of it can be used.
-pub fn parse_update(wire: pb::Update, own: &TrustDomain) -> Result<ServerUpdate, ConvertError> {
+pub fn parse_update(
+    wire: pb::Update,
+    own_trust_domain: &TrustDomain,
+) -> Result<ServerUpdate, ConvertError> {
     let position = wire.position.ok_or(ConvertError::NoPosition)?;
     let mut update = ServerUpdate {
         position: ServerPosition {
@@ -71,7 +74,7 @@ pub fn parse_update(wire: pb::Update, own: &TrustDomain) -> Result<ServerUpdate,
         }
     }
     for wire in &wire.entries {
-        match entry(wire, own) {
+        match entry(wire, own_trust_domain) {
             Ok(entry) => update.entries.push(entry),
             Err(error) => {
                 tracing::error!(
@@ -90,7 +93,7 @@ pub fn parse_update(wire: pb::Update, own: &TrustDomain) -> Result<ServerUpdate,
             .extend(TrustDomain::from_id_or_name(name));
     }
     for wire in wire.bundles {
-        bundle(&wire, own, &mut update)?;
+        bundle(&wire, own_trust_domain, &mut update)?;
     }
     Ok(update)
 }

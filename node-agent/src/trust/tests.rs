@@ -189,7 +189,7 @@ async fn an_expired_kept_bundle_is_of_no_use() {
     assert_eq!(own(&open(&disk, true, false, 501).unwrap()), given);
     assert!(matches!(
         open(&disk, false, false, 501),
-        Err(TrustError::Nothing)
+        Err(TrustError::NoTrustAnchor)
     ));
     let pinned = open(&disk, false, true, 501).unwrap();
     assert!(

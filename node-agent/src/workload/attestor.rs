@@ -55,10 +55,10 @@ impl AttestedProcess {
 pub enum AttestError {
     /// The process has exited.
     #[error("the calling process is gone")]
-    Gone,
+    ProcessExited,
     /// It runs a set-user-ID program by now, or gave up privileges: what it is was not decided by who connected.
     #[error("the calling process has changed its user or group since it connected: connect again")]
-    Changed,
+    CredentialsChanged,
     /// Its connection came over a socket that belongs to a pod, and it is not known to be in that pod.
     #[error(
         "the socket belongs to another pod than the calling process: each pod has to mount a volume of its own"
@@ -71,7 +71,7 @@ pub enum AttestError {
     Busy,
     /// It is in a pid namespace that this agent cannot see.
     #[error("the calling process is not visible to the agent")]
-    Invisible,
+    OtherPidNamespace,
     /// What every process has could not be read.
     #[error("nothing can be read about process {pid}: {reason}")]
     Unreadable {
@@ -86,7 +86,7 @@ impl AttestError {
     #[must_use]
     pub fn from_io_error(pid: u32, error: &io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::NotFound => Self::Gone,
+            io::ErrorKind::NotFound => Self::ProcessExited,
             _ => Self::Unreadable {
                 pid,
                 reason: error.to_string(),
@@ -177,7 +177,7 @@ pub struct AttestorDependency {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DependencyProblem {
     /// What happened.
-    pub what: String,
+    pub description: String,
     pub advice: String,
 }
 
@@ -185,7 +185,7 @@ impl DependencyProblem {
     /// Both in one line.
     #[must_use]
     pub fn text(&self) -> String {
-        format!("{}; {}", self.what, self.advice)
+        format!("{}; {}", self.description, self.advice)
     }
 }
 

@@ -55,14 +55,17 @@ impl ControlGroups {
         Self(lines.collect())
     }
 
-    /// The container of a pod that the process is in, if it is in one. `agent` has the agent's own groups.
+    /// The container of a pod that the process is in, if it is in one. `agent_cgroups` has the agent's own groups.
     ///
     /// # Errors
     /// [`AmbiguousContainer`].
-    pub fn pod_container(&self, agent: &Self) -> Result<Option<PodContainer>, AmbiguousContainer> {
+    pub fn pod_container(
+        &self,
+        agent_cgroups: &Self,
+    ) -> Result<Option<PodContainer>, AmbiguousContainer> {
         let all = self.0.iter();
-        let found =
-            all.filter_map(|(hierarchy, names)| in_pod(names, agent.shared(hierarchy, names)));
+        let found = all
+            .filter_map(|(hierarchy, names)| in_pod(names, agent_cgroups.shared(hierarchy, names)));
         let mut found: BTreeSet<PodContainer> = found.collect();
         let first = found.pop_first();
         if found.is_empty() {
@@ -75,10 +78,10 @@ impl ControlGroups {
     /// The IDs of the containers that the process may be in, the outermost first. Only `Self::root` shows that it is in
     /// one: anybody may have made a group with such a name. Containers that the agent itself is in do not count.
     #[must_use]
-    pub fn containers(&self, agent: &Self) -> Vec<&str> {
+    pub fn containers(&self, agent_cgroups: &Self) -> Vec<&str> {
         let mut found = Vec::new();
         for (hierarchy, names) in &self.0 {
-            let own = agent.shared(hierarchy, names);
+            let own = agent_cgroups.shared(hierarchy, names);
             for id in names.iter().skip(own).filter_map(|name| container(name)) {
                 if !found.contains(&id) {
                     found.push(id);

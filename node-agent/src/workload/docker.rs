@@ -182,10 +182,10 @@ impl DockerAttestor {
         }
     }
 
-    fn problem(&self, what: &str) -> DependencyProblem {
+    fn problem(&self, description: &str) -> DependencyProblem {
         let advice = "check that workload.docker.socket is the socket of Docker or Podman, and that the agent may open it";
         DependencyProblem {
-            what: format!("the container engine at {what}"),
+            description: format!("the container engine at {description}"),
             advice: advice.to_owned(),
         }
     }

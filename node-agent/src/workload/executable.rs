@@ -103,7 +103,10 @@ impl ExecutablePaths {
             })
         };
         let way = process_info.resolve_path(path, place.inode.device)?;
-        if way.end.is_some_and(|found| found.inode == place.inode) {
+        if way
+            .final_file
+            .is_some_and(|found| found.inode == place.inode)
+        {
             // A later file can have the same number, and only its birth tells that it is another.
             if place.inode.birth_time.is_some() {
                 self.remember(process_info, pid, origin(path)?);
@@ -226,7 +229,7 @@ mod tests {
         fn resolve_path(&self, path: &Path, _device: Device) -> io::Result<ResolvedPath> {
             Ok(ResolvedPath {
                 mounts: self.mounts.clone(),
-                end: self.files.get(path.to_str().unwrap()).copied(),
+                final_file: self.files.get(path.to_str().unwrap()).copied(),
             })
         }
         fn ids(&self, _pid: u32) -> io::Result<ProcessIds> {

@@ -11,7 +11,7 @@ use mintmark_runtime::{Host, disk::Disk, kubernetes::KubernetesEndpoint};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::{
-    kubelet::{KubeletAnswer, KubeletClient},
+    kubelet::{KubeletClient, PodListOutcome},
     pods::{ContainerLookupError, SelectorValues},
 };
 use super::{
@@ -91,7 +91,7 @@ impl K8sAttestor {
                 return Err(missing);
             };
             let is_final = match answer {
-                KubeletAnswer::Pods(pods) => match pods.find(place) {
+                PodListOutcome::Pods(pods) => match pods.find(place) {
                     Ok(Some(found)) => return Ok((found, None)),
                     Ok(None) => {
                         missing = MissingReason::Unlisted;
@@ -99,13 +99,13 @@ impl K8sAttestor {
                     }
                     Err(unclear) => return Err(MissingReason::Unclear(unclear)),
                 },
-                KubeletAnswer::NoAnswer {
+                PodListOutcome::NoAnswer {
                     problem,
                     is_transient,
-                    before,
+                    last_known_pods,
                 } => {
                     // Restarting a kubelet, or the API that it depends on, must not take identities away.
-                    if let Some(Ok(Some(found))) = before.map(|pods| pods.find(place)) {
+                    if let Some(Ok(Some(found))) = last_known_pods.map(|pods| pods.find(place)) {
                         return Ok((found, Some(problem)));
                     }
                     missing = MissingReason::Silent(problem);
@@ -190,13 +190,16 @@ impl WorkloadAttestor for K8sAttestor {
         age_max: Duration,
     ) -> Option<Result<AttestedPod, PodNotAttested>> {
         let found = match self.kubelet.pods_no_older_than(age_max).await {
-            KubeletAnswer::Pods(pods) => pods.find_pod(pod).map(attested_pod),
-            KubeletAnswer::NoAnswer {
-                problem, before, ..
+            PodListOutcome::Pods(pods) => pods.find_pod(pod).map(attested_pod),
+            PodListOutcome::NoAnswer {
+                problem,
+                last_known_pods,
+                ..
             } => {
                 // As for processes, what was known before still counts.
-                let before = before.and_then(|pods| pods.find_pod(pod).map(attested_pod).ok());
-                before.ok_or_else(|| PodNotAttested::Unavailable(problem.text()))
+                let last_known_pods =
+                    last_known_pods.and_then(|pods| pods.find_pod(pod).map(attested_pod).ok());
+                last_known_pods.ok_or_else(|| PodNotAttested::Unavailable(problem.text()))
             }
         };
         Some(found)
@@ -205,12 +208,14 @@ impl WorkloadAttestor for K8sAttestor {
     async fn describe_container(&self, container: &ContainerName) -> Option<AttestedProcess> {
         let mut described = AttestedProcess::default();
         let pods = match self.kubelet.pods().await.1 {
-            KubeletAnswer::Pods(pods) => pods,
-            KubeletAnswer::NoAnswer {
-                problem, before, ..
+            PodListOutcome::Pods(pods) => pods,
+            PodListOutcome::NoAnswer {
+                problem,
+                last_known_pods,
+                ..
             } => {
                 described.add_unreadable(SELECTOR_KIND, problem.text());
-                before?
+                last_known_pods?
             }
         };
         for (name, value) in pods.selectors_by_container_name(container)? {
@@ -222,8 +227,8 @@ impl WorkloadAttestor for K8sAttestor {
     async fn check_dependency(&self) -> Option<AttestorDependency> {
         let (_, answer) = self.kubelet.pods().await;
         let problem = match answer {
-            KubeletAnswer::Pods(_) => None,
-            KubeletAnswer::NoAnswer { problem, .. } => Some(problem),
+            PodListOutcome::Pods(_) => None,
+            PodListOutcome::NoAnswer { problem, .. } => Some(problem),
         };
         Some(AttestorDependency {
             kind: SELECTOR_KIND,

@@ -50,7 +50,7 @@ pub struct ResolvedPath {
     pub mounts: Vec<u64>,
     /// What lies at its end: maybe a link. `None` when there is nothing, and when that could not be told without
     /// following a link, mounting something, or waiting for another device.
-    pub end: Option<FileLocation>,
+    pub final_file: Option<FileLocation>,
 }
 
 /// The place of an open file.
@@ -81,7 +81,7 @@ pub fn resolve_path(path: &Path, device: Device) -> io::Result<ResolvedPath> {
         let (place, is_mount_root) = look(&here)?;
         way.mounts.extend(place.mount.filter(|_| is_mount_root));
         let Some(name) = names.next() else {
-            way.end = Some(place);
+            way.final_file = Some(place);
             return Ok(way);
         };
         here = match step(&here, name, place.inode.device == device) {
@@ -166,7 +166,7 @@ mod tests {
         std::os::unix::fs::symlink(&folder, &through).unwrap();
         let placed = place(&file);
         assert_eq!(placed.links, 2);
-        let find = |path: &Path| resolve_path(path, placed.inode.device).unwrap().end;
+        let find = |path: &Path| resolve_path(path, placed.inode.device).unwrap().final_file;
         for name in [&file, &other] {
             assert_eq!(find(name), Some(placed));
         }
@@ -182,20 +182,20 @@ mod tests {
     {
         let (_kept, folder) = folder();
         let (device, unknown) = (place(&folder).inode.device, folder.join("none"));
-        assert_eq!(resolve_path(&unknown, NOWHERE).unwrap().end, None);
+        assert_eq!(resolve_path(&unknown, NOWHERE).unwrap().final_file, None);
         // Nobody has asked the disk for it, so the kernel still does not know that it is not there.
         let folder = openat(CWD, &folder, PATH_ONLY_FLAGS, Mode::empty()).unwrap();
         let asked = |may_wait| step(&folder, OsStr::new("none"), may_wait).unwrap_err();
         assert_eq!(asked(false), Errno::AGAIN);
         assert_eq!(asked(true), Errno::NOENT);
-        assert_eq!(resolve_path(&unknown, device).unwrap().end, None);
+        assert_eq!(resolve_path(&unknown, device).unwrap().final_file, None);
     }
 
     #[test]
     fn the_way_to_a_path_names_the_mounts_that_begin_on_it_also_if_nothing_is_at_its_end() {
         let (root, proc) = (place(Path::new("/")), place(Path::new("/proc")));
         let way = resolve_path(Path::new("/proc/none"), NOWHERE).unwrap();
-        assert_eq!(way.end, None);
+        assert_eq!(way.final_file, None);
         assert_eq!(way.mounts.last().copied(), proc.mount);
         assert!(
             !resolve_path(Path::new("/"), NOWHERE)

@@ -48,7 +48,7 @@ pub struct FileId {
     /// Last change of content, seconds and nanoseconds.
     pub modified: (i64, i64),
     /// Last change of content or attributes, which nobody but root can set back.
-    pub changed: (i64, i64),
+    pub status_changed: (i64, i64),
 }
 
 /// The ids by which the agent sees users and groups that have none in its user namespace: several may share one.
@@ -236,7 +236,7 @@ fn file_id(path: &Path) -> io::Result<FileId> {
         inode: stat.st_ino,
         size: u64::try_from(stat.st_size).unwrap_or(0),
         modified: (stat.st_mtime, stat.st_mtime_nsec),
-        changed: (stat.st_ctime, stat.st_ctime_nsec),
+        status_changed: (stat.st_ctime, stat.st_ctime_nsec),
     })
 }
 

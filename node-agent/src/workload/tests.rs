@@ -61,8 +61,11 @@ async fn a_call_fails_if_nothing_is_left_or_the_process_is_gone() {
     let nothing = Settled("k8s", Ok(AttestedProcess::default()));
     let failed = look(&[fails("unix"), nothing]).await.unwrap_err();
     assert!(failed.to_string().contains("unix is broken"));
-    let gone = Settled("unix", Err(AttestError::Gone));
-    assert_eq!(look(&[finds("k8s"), gone]).await, Err(AttestError::Gone));
+    let gone = Settled("unix", Err(AttestError::ProcessExited));
+    assert_eq!(
+        look(&[finds("k8s"), gone]).await,
+        Err(AttestError::ProcessExited)
+    );
 }
 
 #[test]

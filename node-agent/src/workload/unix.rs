@@ -119,7 +119,9 @@ impl WorkloadAttestor for UnixAttestor {
         };
         match self.disk.run(look).await {
             Ok(Ok(attested)) => Ok(attested),
-            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(AttestError::Gone),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+                Err(AttestError::ProcessExited)
+            }
             Ok(Err(error)) | Err(error) => Err(unreadable(&error)),
         }
     }

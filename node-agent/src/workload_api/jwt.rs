@@ -120,9 +120,10 @@ pub async fn fetch_jwt_svids(
 
 /// Whether the caller may still have an identity for which it asked.
 fn is_still_held(now: &[WorkloadIdentity], asked: &WorkloadIdentity) -> bool {
-    let (id, arrival) = (&asked.entry.entry.id, asked.entry.arrival);
-    now.iter()
-        .any(|identity| identity.entry.entry.id == *id && identity.entry.arrival == arrival)
+    let (id, arrival_number) = (&asked.entry.entry.id, asked.entry.arrival_number);
+    now.iter().any(|identity| {
+        identity.entry.entry.id == *id && identity.entry.arrival_number == arrival_number
+    })
 }
 
 /// Whether an ID is that of somebody who may let programs act for them.
@@ -146,18 +147,18 @@ pub(super) async fn fetch_delegated_svid(
     local_api: &LocalApi,
     caller: &mut AttestedCaller,
     audience: &Audience,
-    person: &SpiffeId,
+    delegator: &SpiffeId,
 ) -> Result<DelegatedSvid, Status> {
     let identities = local_api.identities_for(&local_api.cache.current(), caller)?;
     let issuer = RateLimitedIssuer::new(local_api, caller);
     let mut refused = Vec::new();
     for identity in &identities {
-        let asked = issuer.issue_jwt(&identity.entry, audience, Some(person));
+        let asked = issuer.issue_jwt(&identity.entry, audience, Some(delegator));
         match fetch_uncached(asked).await {
             Ok(token) => {
                 let expires_at = token.expires_at;
                 let svid = hand_out_now(local_api, caller, identity, token).await?;
-                let spiffe_id = person.to_string();
+                let spiffe_id = delegator.to_string();
                 let svid = Jwtsvid { spiffe_id, ..svid };
                 return Ok(DelegatedSvid { svid, expires_at });
             }
@@ -167,7 +168,7 @@ pub(super) async fn fetch_delegated_svid(
             Err(error) => return Err(no_token(local_api, &issuer, identity, &error)),
         }
     }
-    Err(grpc_status::not_delegated(person, &refused))
+    Err(grpc_status::not_delegated(delegator, &refused))
 }
 
 async fn hand_out_now(

@@ -79,7 +79,7 @@ async fn a_process_has_its_user_groups_path_and_hash() {
         .attest(process.id(), AttestationSlot::default())
         .await
         .unwrap_err();
-    assert_eq!(gone, AttestError::Gone);
+    assert_eq!(gone, AttestError::ProcessExited);
 }
 
 #[tokio::test]
@@ -153,13 +153,13 @@ async fn wle_17_a_peer_that_dies_before_or_while_it_is_looked_at_yields_nothing(
             "alive for {looks} looks: {attested:?}"
         );
         if !alive {
-            assert_eq!(attested.unwrap_err(), AttestError::Gone);
+            assert_eq!(attested.unwrap_err(), AttestError::ProcessExited);
         }
     }
     let hidden = UnixPeer::new(None, my_uid(), 0, Arc::new(AliveFor(AtomicUsize::new(9))));
     assert_eq!(
         workloads.attest_peer(&hidden).await.unwrap_err(),
-        AttestError::Invisible
+        AttestError::OtherPidNamespace
     );
 }
 
@@ -185,7 +185,7 @@ async fn a_process_that_connected_and_exited_is_not_mistaken_for_another_with_it
     let workloads = WorkloadAttestors::new(vec![Box::new(attestor(UnixOptions::default()))]);
     assert_eq!(
         workloads.attest_peer(&peer).await.unwrap_err(),
-        AttestError::Gone
+        AttestError::ProcessExited
     );
 }
 
@@ -199,7 +199,7 @@ async fn a_process_that_runs_as_another_user_since_it_connected_yields_nothing()
         let peer = UnixPeer::new(Some(me), uid, gid, liveness);
         assert_eq!(
             workloads.attest_peer(&peer).await.unwrap_err(),
-            AttestError::Changed
+            AttestError::CredentialsChanged
         );
     }
 }

@@ -179,7 +179,7 @@ impl Authority {
     pub fn token(&self, claims: &JwtClaims) -> String {
         let input = jwt_signing_input(claims, &self.kid, JwsAlgorithm::Es256).unwrap();
         let signature = self.jwt.sign_jws(input.bytes()).unwrap();
-        input.attach(&signature)
+        input.into_signed_token(&signature)
     }
 }
 

@@ -27,8 +27,9 @@ impl TryFrom<&pb::KeyedSecret> for HashedSecret {
         let sha256 = <[u8; 32]>::try_from(wire.sha256.as_slice());
         let actual = wire.sha256.len();
         Ok(Self {
-            sha256: sha256
-                .map_err(|_| ConvertError::new("sha256", FieldProblem::NoDigest { actual }))?,
+            sha256: sha256.map_err(|_| {
+                ConvertError::new("sha256", FieldProblem::WrongDigestLength { actual })
+            })?,
             created_at: millis("created_at_ms", wire.created_at_ms)?,
             until: millis("until_ms", wire.until_ms)?,
         })

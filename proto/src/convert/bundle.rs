@@ -215,7 +215,7 @@ fn token_authority(
     use mintmark_identity::bundle::JwtAuthorityError;
     JwtAuthority::parse(kid, spki).map_err(|error| {
         let field = match error {
-            JwtAuthorityError::Kid => kid_field,
+            JwtAuthorityError::InvalidKid => kid_field,
             _ => key_field,
         };
         ConvertError::new(field, error)

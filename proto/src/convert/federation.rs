@@ -50,23 +50,25 @@ fn parse_url(field: &str, url: &str) -> Result<EndpointUrl, ConvertError> {
     }
 }
 
-/// The endpoint in a relationship of SPIRE's API. What `mask` does not name stays as it is in `known`.
+/// The endpoint in a relationship of SPIRE's API. What `mask` does not name stays as it is in `current_endpoint`.
 ///
 /// # Errors
 /// [`ConvertError`] that names the field.
 pub fn endpoint_from_spire(
     wire: &types::FederationRelationship,
     mask: Option<&types::FederationRelationshipMask>,
-    known: Option<&BundleEndpoint>,
+    current_endpoint: Option<&BundleEndpoint>,
 ) -> Result<BundleEndpoint, ConvertError> {
-    let url = match known.filter(|_| mask.is_some_and(|mask| !mask.bundle_endpoint_url)) {
-        Some(known) => known.url.clone(),
+    let url = match current_endpoint.filter(|_| mask.is_some_and(|mask| !mask.bundle_endpoint_url))
+    {
+        Some(current_endpoint) => current_endpoint.url.clone(),
         None => parse_url("bundle_endpoint_url", &wire.bundle_endpoint_url)?,
     };
-    let profile = match known.filter(|_| mask.is_some_and(|mask| !mask.bundle_endpoint_profile)) {
-        Some(known) => known.profile.clone(),
-        None => profile_from_spire(wire.bundle_endpoint_profile.as_ref())?,
-    };
+    let profile =
+        match current_endpoint.filter(|_| mask.is_some_and(|mask| !mask.bundle_endpoint_profile)) {
+            Some(current_endpoint) => current_endpoint.profile.clone(),
+            None => profile_from_spire(wire.bundle_endpoint_profile.as_ref())?,
+        };
     Ok(BundleEndpoint { url, profile })
 }
 

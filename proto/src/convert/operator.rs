@@ -93,8 +93,9 @@ impl TryFrom<&pb::Operator> for Operator {
         let actual = wire.key_sha256.len();
         let key = (actual > 0).then(|| <[u8; 32]>::try_from(wire.key_sha256.as_slice()));
         let key = key.transpose();
-        let key =
-            key.map_err(|_| ConvertError::new("key_sha256", FieldProblem::NoDigest { actual }))?;
+        let key = key.map_err(|_| {
+            ConvertError::new("key_sha256", FieldProblem::WrongDigestLength { actual })
+        })?;
         Ok(Self {
             id: id.map_err(|error| ConvertError::new("id", error))?,
             selectors: selectors_from_state("selectors", &wire.selectors)?,

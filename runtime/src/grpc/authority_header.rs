@@ -63,10 +63,10 @@ pub enum AuthorityFilterError {
     FrameTooLarge,
     /// Another frame, or one of another stream, within a header block.
     #[error("a header block is interrupted by another frame")]
-    Interrupted,
+    HeaderBlockInterrupted,
     /// A CONTINUATION frame that continues nothing.
     #[error("a frame continues no header block")]
-    Continuation,
+    UnexpectedContinuation,
     /// A header block in more frames than any needs.
     #[error("a header block has more than {CONTINUATIONS_MAX} continuations")]
     TooManyContinuations,
@@ -81,7 +81,7 @@ pub enum AuthorityFilterError {
     PushPromise,
     /// A HEADERS frame too short for its padding or its priority.
     #[error("a frame with headers is shorter than its padding and priority")]
-    Padding,
+    InvalidPadding,
     /// The header block cannot be read.
     #[error("a header block cannot be read")]
     Hpack(#[source] HpackError),
@@ -288,7 +288,7 @@ impl AuthorityFilter {
         let head = FrameHead::parse(bytes);
         match (&mut self.open, head.kind) {
             (None, kind::HEADERS) => self.open = Some(HeaderBlock::new(head)),
-            (None, kind::CONTINUATION) => return Err(AuthorityFilterError::Continuation),
+            (None, kind::CONTINUATION) => return Err(AuthorityFilterError::UnexpectedContinuation),
             (None, kind::PUSH_PROMISE) => return Err(AuthorityFilterError::PushPromise),
             (None, _) => {
                 out.extend_from_slice(&bytes);
@@ -301,7 +301,7 @@ impl AuthorityFilter {
             (Some(block), kind::CONTINUATION) if block.stream == head.stream => {
                 block.continuations += 1;
             }
-            (Some(_), _) => return Err(AuthorityFilterError::Interrupted),
+            (Some(_), _) => return Err(AuthorityFilterError::HeaderBlockInterrupted),
         }
         if head.length > PAYLOAD_MAX {
             return Err(AuthorityFilterError::FrameTooLarge);
@@ -403,17 +403,19 @@ impl HeaderBlock {
         if head.kind == kind::HEADERS {
             let mut padding = 0;
             if head.flags & flag::PADDED != 0 {
-                let (length, after) = rest.split_first().ok_or(AuthorityFilterError::Padding)?;
+                let (length, after) = rest
+                    .split_first()
+                    .ok_or(AuthorityFilterError::InvalidPadding)?;
                 (padding, rest) = (usize::from(*length), after);
             }
             if head.flags & flag::PRIORITY != 0 {
                 let (priority, after) = rest
                     .split_first_chunk()
-                    .ok_or(AuthorityFilterError::Padding)?;
+                    .ok_or(AuthorityFilterError::InvalidPadding)?;
                 (self.priority, rest) = (Some(*priority), after);
             }
             let length = rest.len().checked_sub(padding);
-            let length = length.ok_or(AuthorityFilterError::Padding)?;
+            let length = length.ok_or(AuthorityFilterError::InvalidPadding)?;
             rest = rest.get(..length).unwrap_or_default();
         }
         self.fragments.extend_from_slice(rest);

@@ -24,7 +24,7 @@ pub(super) trait ReadFilter: Send + Unpin + 'static {
 /// A connection that is read through `reading`.
 pub(super) struct FilteredStream<R> {
     pub(super) stream: BoxStream,
-    pub(super) reading: R,
+    pub(super) read_filter: R,
 }
 
 impl<R: ReadFilter> AsyncRead for FilteredStream<R> {
@@ -34,7 +34,7 @@ impl<R: ReadFilter> AsyncRead for FilteredStream<R> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        this.reading.poll_read(&mut this.stream, cx, buffer)
+        this.read_filter.poll_read(&mut this.stream, cx, buffer)
     }
 }
 

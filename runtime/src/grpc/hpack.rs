@@ -24,16 +24,16 @@ pub enum HpackError {
     Truncated,
     /// An integer of more octets than any length or index can need.
     #[error("an integer in the header block is too large")]
-    Integer,
+    IntegerOverflow,
     /// An index beyond both tables.
     #[error("the header block refers to an entry that does not exist")]
-    Index,
+    InvalidIndex,
     /// A Huffman code that no symbol has, the end-of-string symbol, or wrong padding.
     #[error("a string in the header block is not Huffman code")]
-    Huffman,
+    InvalidHuffmanCode,
     /// A new size of the dynamic table that is too large, or not at the block's beginning.
     #[error("the header block resizes the table where or as it must not")]
-    Resize,
+    InvalidTableSizeUpdate,
 }
 
 /// One field of a header block.
@@ -110,7 +110,7 @@ impl Decoder {
             if first & 0xe0 == 0x20 {
                 let size = rest.integer(5)?;
                 if !may_resize {
-                    return Err(HpackError::Resize.into());
+                    return Err(HpackError::InvalidTableSizeUpdate.into());
                 }
                 self.table.resize(size)?;
                 continue;
@@ -191,7 +191,7 @@ impl<'a> BlockReader<'a> {
                 return Ok(value);
             }
         }
-        Err(HpackError::Integer)
+        Err(HpackError::IntegerOverflow)
     }
 
     /// RFC 7541 section 5.2. The text replaces what is in `into`.

@@ -61,13 +61,13 @@ pub fn with_health(routes: Routes, services: &'static [&'static str]) -> (Routes
 /// [`ReflectionError`].
 pub fn with_reflection(
     routes: Routes,
-    sets: &[&'static [u8]],
+    descriptor_sets: &[&'static [u8]],
     services: &[&'static str],
 ) -> Result<Routes, ReflectionError> {
     let builder = |own| {
         let builder = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-        let builder = sets.iter().fold(builder, |builder, set| {
+        let builder = descriptor_sets.iter().fold(builder, |builder, set| {
             builder.register_encoded_file_descriptor_set(set)
         });
         let named = [HEALTH, own].into_iter().chain(services.iter().copied());

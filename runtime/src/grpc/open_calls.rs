@@ -32,13 +32,21 @@ impl OpenCalls {
         OpenCall(self.clone())
     }
 
-    /// Returns when no first call has come within `first`, or no other within `next` of the end of the
+    /// Returns when no first call has come within `first_call_timeout`, or no other within `next_call_timeout` of the end of the
     /// last.
-    pub(super) async fn wait_until_idle(&self, first: Duration, next: Duration) {
+    pub(super) async fn wait_until_idle(
+        &self,
+        first_call_timeout: Duration,
+        next_call_timeout: Duration,
+    ) {
         let mut changes = self.0.subscribe();
         loop {
             let count = *changes.borrow_and_update();
-            let patience = if count.called { next } else { first };
+            let patience = if count.called {
+                next_call_timeout
+            } else {
+                first_call_timeout
+            };
             // The sender is `self`, so waiting for a change cannot fail.
             if count.open > 0 {
                 let _ = changes.changed().await;

@@ -33,10 +33,11 @@ pub(super) enum HttpVersion {
 /// `TimedOut`; `UnexpectedEof`.
 pub(super) async fn detect_http_version(
     mut stream: BoxStream,
-    limit: Duration,
+    timeout: Duration,
 ) -> io::Result<(HttpVersion, BoxStream)> {
     let mut bytes = [0; PREFACE.len()];
-    let Ok(read) = tokio::time::timeout(limit, read_preface(&mut stream, &mut bytes)).await else {
+    let Ok(read) = tokio::time::timeout(timeout, read_preface(&mut stream, &mut bytes)).await
+    else {
         let message = "the peer sent no request in time";
         return Err(io::Error::new(io::ErrorKind::TimedOut, message));
     };
@@ -46,8 +47,14 @@ pub(super) async fn detect_http_version(
     } else {
         HttpVersion::Http1
     };
-    let reading = ReplayedBytes(Bytes::copy_from_slice(begun));
-    Ok((version, Box::new(FilteredStream { stream, reading })))
+    let read_filter = ReplayedBytes(Bytes::copy_from_slice(begun));
+    Ok((
+        version,
+        Box::new(FilteredStream {
+            stream,
+            read_filter,
+        }),
+    ))
 }
 
 /// Reads the whole preface, or as much as shows that it is none: a short request has fewer bytes.

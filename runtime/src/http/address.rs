@@ -15,7 +15,7 @@ use crate::network::Address;
 pub type WebAddress = WebLocation<PathWithQuery>;
 
 /// Where public things are that prove themselves, such as a log or a witness: `https://…` or `http://…`.
-pub type WebFolder = WebLocation<FolderPath>;
+pub type BaseUrl = WebLocation<BasePath>;
 
 /// A web server, and a path there.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct PathWithQuery(String);
 
 /// A path without a slash at its end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FolderPath(String);
+pub struct BasePath(String);
 
 /// Why a text is not a [`WebAddress`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,10 +41,10 @@ pub enum WebAddressError {
     Malformed,
     /// There is a user name or a password in it.
     #[error("contains a user name; put credentials in a separate file")]
-    Credentials,
+    ContainsCredentials,
     /// Everybody on the way could read what is sent there.
     #[error("is not encrypted: use https://, or http:// with a loopback address")]
-    Plain,
+    InsecureScheme,
 }
 
 impl FromStr for WebAddress {
@@ -53,7 +53,7 @@ impl FromStr for WebAddress {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (uri, place, is_secure) = read(text)?;
         if !is_secure && !place.is_loopback() {
-            return Err(WebAddressError::Plain);
+            return Err(WebAddressError::InsecureScheme);
         }
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         Ok(Self {
@@ -69,7 +69,7 @@ fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
     let uri: Uri = text.parse().map_err(|_| WebAddressError::Malformed)?;
     let authority = uri.authority().ok_or(WebAddressError::Malformed)?;
     if authority.as_str().contains('@') {
-        return Err(WebAddressError::Credentials);
+        return Err(WebAddressError::ContainsCredentials);
     }
     let is_secure = match uri.scheme_str() {
         Some("https") => true,
@@ -82,23 +82,23 @@ fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
     Ok((uri, place, is_secure))
 }
 
-/// A text that is not a [`WebFolder`].
+/// A text that is not a [`BaseUrl`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("is not a URL such as https://www.example.org/path, without a user name or a query")]
-pub struct WebFolderError;
+pub struct BaseUrlError;
 
-impl FromStr for WebFolder {
-    type Err = WebFolderError;
+impl FromStr for BaseUrl {
+    type Err = BaseUrlError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (uri, place, is_secure) = read(text).map_err(|_| WebFolderError)?;
+        let (uri, place, is_secure) = read(text).map_err(|_| BaseUrlError)?;
         if uri.query().is_some() || text.contains('#') {
-            return Err(WebFolderError);
+            return Err(BaseUrlError);
         }
         Ok(Self {
             address: place,
             is_secure,
-            path: FolderPath(uri.path().trim_end_matches('/').to_owned()),
+            path: BasePath(uri.path().trim_end_matches('/').to_owned()),
         })
     }
 }
@@ -117,7 +117,7 @@ impl<P> WebLocation<P> {
     }
 }
 
-impl WebFolder {
+impl BaseUrl {
     /// The path of something in it.
     #[must_use]
     pub fn file_path(&self, name: &str) -> String {
@@ -163,9 +163,12 @@ mod tests {
             ("siem:9428", WebAddressError::Malformed),
             ("/in", WebAddressError::Malformed),
             ("ftp://siem/in", WebAddressError::Malformed),
-            ("http://siem/in", WebAddressError::Plain),
-            ("http://127.0.0.1.example.org/", WebAddressError::Plain),
-            ("https://me@siem/in", WebAddressError::Credentials),
+            ("http://siem/in", WebAddressError::InsecureScheme),
+            (
+                "http://127.0.0.1.example.org/",
+                WebAddressError::InsecureScheme,
+            ),
+            ("https://me@siem/in", WebAddressError::ContainsCredentials),
         ] {
             assert_eq!(text.parse::<WebAddress>(), Err(fault), "{text}");
         }
@@ -177,7 +180,7 @@ mod tests {
             ("http://w.example/", "w.example:80", "/size"),
             ("http://[::1]:7380/a/b", "[::1]:7380", "/a/b/size"),
         ] {
-            let folder: WebFolder = text.parse().unwrap();
+            let folder: BaseUrl = text.parse().unwrap();
             assert_eq!(folder.host_and_port().to_string(), place);
             assert_eq!(folder.file_path("size"), path);
         }
@@ -190,7 +193,7 @@ mod tests {
             "https://w.example/?a=b",
             "https://w.example/#a",
         ] {
-            assert!(text.parse::<WebFolder>().is_err(), "{text}");
+            assert!(text.parse::<BaseUrl>().is_err(), "{text}");
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::network::{Address, Network};
 
 mod streamed;
 
-pub use self::streamed::StreamedAnswer;
+pub use self::streamed::StreamedResponse;
 
 /// Does the work of a connection while it is polled.
 type HttpConnection = BoxFuture<'static, hyper::Result<()>>;
@@ -58,7 +58,7 @@ pub enum HttpError {
     },
     /// The connection broke, or speaks something else.
     #[error("{target} does not answer in HTTP, or not to the end")]
-    Broken {
+    ConnectionBroken {
         /// Address that was called.
         target: String,
         /// What went wrong.
@@ -142,7 +142,7 @@ impl HttpClient {
     }
 
     fn broken(&self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> HttpError {
-        HttpError::Broken {
+        HttpError::ConnectionBroken {
             target: self.target.to_string(),
             source: source.into(),
         }

@@ -66,7 +66,7 @@ async fn probes_tell_life_readiness_and_numbers() {
     let readiness = Readiness::new();
     let gate = readiness.add_condition("leader");
     let metrics = Metrics::new("mintmark");
-    let running = serve(|drain| HttpServer::new(probes(readiness, drain, metrics))).await;
+    let running = serve(|drain| HttpServer::new(probe_router(readiness, drain, metrics))).await;
 
     let live = running.get("/live").await;
     assert!(live.starts_with("HTTP/1.1 200 OK\r\n"), "{live}");
@@ -100,7 +100,8 @@ async fn probes_tell_life_readiness_and_numbers() {
 #[tokio::test(start_paused = true)]
 async fn a_draining_process_is_not_ready_and_ends_idle_connections() {
     let metrics = Metrics::new("mintmark");
-    let running = serve(|drain| HttpServer::new(probes(Readiness::new(), drain, metrics))).await;
+    let running =
+        serve(|drain| HttpServer::new(probe_router(Readiness::new(), drain, metrics))).await;
     let mut open = running.connect().await;
     open.write_all(b"GET /ready HTTP/1.1\r\nHost: x\r\n\r\n")
         .await

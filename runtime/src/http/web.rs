@@ -32,11 +32,11 @@ pub fn system_web_trust(host: &Host) -> WebTrust {
 /// When nobody can be trusted by it.
 pub fn web_target(
     host: &Host,
-    place: &Address,
+    address: &Address,
     trust: Option<WebTrust>,
 ) -> Result<DialTarget, rustls::Error> {
     let config = trust.map(|trust| web_client_config(Arc::clone(&host.clock), trust));
-    Ok(DialTarget::tcp(place.clone(), config.transpose()?))
+    Ok(DialTarget::tcp(address.clone(), config.transpose()?))
 }
 
 /// Calls web servers.
@@ -55,7 +55,7 @@ pub struct WebClient {
 pub enum WebError {
     /// This machine has no roots, or the address cannot be asked for.
     #[error("this machine cannot call {address}")]
-    Unable {
+    RequestSetup {
         /// The address that could not be called.
         address: String,
         /// What is missing, or wrong with the address.
@@ -110,7 +110,7 @@ impl WebClient {
         body: Bytes,
         bearer: Option<&str>,
     ) -> Result<Response<Bytes>, WebError> {
-        let unable = |source: Box<dyn std::error::Error + Send + Sync>| WebError::Unable {
+        let unable = |source: Box<dyn std::error::Error + Send + Sync>| WebError::RequestSetup {
             address: address.to_string(),
             source,
         };

@@ -48,7 +48,10 @@ async fn api() -> FakeKubernetesApi {
 
 /// A client whose file has these keys of the user.
 fn asking(api: &FakeKubernetesApi, user: &str) -> KubernetesClient {
-    KubernetesClient::new(api.host.clone(), KubernetesAccess::File(api.config(user)))
+    KubernetesClient::new(
+        api.host.clone(),
+        KubernetesAccess::Kubeconfig(api.config(user)),
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,10 +114,10 @@ async fn what_keeps_an_answer_away_is_named() {
         "{}",
         describe_with_causes(&stranger)
     );
-    let pod = KubernetesClient::new(api.host.clone(), KubernetesAccess::Pod);
+    let pod = KubernetesClient::new(api.host.clone(), KubernetesAccess::InCluster);
     assert!(matches!(
         pod.own_namespace(),
-        Err(KubernetesError::NoPod(_))
+        Err(KubernetesError::NotInCluster(_))
     ));
 }
 
@@ -129,7 +132,7 @@ async fn a_watch_tells_all_objects_and_then_each_change() {
     let api = FakeKubernetesApi::start(&machine.host(), "127.0.0.1:6443", FOLDER, router).await;
     let client = asking(&api, "token: one");
     let mut watch = client.watch("/api/v1/pods", "");
-    let ObjectChange::All(all) = watch.next::<Value>().await.unwrap() else {
+    let ObjectChange::Snapshot(all) = watch.next::<Value>().await.unwrap() else {
         unreachable!("the first answer is everything");
     };
     let names = all.iter().map(|pod| pod.pointer("/metadata/name"));
@@ -138,7 +141,7 @@ async fn a_watch_tells_all_objects_and_then_each_change() {
     objects.put("/api/v1/nodes/n", json!({"a": 1}));
     objects.put(one, json!({"spec": {"a": 2}}));
     let changed = watch.next::<Value>().await.unwrap();
-    let ObjectChange::Put(changed) = changed else {
+    let ObjectChange::Upserted(changed) = changed else {
         unreachable!("{changed:?}");
     };
     assert_eq!(changed.pointer("/spec/a"), Some(&json!(2)));

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{ANSWER_MAX, KubernetesClient, KubernetesError, refusal};
-use crate::http::client::StreamedAnswer;
+use crate::http::client::StreamedResponse;
 
 /// Objects in one part of a list.
 const PAGE: usize = 500;
@@ -26,9 +26,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(WATCH_SECONDS + 30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectChange<T> {
     /// All objects. What was known before and is not among them is gone.
-    All(Vec<T>),
+    Snapshot(Vec<T>),
     /// An object that is new, or is another one now.
-    Put(T),
+    Upserted(T),
     /// An object as it was before it was deleted.
     Deleted(T),
 }
@@ -40,7 +40,7 @@ pub struct ObjectWatch {
     path: String,
     /// Up to where changes were told; `None` before the first list.
     version: Option<String>,
-    answer: Option<StreamedAnswer>,
+    answer: Option<StreamedResponse>,
     /// The beginning of a line that has not arrived whole.
     received: BytesMut,
 }
@@ -133,7 +133,7 @@ impl ObjectWatch {
             next = page.metadata.next;
             if next.is_empty() {
                 self.version = Some(page.metadata.resource_version);
-                return Ok(ObjectChange::All(all));
+                return Ok(ObjectChange::Snapshot(all));
             }
         }
     }
@@ -154,7 +154,7 @@ impl ObjectWatch {
             self.version = None;
             return Ok(());
         }
-        let body = answer.next_part().await.ok().flatten().unwrap_or_default();
+        let body = answer.next_chunk().await.ok().flatten().unwrap_or_default();
         Err(refusal(answer.status(), &body))
     }
 
@@ -169,12 +169,12 @@ impl ObjectWatch {
             if self.received.len() > ANSWER_MAX {
                 self.answer = None;
                 let problem = "an object is larger than any can be".to_owned();
-                return Err(KubernetesError::Answer(problem));
+                return Err(KubernetesError::UnexpectedResponse(problem));
             }
             let Some(answer) = &mut self.answer else {
                 return Ok(None);
             };
-            let part = tokio::time::timeout(SILENCE_MAX, answer.next_part()).await;
+            let part = tokio::time::timeout(SILENCE_MAX, answer.next_chunk()).await;
             match part {
                 Ok(Ok(Some(part))) => self.received.extend_from_slice(&part),
                 Ok(Err(error)) => {
@@ -193,7 +193,8 @@ impl ObjectWatch {
         &mut self,
         line: &[u8],
     ) -> Result<Option<ObjectChange<T>>, KubernetesError> {
-        let unreadable = |error: serde_json::Error| KubernetesError::Answer(error.to_string());
+        let unreadable =
+            |error: serde_json::Error| KubernetesError::UnexpectedResponse(error.to_string());
         let WatchLine { kind, object } = serde_json::from_slice(line).map_err(unreadable)?;
         let known = VersionedObject::deserialize(&object).map_err(unreadable)?;
         if kind == "ERROR" {
@@ -207,7 +208,7 @@ impl ObjectWatch {
             return Err(refusal(status, known.message.as_bytes()));
         }
         let as_change = match kind.as_str() {
-            "ADDED" | "MODIFIED" => ObjectChange::Put,
+            "ADDED" | "MODIFIED" => ObjectChange::Upserted,
             "DELETED" => ObjectChange::Deleted,
             _ => {
                 self.version = Some(known.metadata.resource_version);

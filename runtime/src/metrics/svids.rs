@@ -67,7 +67,7 @@ impl SvidMetrics {
     pub fn count(
         &self,
         kind: SvidKind,
-        took: Duration,
+        duration: Duration,
         outcomes: impl IntoIterator<Item = Option<String>>,
     ) {
         let kind = match kind {
@@ -89,7 +89,7 @@ impl SvidMetrics {
             self.issued.get_or_create(&kind).inc_by(issued);
             self.seconds
                 .get_or_create(&kind)
-                .observe(took.as_secs_f64());
+                .observe(duration.as_secs_f64());
         }
     }
 }

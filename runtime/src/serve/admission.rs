@@ -246,12 +246,16 @@ impl ConnectionAdmission {
         self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A place for a connection that was just accepted, or none. `handshake` says whether a TLS
+    /// A place for a connection that was just accepted, or none. `expects_tls_handshake` says whether a TLS
     /// handshake will tell who the peer is.
-    pub(crate) fn admit(&self, peer: &ConnectionPeer, handshake: bool) -> Option<ConnectionSlot> {
+    pub(crate) fn admit(
+        &self,
+        peer: &ConnectionPeer,
+        expects_tls_handshake: bool,
+    ) -> Option<ConnectionSlot> {
         let standing = match peer {
             ConnectionPeer::Unix(peer) => PeerIdentity::Local(peer.uid),
-            ConnectionPeer::Tcp(address) if handshake => {
+            ConnectionPeer::Tcp(address) if expects_tls_handshake => {
                 PeerIdentity::Newcomer(rate_limit_address(address.ip()))
             }
             ConnectionPeer::Tcp(address) => PeerIdentity::Plain(rate_limit_address(address.ip())),

@@ -194,7 +194,10 @@ async fn a_folder_that_cannot_be_made_is_named() {
     let error = UnixListener::bind(&file.join("run").join("api.sock"), UnixMode::PRIVATE)
         .await
         .unwrap_err();
-    assert!(matches!(error, BindError::Directory { .. }), "{error}");
+    assert!(
+        matches!(error, BindError::CreateDirectory { .. }),
+        "{error}"
+    );
     assert!(error.to_string().contains("file/run"), "{error}");
 }
 

@@ -208,5 +208,5 @@ pub fn signed_token(
     };
     let input = jwt_signing_input(&claims, kid, JwsAlgorithm::Es256).unwrap();
     let signature = key.sign_jws(input.bytes()).unwrap();
-    input.attach(&signature)
+    input.into_signed_token(&signature)
 }

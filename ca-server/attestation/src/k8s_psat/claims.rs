@@ -29,7 +29,11 @@ impl Default for Audience {
 }
 
 /// Why a cluster that wants these audiences probably refused a token, and what to do.
-pub(super) fn explain_refused_token(token: &str, wanted: &[String], now: Timestamp) -> String {
+pub(super) fn explain_refused_token(
+    token: &str,
+    expected_audiences: &[String],
+    now: Timestamp,
+) -> String {
     let payload = token.split('.').nth(1);
     let payload = payload.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
     let claims = payload.and_then(|json| serde_json::from_slice::<Claims>(&json).ok());
@@ -45,9 +49,11 @@ pub(super) fn explain_refused_token(token: &str, wanted: &[String], now: Timesta
         return "it has expired: the agent has to read the file that the kubelet renews, not a copy"
             .to_owned();
     }
-    if !audiences.iter().any(|one| wanted.contains(one)) {
-        let wanted = wanted.join(", ");
-        return format!("it is for another audience: mount a token with the audience {wanted}");
+    if !audiences.iter().any(|one| expected_audiences.contains(one)) {
+        let expected_audiences = expected_audiences.join(", ");
+        return format!(
+            "it is for another audience: mount a token with the audience {expected_audiences}"
+        );
     }
     "it is from another cluster, or its pod or service account was deleted: compare the agent's `cluster` with the \
      server's configuration"

@@ -68,11 +68,11 @@ pub struct ClusterSettings {
 }
 
 impl RawPsat {
-    pub fn check(&self, fault: &mut ReportFault<'_>) -> Vec<ClusterSettings> {
+    pub fn check(&self, report_fault: &mut ReportFault<'_>) -> Vec<ClusterSettings> {
         let mut known = BTreeSet::new();
         let mut checked = Vec::new();
         for (name, raw) in &self.clusters {
-            let mut wrong = |problem: &str| fault(CLUSTERS, format!("{name:?} {problem}"));
+            let mut wrong = |problem: &str| report_fault(CLUSTERS, format!("{name:?} {problem}"));
             if !known.insert(&raw.kubeconfig) {
                 wrong(
                     "is reached in the same way as another one: give each cluster a kubeconfig of its own",
@@ -116,7 +116,7 @@ impl RawCluster {
             access: self
                 .kubeconfig
                 .clone()
-                .map_or(KubernetesAccess::Pod, KubernetesAccess::File),
+                .map_or(KubernetesAccess::InCluster, KubernetesAccess::Kubeconfig),
             node_labels: self.node_labels.iter().cloned().collect(),
             pod_labels: self.pod_labels.iter().cloned().collect(),
             use_pod_uid: self.use_pod_uid,

@@ -200,7 +200,7 @@ async fn it_conforms() {
     let good = ValidEvidence {
         payload: payload("prod", &good_token()),
         answer: &|_| Vec::new(),
-        secret: good_token().into_bytes(),
+        must_not_leak: good_token().into_bytes(),
     };
     check_attestor(&bed.attestor, good).await;
 }
@@ -323,7 +323,10 @@ async fn an_api_that_does_not_answer_delays_its_own_nodes_only() {
     assert!(since.elapsed() < TIMEOUT + Duration::from_secs(1));
     for one in many {
         let error = one.unwrap_err();
-        assert!(matches!(error, AttestationError::Unconfirmed(_)), "{error}");
+        assert!(
+            matches!(error, AttestationError::VerifierUnavailable(_)),
+            "{error}"
+        );
         assert!(error.to_string().contains("answer"), "{error}");
     }
     bed.change(|_| {});
@@ -332,7 +335,7 @@ async fn an_api_that_does_not_answer_delays_its_own_nodes_only() {
     bed.change(|world| world.answers = Answer::Forbidden);
     let error = bed.attest("prod", &token).await.unwrap_err();
     assert!(error.to_string().contains("refuses this server"), "{error}");
-    assert!(matches!(error, AttestationError::Unconfirmed(_)));
+    assert!(matches!(error, AttestationError::VerifierUnavailable(_)));
 }
 
 /// SPIRE 1.14.2: redirects took a server where the attacker wanted, and it repeated what it found there.

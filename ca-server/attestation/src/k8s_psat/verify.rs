@@ -13,7 +13,7 @@ use crate::{AttestationError, NodeEvidence, Verified, selector};
 
 /// Everything that an API says about one token.
 #[derive(Deserialize)]
-pub struct ApiAnswers {
+pub struct KubernetesResponses {
     /// The answer to the token review.
     pub review: ReviewStatus,
     /// The pod that it was made for.
@@ -78,13 +78,13 @@ impl ClusterSettings {
     ///
     /// # Errors
     /// Why they show no agent's node.
-    pub fn verify_answers(
+    pub fn verify_responses(
         &self,
         trust_domain: &TrustDomain,
         token: &str,
-        answers: &ApiAnswers,
+        answers: &KubernetesResponses,
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
-        let ApiAnswers { review, pod, node } = answers;
+        let KubernetesResponses { review, pod, node } = answers;
         let agent = self.token_owner(review)?;
         // Another pod may have got the name meanwhile.
         if pod.metadata.uid != agent.pod_uid {

@@ -45,7 +45,7 @@ pub async fn verify(
     let known = provider.cached_metadata(&settings.issuer).await?;
     match IdToken::verify(token, &known.keys, expected, now) {
         // A provider that was set up again may give its new key the name of the old one.
-        Err(IdTokenError::UnknownKey { .. } | IdTokenError::Signature) => {
+        Err(IdTokenError::UnknownKey { .. } | IdTokenError::InvalidSignature) => {
             let known = provider.refreshed_metadata(&known).await?;
             Ok(IdToken::verify(token, &known.keys, expected, now)?)
         }
@@ -56,11 +56,11 @@ pub async fn verify(
 /// Whether the provider agreed to a renewal just now.
 ///
 /// # Errors
-/// [`SignInError::Stale`].
+/// [`SignInError::TokenTooOld`].
 pub fn check_recent(token: &IdToken, now: Timestamp) -> Result<(), SignInError> {
     let at = token.issued_at;
     match at.saturating_add(RENEWAL_AGE_MAX) < now {
-        true => Err(SignInError::Stale { at }),
+        true => Err(SignInError::TokenTooOld { at }),
         false => Ok(()),
     }
 }
@@ -76,14 +76,14 @@ pub fn subject_selector(issuer: &str, subject: &str) -> Option<Selector> {
     selector("oidc", &["sub", &hex::encode(hash.finalize())])
 }
 
-/// What a token shows. Of a person in more groups than can be kept, those stay that `granted` names.
+/// What a token shows. Of a person in more groups than can be kept, those stay that `granted_selectors` names.
 ///
 /// # Errors
 /// When the provider did not send the groups.
 pub fn token_selectors(
     token: &IdToken,
     settings: &settings::Provider,
-    granted: impl FnOnce() -> BTreeSet<Selector>,
+    granted_selectors: impl FnOnce() -> BTreeSet<Selector>,
 ) -> Result<Selectors, SignInError> {
     let claim = &settings.groups_claim;
     if token.is_distributed_claim(claim) {
@@ -113,8 +113,8 @@ pub fn token_selectors(
     let groups = groups.filter_map(|group| selector("oidc", &["group", group]));
     let mut groups: BTreeSet<Selector> = groups.collect();
     if groups.len() > OPERATOR_SELECTORS_MAX.saturating_sub(own.len()) {
-        let granted = granted();
-        groups.retain(|group| granted.contains(group));
+        let granted_selectors = granted_selectors();
+        groups.retain(|group| granted_selectors.contains(group));
     }
     let all = own.into_iter().chain(groups);
     Ok(all.take(OPERATOR_SELECTORS_MAX).collect())
@@ -259,7 +259,7 @@ mod tests {
         assert!(check_recent(&token, at(1_600)).is_ok());
         assert!(matches!(
             check_recent(&token, at(1_601)),
-            Err(SignInError::Stale { .. })
+            Err(SignInError::TokenTooOld { .. })
         ));
     }
 }

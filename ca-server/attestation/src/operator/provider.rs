@@ -42,18 +42,18 @@ const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 #[derive(Debug, Clone, Error)]
 pub enum ProviderError {
     /// It does not answer, or did not a moment ago.
-    #[error("the identity provider {issuer} cannot be asked: {why}")]
+    #[error("the identity provider {issuer} cannot be asked: {reason}")]
     Unreachable {
         issuer: String,
         /// What went wrong.
-        why: String,
+        reason: String,
     },
     /// It answers what a provider must not.
-    #[error("the identity provider {issuer} answers nonsense: {why}")]
+    #[error("the identity provider {issuer} answers nonsense: {reason}")]
     InvalidAnswer {
         issuer: String,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
 }
 
@@ -174,15 +174,15 @@ impl OidcProvider {
         }
     }
 
-    /// The same for somebody who shows a key that `known` has not: the provider may have a new one.
+    /// The same for somebody who shows a key that `previous_metadata` has not: the provider may have a new one.
     ///
     /// # Errors
     /// When it cannot be asked.
     pub async fn refreshed_metadata(
         &self,
-        known: &ProviderMetadata,
+        previous_metadata: &ProviderMetadata,
     ) -> Result<Arc<ProviderMetadata>, ProviderError> {
-        self.ask(&known.issuer, REFRESH_PAUSE).await
+        self.ask(&previous_metadata.issuer, REFRESH_PAUSE).await
     }
 
     fn kept(&self, issuer: &str) -> Option<Arc<ProviderMetadata>> {
@@ -231,9 +231,9 @@ impl OidcProvider {
     }
 
     async fn fetch(&self, issuer: &str) -> Result<ProviderMetadata, ProviderError> {
-        let nonsense = |why: String| ProviderError::InvalidAnswer {
+        let nonsense = |reason: String| ProviderError::InvalidAnswer {
             issuer: issuer.to_owned(),
-            why,
+            reason,
         };
         let place = format!("{}{DISCOVERY_PATH}", issuer.trim_end_matches('/'));
         let place: WebAddress = place
@@ -288,13 +288,13 @@ impl OidcProvider {
         if self.provider_use == ProviderUse::ProgramTokens && is_elsewhere {
             web.host.network = Arc::new(PublicNetwork(Arc::clone(&self.web.host.network)));
         }
-        let why = match web.get(address).await {
+        let reason = match web.get(address).await {
             Ok(answer) if answer.status() == StatusCode::OK => return Ok(answer.into_body()),
             Ok(answer) => format!("{address} answers {}", answer.status()),
             Err(error) => describe_with_causes(&error),
         };
         let issuer = issuer.to_owned();
-        Err(ProviderError::Unreachable { issuer, why })
+        Err(ProviderError::Unreachable { issuer, reason })
     }
 }
 

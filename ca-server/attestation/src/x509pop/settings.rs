@@ -49,7 +49,7 @@ pub enum CertificateIssuerMode {
 /// The same, checked.
 #[derive(Debug, Clone)]
 pub struct X509PopSettings {
-    pub trusted: TrustedNodes,
+    pub trusted_nodes: TrustedNodes,
 }
 
 /// Which nodes may attest.
@@ -75,7 +75,7 @@ impl X509PopSettings {
     /// Files with the authorities that vouch for nodes, if others than the cluster's do.
     #[must_use]
     pub fn ca_files(&self) -> &[PathBuf] {
-        match &self.trusted {
+        match &self.trusted_nodes {
             TrustedNodes::External { ca_files, .. } => ca_files,
             TrustedNodes::Spiffe(_) => &[],
         }
@@ -83,12 +83,12 @@ impl X509PopSettings {
 }
 
 impl RawX509Pop {
-    pub fn check(&self, fault: &mut ReportFault<'_>) -> Option<X509PopSettings> {
-        let trusted = match self.mode {
-            CertificateIssuerMode::ExternalPki => self.check_external(fault),
-            CertificateIssuerMode::Spiffe => self.check_spiffe(fault),
+    pub fn check(&self, report_fault: &mut ReportFault<'_>) -> Option<X509PopSettings> {
+        let trusted_nodes = match self.mode {
+            CertificateIssuerMode::ExternalPki => self.check_external(report_fault),
+            CertificateIssuerMode::Spiffe => self.check_spiffe(report_fault),
         };
-        trusted.map(|trusted| X509PopSettings { trusted })
+        trusted_nodes.map(|trusted_nodes| X509PopSettings { trusted_nodes })
     }
 
     fn check_external(&self, fault: &mut ReportFault<'_>) -> Option<TrustedNodes> {

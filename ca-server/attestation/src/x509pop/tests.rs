@@ -175,7 +175,7 @@ async fn it_conforms() {
     let good = ValidEvidence {
         payload: write_payload(&[leaf]).unwrap(),
         answer: &|challenge| answer(&key, challenge),
-        secret: key.serialize_der(),
+        must_not_leak: key.serialize_der(),
     };
     check_attestor(&attestor, good).await;
 }
@@ -228,7 +228,10 @@ async fn an_authority_that_is_taken_out_of_the_file_vouches_for_nobody_from_then
     let leaf = [old.issue(&machine(&[]), &key)];
     let attestor = attestor(&external(), FixedClusterTrust(None));
     let unread = attest(&attestor, &leaf, &key).await;
-    assert!(matches!(unread, Err(AttestationError::Unconfirmed(_))));
+    assert!(matches!(
+        unread,
+        Err(AttestationError::VerifierUnavailable(_))
+    ));
     trust(&attestor, &[&old.der, &new.der]);
     attest(&attestor, &leaf, &key).await.unwrap();
     trust(&attestor, &[&new.der]);

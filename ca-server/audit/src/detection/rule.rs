@@ -69,7 +69,7 @@ pub struct DetectionRule {
 #[derive(Debug, Clone)]
 pub struct Threshold {
     pub count: usize,
-    pub within: Duration,
+    pub window: Duration,
     /// Only different values of this field count.
     pub distinct: Option<String>,
 }
@@ -302,7 +302,7 @@ impl Correlation {
         }
         Ok(Threshold {
             count: self.condition.gte,
-            within: self.timespan.0,
+            window: self.timespan.0,
             distinct,
         })
     }

@@ -159,14 +159,14 @@ async fn recording_follows_the_log_and_waits_for_absent_leaves() {
     let log = FakeLog::new(2);
     let hashes = open(&SimDisk::new(1));
     let tasks = mintmark_runtime::task::Tasks::new();
-    log.set_absent(Some(1));
+    log.set_missing_from(Some(1));
     tasks.spawn(
         "keeper",
         keeper(&log, &hashes).run(tasks.cancellation_token()),
     );
     tokio::time::sleep(RETRY_PAUSE * 3).await;
     assert_eq!(hashes.size(), 0);
-    log.set_absent(None);
+    log.set_missing_from(None);
     hashes.wait_for_size(2).await;
     log.append(3);
     hashes.wait_for_size(5).await;

@@ -39,7 +39,7 @@ fn at(days: u64) -> i64 {
 async fn retention(
     log: &Arc<FakeLog>,
     disk: &SimDisk,
-    delivered: DeliveryProgress,
+    delivery_progress: DeliveryProgress,
 ) -> RetentionJob {
     let leaves: Arc<dyn CommittedLeaves> = Arc::<FakeLog>::clone(log);
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -51,7 +51,7 @@ async fn retention(
     RetentionJob {
         leaves,
         search,
-        delivered,
+        delivery_progress,
         disk,
         folder: folder.to_owned(),
     }
@@ -109,8 +109,8 @@ async fn what_a_sink_or_another_server_lacks_is_kept() {
         ..Settings::default()
     };
     let next = Arc::new(AtomicU64::new(0));
-    let delivered = DeliveryProgress::of(&next);
-    let retention = retention(&log, &disk, delivered).await;
+    let delivery_progress = DeliveryProgress::of(&next);
+    let retention = retention(&log, &disk, delivery_progress).await;
     assert_eq!(
         retention.erase(&settings, at(20), ALL).await.unwrap().count,
         0

@@ -38,7 +38,7 @@ const SEGMENT_BITS: u32 = 40;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastIndexedLeaf {
     /// Leaves in a segment.
-    pub width: u32,
+    pub leaves_per_segment: u32,
     /// Hash of the last leaf.
     pub leaf: Hash,
 }
@@ -215,13 +215,13 @@ impl IndexFile {
 
 impl LastIndexedLeaf {
     fn encode(&self) -> Vec<u8> {
-        [&self.width.to_be_bytes()[..], &self.leaf[..]].concat()
+        [&self.leaves_per_segment.to_be_bytes()[..], &self.leaf[..]].concat()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (width, leaf) = bytes.split_first_chunk::<4>()?;
+        let (leaves_per_segment, leaf) = bytes.split_first_chunk::<4>()?;
         Some(Self {
-            width: u32::from_be_bytes(*width),
+            leaves_per_segment: u32::from_be_bytes(*leaves_per_segment),
             leaf: leaf.try_into().ok()?,
         })
     }
@@ -235,6 +235,6 @@ fn damaged(record: String) -> StoreError {
     StoreError::Damaged {
         file: SEARCH_FILE,
         record,
-        damage: RecordDamage::Content,
+        damage: RecordDamage::UndecodableContent,
     }
 }

@@ -51,8 +51,8 @@ impl LeafQuery {
             && (!asked.denied || leaf.decision == DECISION_DENIED)
             && (asked.serial.is_empty()
                 || issuance.is_some_and(|one| trim_serial(&one.serial) == asked.serial))
-            && leaf.time_ms >= self.since()
-            && leaf.time_ms < self.until()
+            && leaf.time_ms >= self.since_ms()
+            && leaf.time_ms < self.until_ms()
             && self.is_held(leaf)
     }
 
@@ -73,7 +73,7 @@ impl LeafQuery {
 
     /// No leaf is older, in milliseconds.
     #[must_use]
-    pub fn since(&self) -> i64 {
+    pub fn since_ms(&self) -> i64 {
         match self.0.since_ms {
             0 => i64::MIN,
             since => since,
@@ -82,7 +82,7 @@ impl LeafQuery {
 
     /// All leaves are older. Nobody held at some time what was issued later.
     #[must_use]
-    pub fn until(&self) -> i64 {
+    pub fn until_ms(&self) -> i64 {
         let until = match self.0.until_ms {
             0 => i64::MAX,
             until => until,

@@ -88,10 +88,10 @@ impl OpenSegment {
         self.leaf_count = self.leaf_count.saturating_add(count);
     }
 
-    /// Takes in what leaves say, the first one at `first`. Those that said something else before keep their old terms:
+    /// Takes in what leaves say, the first one at `first_index`. Those that said something else before keep their old terms:
     /// whoever reads the leaves sees that these do not fit any more.
-    pub fn index_leaves_at(&mut self, first: u64, leaves: &[Bytes]) {
-        for (offset, bytes) in (first..).zip(leaves) {
+    pub fn index_leaves_at(&mut self, first_index: u64, leaves: &[Bytes]) {
+        for (offset, bytes) in (first_index..).zip(leaves) {
             let offset = LeafOffset::try_from(offset).unwrap_or(LeafOffset::MAX);
             // Whoever reads the log says if one is damaged.
             if let Ok(leaf) = Leaf::decode(&**bytes) {
@@ -104,7 +104,7 @@ impl OpenSegment {
 
     /// Number of leaves.
     #[must_use]
-    pub fn leaves(&self) -> u32 {
+    pub fn leaf_count(&self) -> u32 {
         self.leaf_count
     }
 

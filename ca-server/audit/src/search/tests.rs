@@ -14,10 +14,14 @@ const FOLDER: &str = "/";
 /// Small, so that a short log has many segments.
 const WIDTH: u32 = 8;
 
-async fn open(disk: &SimDisk, log: &Arc<FakeLog>, width: u32) -> (SearchIndex, IndexUpdater) {
+async fn open(
+    disk: &SimDisk,
+    log: &Arc<FakeLog>,
+    leaves_per_segment: u32,
+) -> (SearchIndex, IndexUpdater) {
     let leaves: Arc<dyn CommittedLeaves> = Arc::<FakeLog>::clone(log);
     let disk = Arc::new(disk.clone());
-    SearchIndex::open_in(disk, leaves, Path::new(FOLDER), width)
+    SearchIndex::open_in(disk, leaves, Path::new(FOLDER), leaves_per_segment)
         .await
         .unwrap()
 }
@@ -114,14 +118,14 @@ async fn the_index_finds_what_a_reader_of_all_leaves_finds() {
         let (disk, log) = (SimDisk::new(seed), FakeLog::new(0));
         let mut leaves = Vec::new();
         // In long segments, a few candidates are read without a look at all terms.
-        let width = one_of(&entropy, &[WIDTH, WIDTH, 4096]);
+        let leaves_per_segment = one_of(&entropy, &[WIDTH, WIDTH, 4096]);
         for round in 0..3 {
             for _ in 0..draw_u64(&entropy) % 30 {
                 leaves.push(random_leaf(&entropy, leaves.len() as u64));
                 log.append_leaf(leaves.last().unwrap());
             }
             // Each round begins with what the last one left on disk.
-            let (index, mut keeper) = open(&disk, &log, width).await;
+            let (index, mut keeper) = open(&disk, &log, leaves_per_segment).await;
             keeper.catch_up().await.unwrap();
             for _ in 0..20 {
                 let asked = random_query(&entropy, leaves.len() as u64);
@@ -214,8 +218,8 @@ async fn an_index_of_another_log_is_made_again() {
             ..Leaf::default()
         });
     }
-    for (log, actor, width) in [(&other, "server/2", WIDTH), (&other, "server/2", 4)] {
-        let (index, mut keeper) = open(&disk, log, width).await;
+    for (log, actor, leaves_per_segment) in [(&other, "server/2", WIDTH), (&other, "server/2", 4)] {
+        let (index, mut keeper) = open(&disk, log, leaves_per_segment).await;
         keeper.catch_up().await.unwrap();
         assert_eq!(found(&index, &everything_by(actor), false).await.len(), 30);
         assert_eq!(found(&index, &everything_by("local"), false).await.len(), 0);

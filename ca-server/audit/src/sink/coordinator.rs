@@ -21,10 +21,10 @@ pub trait SinkCoordinator: Send + Sync + Debug {
     async fn wait_until_sender(&self);
 
     /// The first leaf of a log that the sink does not have, as far as this server heard.
-    fn next_leaf(&self, sink: &str, log: &str) -> u64;
+    fn next_leaf(&self, sink: &str, log_origin: &str) -> u64;
 
     /// Tells the others which leaf that is.
-    fn report_next_leaf(&self, sink: &str, log: &str, next: u64);
+    fn report_next_leaf(&self, sink: &str, log_origin: &str, next_leaf_index: u64);
 }
 
 /// The members of a cluster.
@@ -54,11 +54,13 @@ impl SinkCoordinator for ClusterSinkCoordinator {
         }
     }
 
-    fn next_leaf(&self, sink: &str, log: &str) -> u64 {
-        self.0.sink_progress().next_leaf(sink, log)
+    fn next_leaf(&self, sink: &str, log_origin: &str) -> u64 {
+        self.0.sink_progress().next_leaf(sink, log_origin)
     }
 
-    fn report_next_leaf(&self, sink: &str, log: &str, next: u64) {
-        self.0.sink_progress().record(sink, log, next);
+    fn report_next_leaf(&self, sink: &str, log_origin: &str, next_leaf_index: u64) {
+        self.0
+            .sink_progress()
+            .record(sink, log_origin, next_leaf_index);
     }
 }

@@ -56,11 +56,11 @@ impl WebEndpoint {
     pub async fn post(
         &self,
         host: &Host,
-        own: HeaderMap,
+        extra_headers: HeaderMap,
         body: Bytes,
     ) -> Result<Response<Bytes>, DeliveryError> {
         let (client, mut headers) = self.prepare(host).map_err(DeliveryError::Temporary)?;
-        headers.extend(own);
+        headers.extend(extra_headers);
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         let path = self.address.path().parse();
@@ -80,7 +80,7 @@ impl WebEndpoint {
         let said = format!("it answers {status}{how}: {said:?}");
         let error = match pause(answer.headers(), host.clock.now()) {
             Some(pause) => SinkError::Busy {
-                what: self.address.to_string(),
+                resource: self.address.to_string(),
                 pause: pause.min(PAUSE_MAX),
                 source: said.into(),
             },
@@ -127,7 +127,7 @@ impl WebEndpoint {
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> SinkError {
         SinkError::Failed {
-            what: self.address.to_string(),
+            resource: self.address.to_string(),
             source: source.into(),
         }
     }

@@ -138,17 +138,17 @@ impl AuditSink for FileSink {
     }
 }
 
-/// Whether the log called `now` is what the one called `before` became by a restore: it is of a later epoch, or of the same
+/// Whether the log called `new_origin` is what the one called `old_origin` became by a restore: it is of a later epoch, or of the same
 /// one with another key, if the cluster was restored twice from the same backup. No restore begins the first epoch.
-pub(super) fn is_restored_as(before: &str, now: &str) -> bool {
+pub(super) fn is_restored_as(old_origin: &str, new_origin: &str) -> bool {
     let parts = |origin: &str| -> Option<(String, u64)> {
         let (log, epoch) = origin.rsplit_once('/')?;
         let epoch = epoch.split('-').next()?.parse().ok()?;
         Some((log.to_owned(), epoch))
     };
-    match (parts(before), parts(now)) {
+    match (parts(old_origin), parts(new_origin)) {
         (Some((one, earlier)), Some((other, epoch))) => {
-            one == other && before != now && epoch > 1 && earlier <= epoch
+            one == other && old_origin != new_origin && epoch > 1 && earlier <= epoch
         }
         _ => false,
     }
@@ -160,7 +160,7 @@ impl SinkFiles {
             .lock_exclusive(&self.lock)
             .map_err(|error| match error.kind() {
                 io::ErrorKind::WouldBlock => SinkError::InUse {
-                    what: self.path.display().to_string(),
+                    resource: self.path.display().to_string(),
                 },
                 _ => failed(&self.lock, error),
             })
@@ -171,7 +171,7 @@ impl SinkFiles {
         if let Some(other) = cursor.take_if(|cursor| cursor.log != origin) {
             if !is_restored_as(&other.log, origin) {
                 let (found, origin) = (other.log, origin.to_owned());
-                return Err(SinkError::OtherLog { found, origin });
+                return Err(SinkError::LogOriginMismatch { found, origin });
             }
             self.put_aside(&other.log)?;
         }
@@ -219,7 +219,7 @@ impl SinkFiles {
             return Ok(None);
         };
         let unusable = |problem| SinkError::Unusable {
-            what: self.cursor.display().to_string(),
+            resource: self.cursor.display().to_string(),
             problem,
         };
         let cursor: FileCursor =
@@ -327,7 +327,7 @@ impl SinkFiles {
 
     fn unusable(&self, problem: &'static str) -> SinkError {
         SinkError::Unusable {
-            what: self.path.display().to_string(),
+            resource: self.path.display().to_string(),
             problem,
         }
     }

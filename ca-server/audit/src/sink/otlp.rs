@@ -146,7 +146,7 @@ fn any(value: Value) -> AnyValue {
 
 /// Which leaves are in a request.
 #[cfg(test)]
-pub(super) fn indexes(body: &[u8]) -> Vec<u64> {
+pub(super) fn decode_leaf_indexes(body: &[u8]) -> Vec<u64> {
     let request = ExportRequest::decode(body).unwrap_or_default();
     let scopes = request
         .resource_logs

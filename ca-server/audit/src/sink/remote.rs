@@ -56,8 +56,8 @@ pub enum DeliveryError {
 /// Who is at the other end.
 #[async_trait]
 pub trait RecordReceiver: Send + Sync + Debug {
-    /// Hands over some records of the log called `log`. It has them for certain when this returns without an error.
-    async fn deliver(&self, log: &str, records: &[SinkRecord]) -> Result<(), DeliveryError>;
+    /// Hands over some records of the log called `log_origin`. It has them for certain when this returns without an error.
+    async fn deliver(&self, log_origin: &str, records: &[SinkRecord]) -> Result<(), DeliveryError>;
 }
 
 /// What the cursor file holds.
@@ -94,7 +94,7 @@ pub struct RemoteSink {
     clock: Arc<dyn Clock>,
     cursor: PathBuf,
     origin: String,
-    replaced: Counter,
+    placeholder_counter: Counter,
     progress: DeliveryState,
 }
 
@@ -114,16 +114,16 @@ struct DeliveryState {
 }
 
 impl RemoteSink {
-    /// A sink called `name` that keeps its cursor below `data`. `replaced` counts leaves that are given up.
+    /// A sink called `name` that keeps its cursor below `data_folder`. `replaced` counts leaves that are given up.
     #[must_use]
     pub fn new(
         name: String,
         receiver: Box<dyn RecordReceiver>,
         view: SinkView,
         disk: Arc<dyn Disk>,
-        data: &Path,
+        data_folder: &Path,
         clock: Arc<dyn Clock>,
-        replaced: Counter,
+        placeholder_counter: Counter,
     ) -> Self {
         let digest = hex::encode(Sha256::digest(name.as_bytes()));
         let file = format!("{}.json", digest.get(..16).unwrap_or(&digest));
@@ -133,9 +133,9 @@ impl RemoteSink {
             view,
             disk,
             clock,
-            cursor: data.join(FOLDER).join(file),
+            cursor: data_folder.join(FOLDER).join(file),
             origin: String::new(),
-            replaced,
+            placeholder_counter,
             progress: DeliveryState::default(),
         }
     }
@@ -313,7 +313,7 @@ impl RemoteSink {
     async fn make_room(&mut self, newest: &SinkRecord) -> Result<(), SinkError> {
         if !self.insist(newest, 2).await? {
             return Err(SinkError::Failed {
-                what: self.name.clone(),
+                resource: self.name.clone(),
                 source: format!(
                     "it refuses {REJECTED_LEAVES_MAX} leaves and has to take some first"
                 )
@@ -354,7 +354,7 @@ impl RemoteSink {
             );
         }
         self.progress.refused.remove(&record.index);
-        self.replaced.inc();
+        self.placeholder_counter.inc();
         Ok(())
     }
 }
@@ -378,7 +378,7 @@ impl AuditSink for RemoteSink {
             };
             let is_from_earlier_log = is_restored_as(&cursor.log, origin);
             if cursor.log != origin && !is_from_earlier_log {
-                return Err(SinkError::OtherLog {
+                return Err(SinkError::LogOriginMismatch {
                     found: cursor.log,
                     origin: origin.to_owned(),
                 });
@@ -437,7 +437,7 @@ impl AuditSink for RemoteSink {
 
 fn read(disk: &dyn Disk, path: &Path) -> Result<Option<RemoteCursor>, SinkError> {
     let unusable = |problem| SinkError::Unusable {
-        what: path.display().to_string(),
+        resource: path.display().to_string(),
         problem,
     };
     let Some(bytes) = present(disk.read(path), path)? else {

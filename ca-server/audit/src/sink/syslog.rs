@@ -123,7 +123,7 @@ impl SyslogReceiver {
 
     fn failed(&self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> SinkError {
         SinkError::Failed {
-            what: format!("the syslog receiver {}", self.address),
+            resource: format!("the syslog receiver {}", self.address),
             source: source.into(),
         }
     }

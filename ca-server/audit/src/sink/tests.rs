@@ -74,14 +74,14 @@ impl AuditSink for Recorder {
             let mut fail = self.0.fail.lock().unwrap();
             if *fail > 0 {
                 *fail -= 1;
-                let (what, source) = ("recorder".to_owned(), "no".into());
+                let (resource, source) = ("recorder".to_owned(), "no".into());
                 return Err(match *fail {
                     0 => SinkError::Busy {
-                        what,
+                        resource,
                         pause: WANTED_PAUSE,
                         source,
                     },
-                    _ => SinkError::Failed { what, source },
+                    _ => SinkError::Failed { resource, source },
                 });
             }
         }
@@ -301,7 +301,7 @@ async fn a_server_that_is_behind_its_sink_catches_up_first() {
 #[tokio::test(start_paused = true)]
 async fn leaves_that_are_being_fetched_are_waited_for() {
     let leaves = FakeLog::new(4);
-    leaves.set_absent(Some(0));
+    leaves.set_missing_from(Some(0));
     let sink = Recorder::new(SinkPosition::default());
     let running = start(&leaves, &sink);
     sink.0
@@ -310,7 +310,7 @@ async fn leaves_that_are_being_fetched_are_waited_for() {
         .wait_for(|count| *count == 2)
         .await
         .unwrap();
-    leaves.set_absent(None);
+    leaves.set_missing_from(None);
     assert_eq!(sink.has(4).await, [0, 1, 2, 3]);
     running.tasks.shutdown(Duration::from_secs(1)).await;
 }

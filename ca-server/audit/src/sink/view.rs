@@ -120,11 +120,15 @@ struct Placeholder<'a> {
 }
 
 impl SinkView {
-    /// The records of those leaves of `log` that the sink gets.
+    /// The records of those leaves of `log_origin` that the sink gets.
     ///
     /// # Errors
     /// When names are to be hidden and this server does not have the key.
-    pub fn records(&self, leaves: Vec<SinkLeaf>, log: &str) -> Result<Vec<SinkRecord>, SinkError> {
+    pub fn records(
+        &self,
+        leaves: Vec<SinkLeaf>,
+        log_origin: &str,
+    ) -> Result<Vec<SinkRecord>, SinkError> {
         let passing = |leaf: &SinkLeaf| self.actions.passes(leaf.document.action());
         let mut leaves = leaves.into_iter().filter(passing).peekable();
         if leaves.peek().is_none() {
@@ -136,7 +140,7 @@ impl SinkView {
             .map(CommitmentMaker::derive)
             .transpose()?;
         leaves
-            .map(|leaf| record(leaf.document, log, commitments.as_ref()))
+            .map(|leaf| record(leaf.document, log_origin, commitments.as_ref()))
             .collect()
     }
 }
@@ -160,7 +164,7 @@ fn record(
         leaf: &document,
     };
     let json = serde_json::to_string(&named).map_err(|error| SinkError::Failed {
-        what: "a leaf's document".to_owned(),
+        resource: "a leaf's document".to_owned(),
         source: error.into(),
     })?;
     Ok(SinkRecord {
@@ -215,7 +219,7 @@ struct CommitmentMaker(hmac::Key);
 impl CommitmentMaker {
     fn derive(secret: &CommitmentSecret) -> Result<Self, SinkError> {
         let secret = (secret.0)().map_err(|error| SinkError::Failed {
-            what: "the key that hides SPIFFE IDs".to_owned(),
+            resource: "the key that hides SPIFFE IDs".to_owned(),
             source: error.into(),
         })?;
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret.expose());

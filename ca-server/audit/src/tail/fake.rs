@@ -80,11 +80,11 @@ impl FakeLog {
         self.read.swap(0, Ordering::Relaxed)
     }
 
-    pub(crate) fn set_unstored(&self, count: u64) {
+    pub(crate) fn set_pending_write_count(&self, count: u64) {
         *self.unstored.lock().unwrap() = count;
     }
 
-    pub(crate) fn set_absent(&self, from: Option<u64>) {
+    pub(crate) fn set_missing_from(&self, from: Option<u64>) {
         *self.absent.lock().unwrap() = from;
     }
 }
@@ -129,7 +129,7 @@ impl CommittedLeaves for FakeLog {
         if let Some(absent) = *self.absent.lock().unwrap()
             && absent < end
         {
-            return Err(LeavesError::Absent(absent));
+            return Err(LeavesError::NotFetchedYet(absent));
         }
         let leaves = self.leaves.lock().unwrap();
         let mut unstored = self.unstored.lock().unwrap();

@@ -126,7 +126,7 @@ async fn a_follower_gets_leaves_as_they_are_committed_and_ends_with_the_server()
 #[tokio::test(start_paused = true)]
 async fn a_leaf_that_is_counted_is_read_as_soon_as_it_is_stored() {
     let leaves = FakeLog::new(5);
-    leaves.set_unstored(5);
+    leaves.set_pending_write_count(5);
     assert_eq!(
         indices(&leaves, TailRequest::default()).await,
         [0, 1, 2, 3, 4]
@@ -136,7 +136,7 @@ async fn a_leaf_that_is_counted_is_read_as_soon_as_it_is_stored() {
 #[tokio::test]
 async fn an_absent_leaf_is_an_error_and_not_an_end() {
     let leaves = FakeLog::new(3);
-    leaves.set_absent(Some(1));
+    leaves.set_missing_from(Some(1));
     let mut stream = pin!(
         log(&leaves)
             .tail(TailRequest::default(), CancellationToken::new())
@@ -144,7 +144,7 @@ async fn an_absent_leaf_is_an_error_and_not_an_end() {
     );
     let error = stream.next().await.unwrap().unwrap_err();
     assert!(
-        matches!(error, TailError::Leaves(LeavesError::Absent(1))),
+        matches!(error, TailError::Leaves(LeavesError::NotFetchedYet(1))),
         "{error:?}"
     );
 }

@@ -11,12 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, header};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::http::address::{WebFolder, WebFolderError};
+use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
 use mintmark_runtime::http::client::{HttpClient, HttpError};
 use mintmark_runtime::http::web::{system_web_trust, web_target};
-use mintmark_tlog::cosignature::{ANSWER_LENGTH_MAX, AnswerError, WitnessKey};
+use mintmark_tlog::cosignature::{WITNESS_RESPONSE_LENGTH_MAX, WitnessKey, WitnessResponseError};
 use mintmark_tlog::note::SignedNote;
-use mintmark_tlog::witness::{AddCheckpoint, SIZE_CONTENT_TYPE, parse_size_answer};
+use mintmark_tlog::witness::{AddCheckpoint, SIZE_CONTENT_TYPE, parse_size_response};
 use thiserror::Error;
 
 use crate::hashes::{HashStore, HashesError};
@@ -34,7 +34,7 @@ const RESPONSE_EXCERPT_MAX: usize = 100;
 pub enum CosignError {
     /// Its URL cannot be used.
     #[error("its URL {0}")]
-    Address(#[from] WebFolderError),
+    InvalidUrl(#[from] BaseUrlError),
     /// There are no roots for its certificate.
     #[error("TLS cannot be spoken with it")]
     Tls(#[source] rustls::Error),
@@ -64,7 +64,7 @@ pub enum CosignError {
     ConcurrentUpdates,
     /// Its answer cannot be used.
     #[error("it answers without a right cosignature")]
-    Answer(#[source] AnswerError),
+    InvalidResponse(#[source] WitnessResponseError),
     /// It said no in another way.
     #[error("it answers {status}: {response_excerpt:?}")]
     Refused {
@@ -88,7 +88,7 @@ impl WitnessClient {
     /// When the URL or TLS cannot be used.
     pub fn new(host: &Host, key: WitnessKey, url: &str) -> Result<Self, CosignError> {
         // The submission prefix of its specification.
-        let prefix: WebFolder = url.parse()?;
+        let prefix: BaseUrl = url.parse()?;
         let trust = prefix.is_secure().then(|| system_web_trust(host));
         Ok(Self {
             client: HttpClient {
@@ -96,14 +96,14 @@ impl WitnessClient {
                 target: web_target(host, prefix.host_and_port(), trust)
                     .map_err(CosignError::Tls)?,
                 timeout: TIMEOUT,
-                response_bytes_max: ANSWER_LENGTH_MAX,
+                response_bytes_max: WITNESS_RESPONSE_LENGTH_MAX,
             },
             path: prefix.file_path("add-checkpoint"),
             key,
         })
     }
 
-    /// Has a checkpoint of `size` leaves cosigned, and returns it with the cosignature. `old` is the size that the
+    /// Has a checkpoint of `size` leaves cosigned, and returns it with the cosignature. `old_size` is the size that the
     /// witness saw last, as far as anybody here knows.
     ///
     /// # Errors
@@ -113,13 +113,13 @@ impl WitnessClient {
         hashes: &HashStore,
         mut note: SignedNote,
         size: u64,
-        old: u64,
+        old_size: u64,
     ) -> Result<SignedNote, CosignError> {
-        let mut old = old.min(size);
+        let mut old_size = old_size.min(size);
         for _ in 0..TRIES {
-            let proof = hashes.prove_consistency(old, size).await;
+            let proof = hashes.prove_consistency(old_size, size).await;
             let request = AddCheckpoint {
-                old_size: old,
+                old_size,
                 proof: proof.map_err(CosignError::Proof)?,
                 note: note.clone(),
             };
@@ -127,21 +127,21 @@ impl WitnessClient {
             let body = String::from_utf8_lossy(answer.body());
             match answer.status() {
                 StatusCode::OK => {
-                    let added = self.key.add_cosignature_from_answer(&mut note, &body);
-                    return added.map(|_| note).map_err(CosignError::Answer);
+                    let added = self.key.add_cosignature_from_response(&mut note, &body);
+                    return added.map(|_| note).map_err(CosignError::InvalidResponse);
                 }
                 StatusCode::CONFLICT => match known_size(&answer) {
                     // It has seen more than there is, or objects to the very size that it names.
-                    Some(known) if known > size || known == old => {
+                    Some(known) if known > size || known == old_size => {
                         return Err(CosignError::Fork(known));
                     }
-                    Some(known) => old = known,
-                    None => return Err(CosignError::Fork(old)),
+                    Some(known) => old_size = known,
+                    None => return Err(CosignError::Fork(old_size)),
                 },
                 StatusCode::NOT_FOUND => return Err(CosignError::UnknownLog),
                 StatusCode::FORBIDDEN => return Err(CosignError::LogKeyMismatch),
                 // The proof does not lead from what it has seen to this checkpoint.
-                StatusCode::UNPROCESSABLE_ENTITY => return Err(CosignError::Fork(old)),
+                StatusCode::UNPROCESSABLE_ENTITY => return Err(CosignError::Fork(old_size)),
                 status => {
                     let response_excerpt = body.chars().take(RESPONSE_EXCERPT_MAX).collect();
                     return Err(CosignError::Refused {
@@ -170,5 +170,5 @@ fn known_size(answer: &Response<Bytes>) -> Option<u64> {
     let kind = answer.headers().get(header::CONTENT_TYPE)?;
     let kind = kind.to_str().ok()?.split(';').next()?.trim();
     let body = std::str::from_utf8(answer.body()).ok()?;
-    (kind == SIZE_CONTENT_TYPE).then(|| parse_size_answer(body))?
+    (kind == SIZE_CONTENT_TYPE).then(|| parse_size_response(body))?
 }

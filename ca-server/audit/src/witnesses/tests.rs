@@ -79,7 +79,7 @@ impl Fake {
                 let (line, _) = signer.cosign(&request.note, 1_000).unwrap();
                 text(StatusCode::OK, &line.to_string())
             }
-            Err(No::OtherSize { size }) => {
+            Err(No::OldSizeMismatch { size }) => {
                 (StatusCode::CONFLICT, SIZE_CONTENT_TYPE, format!("{size}\n"))
             }
             Err(refusal) => text(

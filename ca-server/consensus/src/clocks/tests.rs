@@ -16,7 +16,7 @@ fn of(own: NodeId, voters: &[NodeId]) -> (MemberClocks, Arc<ManualClock>) {
 }
 
 fn hear(clocks: &MemberClocks, node: NodeId, offset_ms: i64) {
-    let own = clocks.0.wall.now().unix_millis();
+    let own = clocks.0.wall_clock.now().unix_millis();
     clocks.record_reading(node, clocks.now(), own + offset_ms);
 }
 

@@ -21,7 +21,7 @@ pub enum RaftFault {
     #[error(
         "other members know this member with another disk; remove it and admit it under a new id"
     )]
-    Wiped,
+    DiskWiped,
     /// Another member knows that this one had acknowledged more than it has.
     #[error(
         "this member has lost log entries that it had acknowledged; remove it and admit it \
@@ -36,7 +36,7 @@ pub enum RaftFault {
     Diverged(#[source] Divergence),
     /// The log could not be applied.
     #[error("the state can no longer be changed")]
-    Machine(#[source] Arc<StateMachineError>),
+    StateMachine(#[source] Arc<StateMachineError>),
     /// The library stopped for another reason, or was told to.
     #[error("consensus stopped: {0}")]
     Stopped(String),

@@ -63,7 +63,7 @@ impl<S: ReplicatedState> Consensus<S> {
     ) -> Result<Self, OpenError> {
         let timing = config
             .to_openraft_config()
-            .map_err(|error| OpenError::Timing(error.to_string()))?;
+            .map_err(|error| OpenError::InvalidTiming(error.to_string()))?;
         let stores = open_stores(host, config).await?;
         let (checkpoints, leaves) = (stores.checkpoints, stores.leaves);
         let waiters = CommandWaiters::new(&*host.entropy);
@@ -153,7 +153,7 @@ impl<S: ReplicatedState> Consensus<S> {
             lost: LostLeaves {
                 leaves: inner.machine.leaves().clone(),
                 hashes: Arc::clone(&inner.leaf_hashes),
-                found: inner.lost_leaves.clone(),
+                last_lost_range: inner.lost_leaves.clone(),
                 missing_period: None,
             },
             stop: tasks.cancellation_token(),
@@ -305,7 +305,7 @@ async fn greet_all(peers: PeerClients, status: StatusWatch) {
     };
     for node in now.members.keys().filter(|node| **node != own) {
         if peers.sessions().peer_instance(*node).is_none()
-            && let Some(remote) = now.remote(*node)
+            && let Some(remote) = now.remote_member(*node)
             && let Err(error) = peers.say_hello(&remote, HELLO_TIMEOUT).await
         {
             tracing::debug!(%error, "a member was not reached at start");

@@ -23,7 +23,7 @@ const ENTRY_BYTES: usize = 64;
 
 /// State of the log in memory.
 #[derive(Debug, Default)]
-pub struct LogView {
+pub struct InMemoryLogState {
     last: Option<LogId>,
     purged: Option<LogId>,
     /// Index of the first entry; meaningless while there is none.
@@ -69,7 +69,7 @@ pub fn set_write_stage(entry: &Entry, stage: WriteStage) {
     }
 }
 
-impl LogView {
+impl InMemoryLogState {
     /// The view of a log that was just opened, with the first log id of every leader.
     pub fn from_disk(
         purged: Option<LogId>,
@@ -129,7 +129,7 @@ impl LogView {
     }
 
     #[cfg(test)]
-    pub fn commits(&self) -> u64 {
+    pub fn commit_count(&self) -> u64 {
         self.commits
     }
 
@@ -174,17 +174,17 @@ impl LogView {
         (self.generation, std::mem::take(&mut self.removed))
     }
 
-    /// Removes the entry at `since` and those behind it.
-    pub fn truncate(&mut self, since: u64) {
+    /// Removes the entry at `from_index` and those behind it.
+    pub fn truncate(&mut self, from_index: u64) {
         self.generation = self.generation.saturating_add(1);
-        let earlier = self.removed.since.unwrap_or(since);
-        self.removed.since = Some(earlier.min(since));
-        for removed in self.tail.split_off(&since).values() {
+        let earlier = self.removed.since.unwrap_or(from_index);
+        self.removed.since = Some(earlier.min(from_index));
+        for removed in self.tail.split_off(&from_index).values() {
             self.tail_bytes = self.tail_bytes.saturating_sub(memory_size(removed));
         }
-        drop(self.leaders.split_off(&since));
-        self.durable_end = self.durable_end.min(since);
-        self.last = since
+        drop(self.leaders.split_off(&from_index));
+        self.durable_end = self.durable_end.min(from_index);
+        self.last = from_index
             .checked_sub(1)
             .and_then(|index| self.log_id_at(index))
             .or(self.purged);
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn truncation_restores_the_id_of_the_entry_before() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         view.append(&[entry(1, 0), entry(1, 1), entry(2, 2), entry(3, 3)]);
         view.truncate(3);
         assert_eq!(view.last(), Some(entry(2, 2).log_id));
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn purge_keeps_the_leader_of_what_is_left() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         view.append(&[entry(1, 0), entry(1, 1), entry(1, 2), entry(2, 3)]);
         view.purge(entry(1, 1).log_id);
         view.truncate(3);
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn purge_beyond_another_history_takes_all_of_it_along() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         view.append(&(0..=15).map(|index| entry(2, index)).collect::<Vec<_>>());
         view.purge(entry(2, 5).log_id);
         view.purge(entry(2, 7).log_id);
@@ -344,16 +344,16 @@ mod tests {
 
     #[test]
     fn a_history_that_was_given_up_goes_also_when_its_leader_was_the_later_one() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         view.append(&[entry(2, 0), entry(3, 1), entry(3, 2)]);
         view.purge(entry(2, 1).log_id);
         assert_eq!(view.last(), Some(entry(2, 1).log_id));
         assert_eq!(view.read(0, u64::MAX), (None, vec![]));
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         view.append(&[entry(2, 0), entry(3, 1)]);
         view.purge(entry(2, 1).log_id);
         assert_eq!(view.last(), Some(entry(2, 1).log_id));
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         view.append(&[entry(2, 0), entry(3, 1)]);
         view.purge(entry(2, 5).log_id);
         assert_eq!(view.last(), Some(entry(2, 5).log_id));
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn what_was_removed_goes_with_the_next_entries_and_once() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         let (_, removed) = view.append(&(0..=9).map(|index| entry(1, index)).collect::<Vec<_>>());
         assert_eq!(removed, RemovedEntries::default());
         view.purge(entry(1, 3).log_id);
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn only_durable_entries_leave_the_tail() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         let entries: Vec<Entry> = (0..6000).map(|index| entry(1, index)).collect();
         let (generation, _) = view.append(&entries);
         view.record_durable(std::iter::once((generation, 1000)));
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn an_append_from_before_a_truncation_does_not_count_as_durable() {
-        let mut view = LogView::default();
+        let mut view = InMemoryLogState::default();
         let entries: Vec<Entry> = (0..5000).map(|index| entry(1, index)).collect();
         let (before, _) = view.append(&entries);
         view.truncate(4000);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use prost::Message;
 
-use super::log_view::{LogView, memory_size};
+use super::log_view::{InMemoryLogState, memory_size};
 use crate::convert;
 use crate::store::StoreError;
 use crate::store::database::{ChecksummedDatabase, IndexedTable, NamedTable, RecordReader};
@@ -50,14 +50,14 @@ impl LogOwner {
 
     /// From disk.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordDamage> {
-        let owner = pb::StoreOwner::decode(bytes).map_err(|_| RecordDamage::Content)?;
+        let owner = pb::StoreOwner::decode(bytes).map_err(|_| RecordDamage::UndecodableContent)?;
         Ok(Self {
             cluster_id: owner.cluster_id,
             node_id: owner.node_id,
             incarnation: owner
                 .incarnation
                 .try_into()
-                .map_err(|_| RecordDamage::Content)?,
+                .map_err(|_| RecordDamage::UndecodableContent)?,
         })
     }
 }
@@ -65,7 +65,7 @@ impl LogOwner {
 /// What was found, or made.
 pub struct OpenedLog {
     pub owner: LogOwner,
-    pub view: LogView,
+    pub view: InMemoryLogState,
 }
 
 /// Reads the whole file, or makes an empty log.
@@ -81,7 +81,7 @@ pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<Open
         database.write(|writing| writing.put_named(META_TABLE, OWNER_KEY, &owner.encode()))?;
         return Ok(OpenedLog {
             owner: owner.clone(),
-            view: LogView::default(),
+            view: InMemoryLogState::default(),
         });
     };
     let owner =
@@ -91,7 +91,7 @@ pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<Open
     })?
     .flatten();
     let (leaders, last) = check(&reading, purged)?;
-    let view = LogView::from_disk(
+    let view = InMemoryLogState::from_disk(
         purged,
         leaders,
         last,
@@ -155,14 +155,14 @@ fn check(
     if let Some((lowest, _)) = reading.bounds(LOG_TABLE)?
         && lowest < first
     {
-        return Err(damaged(&format!("log/{lowest}"), RecordDamage::Place));
+        return Err(damaged(&format!("log/{lowest}"), RecordDamage::Misplaced));
     }
     reading.range(LOG_TABLE, 0, u64::MAX, |index, content| {
         let entry = decode(index, next, &content)?;
         let leader = entry.log_id.leader_id;
         let before = last.map(|last: LogId| last.leader_id);
         if before > Some(leader) {
-            return Err(damaged(&format!("log/{index}"), RecordDamage::Place));
+            return Err(damaged(&format!("log/{index}"), RecordDamage::Misplaced));
         }
         if index == first || before != Some(leader) {
             leaders.insert(index, entry.log_id);
@@ -181,9 +181,9 @@ fn decode(index: u64, expected: u64, content: &[u8]) -> Result<Entry, StoreError
     let entry = pb::LogEntry::decode(content)
         .ok()
         .and_then(|entry| convert::entry_from_pb(entry).ok())
-        .ok_or_else(|| damaged(&format!("log/{index}"), RecordDamage::Content))?;
+        .ok_or_else(|| damaged(&format!("log/{index}"), RecordDamage::UndecodableContent))?;
     if entry.log_id.index != index {
-        return Err(damaged(&format!("log/{index}"), RecordDamage::Place));
+        return Err(damaged(&format!("log/{index}"), RecordDamage::Misplaced));
     }
     Ok(entry)
 }
@@ -201,7 +201,7 @@ fn meta<M: Message + Default, T>(
         .and_then(|message| convert(message).ok());
     value
         .map(Some)
-        .ok_or_else(|| damaged(&format!("meta/{name}"), RecordDamage::Content))
+        .ok_or_else(|| damaged(&format!("meta/{name}"), RecordDamage::UndecodableContent))
 }
 
 fn peers(reading: &RecordReader) -> Result<BTreeMap<NodeId, pb::PeerMemory>, StoreError> {
@@ -212,7 +212,7 @@ fn peers(reading: &RecordReader) -> Result<BTreeMap<NodeId, pb::PeerMemory>, Sto
             let node = name.parse().ok();
             let memory = pb::PeerMemory::decode(content.as_slice()).ok();
             node.zip(memory)
-                .ok_or_else(|| damaged(&format!("peers/{name}"), RecordDamage::Content))
+                .ok_or_else(|| damaged(&format!("peers/{name}"), RecordDamage::UndecodableContent))
         })
         .collect()
 }

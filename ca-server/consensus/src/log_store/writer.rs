@@ -17,7 +17,7 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
-use super::log_view::{LogView, RemovedEntries, set_write_stage};
+use super::log_view::{InMemoryLogState, RemovedEntries, set_write_stage};
 use super::tables::{
     COMMITTED_KEY, LOG_FILE, LOG_TABLE, META_TABLE, PEERS_TABLE, PURGED_KEY, VOTE_KEY,
     encode_log_id, encode_vote,
@@ -224,7 +224,7 @@ impl LogWriter {
         }
     }
 
-    fn with_view<R>(&self, work: impl FnOnce(&mut LogView) -> R) -> Option<R> {
+    fn with_view<R>(&self, work: impl FnOnce(&mut InMemoryLogState) -> R) -> Option<R> {
         let shared = self.shared.upgrade()?;
         let mut view = shared.view();
         Some(work(&mut view))

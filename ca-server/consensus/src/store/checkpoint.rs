@@ -111,22 +111,22 @@ fn load(database: &ChecksummedDatabase) -> Result<Option<Checkpoint>, StoreError
         return Ok(None);
     };
     let head = pb::CheckpointHead::decode(head.as_slice())
-        .map_err(|_| damaged(HEAD_RECORD, RecordDamage::Content))?;
+        .map_err(|_| damaged(HEAD_RECORD, RecordDamage::UndecodableContent))?;
     let mut content = BytesMut::new();
     let mut next = 0_u64;
     reading.range(PIECES, 0, u64::MAX, |index, piece| {
         if index != next {
-            return Err(damaged(&format!("pieces/{next}"), RecordDamage::Place));
+            return Err(damaged(&format!("pieces/{next}"), RecordDamage::Misplaced));
         }
         next = next.saturating_add(1);
         content.extend_from_slice(&piece);
         Ok(true)
     })?;
     if content.len() as u64 != head.length {
-        return Err(damaged("pieces", RecordDamage::Short));
+        return Err(damaged("pieces", RecordDamage::Truncated));
     }
     if Sha256::digest(&content).as_slice() != head.sha256 {
-        return Err(damaged("pieces", RecordDamage::Checksum));
+        return Err(damaged("pieces", RecordDamage::ChecksumMismatch));
     }
     Ok(Some(Checkpoint {
         head,

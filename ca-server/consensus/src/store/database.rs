@@ -95,7 +95,7 @@ impl ChecksummedDatabase {
         path: &Path,
         file: &'static str,
         commit: CommitMode,
-        trust: OpenCheck,
+        open_check: OpenCheck,
     ) -> Result<Self, StoreError> {
         let io = |source| StoreError::io(file, redb::StorageError::Io(source));
         if is_half_created(disk, path).map_err(io)? {
@@ -108,7 +108,7 @@ impl ChecksummedDatabase {
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
             Builder::new()
                 .set_cache_size(CACHE_BYTES)
-                .set_check_integrity_on_open(trust == OpenCheck::EveryPage)
+                .set_check_integrity_on_open(open_check == OpenCheck::EveryPage)
                 .create_with_backend(backend)
         }));
         let database = opened

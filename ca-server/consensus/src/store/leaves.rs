@@ -44,7 +44,7 @@ const READ_AHEAD_BYTES: usize = 1024 * 1024;
 pub enum ReadLeavesError {
     /// A leaf of the range is still being fetched from peers.
     #[error("audit leaf {first_absent} is not here yet")]
-    Absent {
+    NotFetchedYet {
         /// The first such leaf.
         first_absent: u64,
     },
@@ -104,7 +104,7 @@ impl LeafStore {
             Some(bytes) => Manifest::decode(&bytes).ok_or_else(|| StoreError::Damaged {
                 file: LEAVES_FILE,
                 record: format!("meta/{MANIFEST}"),
-                damage: RecordDamage::Content,
+                damage: RecordDamage::UndecodableContent,
             })?,
             None => Manifest::default(),
         };
@@ -229,7 +229,7 @@ impl LeafStore {
 
     /// Leaves that were fetched and that nobody has verified yet.
     #[must_use]
-    pub fn unverified(&self) -> RangeSet {
+    pub fn unverified_ranges(&self) -> RangeSet {
         self.memory().manifest.unverified.clone()
     }
 
@@ -392,12 +392,12 @@ impl LeafStore {
                 return Err(ReadLeavesError::BeyondEnd { end: manifest.end });
             }
             if let Some(first_absent) = absent(manifest) {
-                return Err(ReadLeavesError::Absent { first_absent });
+                return Err(ReadLeavesError::NotFetchedYet { first_absent });
             }
         }
         let read = self.read_raw(start, end, bytes_max).await;
         read.map_err(|error| match absent(&self.memory().manifest) {
-            Some(first_absent) => ReadLeavesError::Absent { first_absent },
+            Some(first_absent) => ReadLeavesError::NotFetchedYet { first_absent },
             None => ReadLeavesError::Store(error),
         })
     }

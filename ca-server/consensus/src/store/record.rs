@@ -16,19 +16,19 @@ const HEADER_LEN: usize = 5;
 pub enum RecordDamage {
     /// Shorter than its header.
     #[error("it is cut short")]
-    Short,
+    Truncated,
     /// Written by a newer server, or damaged.
     #[error("its version {0} is unknown")]
-    Version(u8),
+    UnknownVersion(u8),
     /// The content changed.
     #[error("its checksum does not match")]
-    Checksum,
+    ChecksumMismatch,
     /// The checksum matches and yet it cannot be read.
     #[error("its content cannot be decoded")]
-    Content,
+    UndecodableContent,
     /// It stands where another one belongs.
     #[error("it belongs to another place")]
-    Place,
+    Misplaced,
 }
 
 /// Wraps `content` for its place.
@@ -46,13 +46,15 @@ pub fn encode(table: &str, key: &[u8], content: &[u8]) -> Vec<u8> {
 /// # Errors
 /// On any difference.
 pub fn decode<'a>(table: &str, key: &[u8], record: &'a [u8]) -> Result<&'a [u8], RecordDamage> {
-    let (version, rest) = record.split_first().ok_or(RecordDamage::Short)?;
-    let (sum, content) = rest.split_first_chunk::<4>().ok_or(RecordDamage::Short)?;
+    let (version, rest) = record.split_first().ok_or(RecordDamage::Truncated)?;
+    let (sum, content) = rest
+        .split_first_chunk::<4>()
+        .ok_or(RecordDamage::Truncated)?;
     if *version != VERSION {
-        return Err(RecordDamage::Version(*version));
+        return Err(RecordDamage::UnknownVersion(*version));
     }
     if u32::from_le_bytes(*sum) != checksum(table, key, content) {
-        return Err(RecordDamage::Checksum);
+        return Err(RecordDamage::ChecksumMismatch);
     }
     Ok(content)
 }
@@ -73,8 +75,14 @@ mod tests {
     fn a_record_opens_only_unchanged_and_at_its_place() {
         let record = encode("log", &[7], b"content");
         assert_eq!(decode("log", &[7], &record), Ok(&b"content"[..]));
-        assert_eq!(decode("log", &[8], &record), Err(RecordDamage::Checksum));
-        assert_eq!(decode("meta", &[7], &record), Err(RecordDamage::Checksum));
+        assert_eq!(
+            decode("log", &[8], &record),
+            Err(RecordDamage::ChecksumMismatch)
+        );
+        assert_eq!(
+            decode("meta", &[7], &record),
+            Err(RecordDamage::ChecksumMismatch)
+        );
         for bit in 0..record.len() * 8 {
             let mut damaged = record.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);

@@ -202,13 +202,20 @@ async fn a_learner_with_a_wrong_clock_is_not_promoted() {
     cluster.propose(1, "a").await.unwrap();
     has(&cluster.nodes[&2].consensus, &["a"]).await;
     status_is(&leader, |now| {
-        now.replicated.get(&2).copied().flatten() == now.last_log_index
+        now.replicated_through.get(&2).copied().flatten() == now.last_log_index
     })
     .await;
     clock_is(&cluster, 2, skewed).await;
-    assert_eq!(leader.promote_learner(2).await, Err(MembershipError::Clock));
+    assert_eq!(
+        leader.promote_learner(2).await,
+        Err(MembershipError::ClockNotInSync)
+    );
     let own = cluster.nodes[&2].consensus.promote_learner(2).await;
-    assert_eq!(own, Err(MembershipError::Clock), "the leader's answer");
+    assert_eq!(
+        own,
+        Err(MembershipError::ClockNotInSync),
+        "the leader's answer"
+    );
     cluster.set_clock(2, 0);
     cluster.promote(2).await;
     clock_is(&cluster, 2, ClockState::is_good).await;

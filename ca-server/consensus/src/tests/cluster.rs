@@ -272,11 +272,11 @@ async fn a_learner_that_lacks_audit_leaves_is_not_promoted() {
     learner.mark_leaves_missing(3);
     assert_eq!(
         leader.promote_learner(2).await,
-        Err(MembershipError::Leaves)
+        Err(MembershipError::AuditLeavesMissing)
     );
     assert_eq!(
         learner.promote_learner(2).await,
-        Err(MembershipError::Leaves),
+        Err(MembershipError::AuditLeavesMissing),
         "the leader's answer"
     );
     // What the leader lacks as well may be lost for good: the cluster can grow all the same.
@@ -292,7 +292,7 @@ async fn a_learner_that_does_not_say_whether_it_holds_the_leaves_is_not_promoted
     cluster.cut(2);
     assert_eq!(
         leader.promote_learner(2).await,
-        Err(MembershipError::Leaves)
+        Err(MembershipError::AuditLeavesMissing)
     );
     cluster.heal();
     cluster.promote(2).await;
@@ -365,7 +365,10 @@ async fn a_stranger_is_not_heard() {
     cluster.start(node).await;
     let refused = cluster.propose(node, "a").await;
     assert!(
-        matches!(refused, Err(ProposeError::NoLeader | ProposeError::Unknown)),
+        matches!(
+            refused,
+            Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown)
+        ),
         "{refused:?}"
     );
     cluster.strangers.0.lock().unwrap().clear();
@@ -380,7 +383,10 @@ async fn who_is_in_no_list_hears_the_log_and_changes_nothing() {
     cluster.strangers.1.lock().unwrap().insert(node);
     let refused = cluster.propose(node, "a").await;
     assert!(
-        matches!(refused, Err(ProposeError::NoLeader | ProposeError::Unknown)),
+        matches!(
+            refused,
+            Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown)
+        ),
         "{refused:?}"
     );
     let change = cluster.nodes[&node].consensus.remove_member(node).await;
@@ -494,7 +500,7 @@ async fn a_leader_that_is_cut_off_grows_old_and_promises_nothing() {
     cluster.cut(leader);
     let began = Instant::now();
     let lost = cluster.propose(leader, "lost").await;
-    assert_eq!(lost.map(|_| ()), Err(ProposeError::Unknown));
+    assert_eq!(lost.map(|_| ()), Err(ProposeError::OutcomeUnknown));
     let old = cluster.nodes[&leader].consensus.clone();
     assert!(
         old.quorum_age()
@@ -599,7 +605,7 @@ async fn the_membership_changes_one_step_at_a_time() {
     follower.add_learner(9, &address(9)).await.unwrap();
     assert_eq!(
         follower.promote_learner(9).await,
-        Err(MembershipError::Behind)
+        Err(MembershipError::LogTooFarBehind)
     );
     follower.remove_member(9).await.unwrap();
     follower.remove_member(9).await.unwrap();
@@ -656,11 +662,11 @@ async fn a_command_that_panics_stops_the_member_with_the_entry() {
     let cluster = Cluster::of(1).await;
     let consensus = cluster.nodes[&1].consensus.clone();
     let poisoned = consensus.propose(add("panic"), admin(), None).await;
-    assert_eq!(poisoned.map(|_| ()), Err(ProposeError::Unknown));
+    assert_eq!(poisoned.map(|_| ()), Err(ProposeError::OutcomeUnknown));
     let fault = tokio::time::timeout(PATIENCE, consensus.wait_for_failure())
         .await
         .unwrap();
-    let RaftFault::Machine(why) = fault else {
+    let RaftFault::StateMachine(why) = fault else {
         panic!("{fault}")
     };
     assert!(why.to_string().contains("a poisoned command"), "{why}");
@@ -701,14 +707,17 @@ async fn the_folder_of_another_cluster_or_process_is_left_alone() {
         ..cluster.config(1)
     };
     let error = open(foreign).await;
-    assert!(matches!(error, OpenError::ForeignCluster { .. }), "{error}");
+    assert!(
+        matches!(error, OpenError::ClusterIdMismatch { .. }),
+        "{error}"
+    );
     let error = open(RaftConfig {
         node_id: 2,
         ..cluster.config(1)
     })
     .await;
     assert!(
-        matches!(error, OpenError::ForeignNode { found: 1, .. }),
+        matches!(error, OpenError::NodeIdMismatch { found: 1, .. }),
         "{error}"
     );
     assert_eq!(cluster.disks[&1].files(), before);
@@ -829,7 +838,7 @@ async fn leaves_of_a_peer_that_lies_are_thrown_away() {
         loop {
             match learner.read_leaves(0..30, usize::MAX).await {
                 Ok(leaves) => break assert_eq!(leaves, names),
-                Err(ReadLeavesError::Absent { .. }) => {
+                Err(ReadLeavesError::NotFetchedYet { .. }) => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 Err(error) => panic!("{error}"),

@@ -61,7 +61,7 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
         assert!(
             matches!(
                 proposed,
-                Err(ProposeError::Stopped | ProposeError::NoLeader | ProposeError::Unknown)
+                Err(ProposeError::Stopped | ProposeError::NoLeader | ProposeError::OutcomeUnknown)
             ),
             "{proposed:?}"
         );

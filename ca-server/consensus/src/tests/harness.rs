@@ -159,11 +159,11 @@ struct WrongClock {
 impl Clock for WrongClock {
     fn now(&self) -> Timestamp {
         let wrong = self.seconds.load(Ordering::SeqCst) * 1_000;
-        let right = self.right.now().saturating_add(self.slept());
+        let right = self.right.now().saturating_add(self.time_suspended());
         Timestamp::from_unix_millis(right.unix_millis() + wrong)
     }
 
-    fn slept(&self) -> Duration {
+    fn time_suspended(&self) -> Duration {
         Duration::from_secs(self.slept.load(Ordering::SeqCst))
     }
 }

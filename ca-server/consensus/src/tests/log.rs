@@ -101,7 +101,7 @@ fn openrafts_storage_suite_passes_on_a_disk_in_memory() {
 async fn appends_that_wait_together_share_a_sync() {
     let disk = SimDisk::new(1);
     let mut log = open_log(&disk).unwrap();
-    let (syncs, commits) = (disk.syncs(), log.commits());
+    let (syncs, commits) = (disk.syncs(), log.commit_count());
     let mut flushed = Vec::new();
     for index in 0..100 {
         let mut log = log.clone();
@@ -113,7 +113,11 @@ async fn appends_that_wait_together_share_a_sync() {
         done.await.unwrap();
     }
     assert_eq!(entries_of(&log).await.len(), 100);
-    assert!(log.commits() - commits < 10, "{} commits", log.commits());
+    assert!(
+        log.commit_count() - commits < 10,
+        "{} commits",
+        log.commit_count()
+    );
     assert!(disk.syncs() - syncs < 20, "{} syncs", disk.syncs());
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
 }
@@ -131,10 +135,10 @@ async fn entries_are_readable_before_they_are_durable() {
     }
     assert_eq!(entries_of(&log).await, [entry(1, 0)]);
     assert!(!append.is_finished());
-    assert_eq!(log.commits(), 0);
+    assert_eq!(log.commit_count(), 0);
     tokio::spawn(writer.run());
     append.await.unwrap().unwrap();
-    assert_eq!(log.commits(), 1);
+    assert_eq!(log.commit_count(), 1);
 }
 
 #[tokio::test]
@@ -257,7 +261,10 @@ async fn damage_in_the_middle_stops_the_log_and_names_the_record() {
     disk.damage(LOG_PATH, "log", 7);
     match open_log(&disk).map(|_| ()) {
         Err(StoreError::Damaged { record, damage, .. }) => {
-            assert_eq!((record.as_str(), damage), ("log/7", RecordDamage::Checksum));
+            assert_eq!(
+                (record.as_str(), damage),
+                ("log/7", RecordDamage::ChecksumMismatch)
+            );
         }
         other => panic!("{other:?}"),
     }

@@ -24,7 +24,10 @@ async fn a_leaf_that_rotted_is_fetched_from_another_member() {
     cluster.settled().await;
     let second = &cluster.nodes[&2].consensus;
     let rotten = second.read_leaves(0..30, usize::MAX).await;
-    let absent = matches!(rotten, Err(ReadLeavesError::Absent { first_absent: 7 }));
+    let absent = matches!(
+        rotten,
+        Err(ReadLeavesError::NotFetchedYet { first_absent: 7 })
+    );
     assert!(absent, "{rotten:?}");
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(second.read_leaves(0..30, usize::MAX).await.unwrap(), names);
@@ -81,13 +84,16 @@ async fn a_leaf_that_rotted_everywhere_is_replaced_by_its_hash_and_no_other_is()
         cluster.nodes[&node].consensus.set_leaf_hashes(known);
         assert!(matches!(
             all(node).await,
-            Err(ReadLeavesError::Absent { .. })
+            Err(ReadLeavesError::NotFetchedYet { .. })
         ));
     }
     tokio::time::sleep(Duration::from_secs(30)).await;
     let absent = all(2).await;
     assert!(
-        matches!(absent, Err(ReadLeavesError::Absent { first_absent: 7 })),
+        matches!(
+            absent,
+            Err(ReadLeavesError::NotFetchedYet { first_absent: 7 })
+        ),
         "{absent:?}"
     );
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -164,7 +170,10 @@ async fn a_leaf_that_rotted_is_not_given_up_while_a_member_is_silent() {
     tokio::time::sleep(Duration::from_secs(300)).await;
     let absent = second.read_leaves(0..3, usize::MAX).await;
     assert!(
-        matches!(absent, Err(ReadLeavesError::Absent { first_absent: 1 })),
+        matches!(
+            absent,
+            Err(ReadLeavesError::NotFetchedYet { first_absent: 1 })
+        ),
         "{absent:?}"
     );
 }

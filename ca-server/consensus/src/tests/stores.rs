@@ -118,7 +118,7 @@ async fn a_damaged_checkpoint_is_named() {
         Err(StoreError::Damaged { record, damage, .. }) => {
             assert_eq!(
                 (record.as_str(), damage),
-                ("pieces/1", RecordDamage::Checksum)
+                ("pieces/1", RecordDamage::ChecksumMismatch)
             );
         }
         other => panic!("{other:?}"),
@@ -186,7 +186,7 @@ async fn fetched_leaves_are_read_only_after_they_were_accepted() {
     store.append(30, leaf_range(30, 32)).await.unwrap();
     assert_eq!(store.first_missing(), Some((10, 30)));
     let absent = |read: Result<Vec<Bytes>, ReadLeavesError>| match read {
-        Err(ReadLeavesError::Absent { first_absent }) => first_absent,
+        Err(ReadLeavesError::NotFetchedYet { first_absent }) => first_absent,
         other => panic!("{other:?}"),
     };
     assert_eq!(absent(store.read(0, 32, usize::MAX).await), 10);
@@ -204,7 +204,10 @@ async fn fetched_leaves_are_read_only_after_they_were_accepted() {
     let disk = disk.after_power_cut(WriteSurvival::Nothing);
     let store = leaves(&disk);
     assert_eq!(store.first_missing(), None);
-    assert!(!store.unverified().is_empty(), "a crash accepts nothing");
+    assert!(
+        !store.unverified_ranges().is_empty(),
+        "a crash accepts nothing"
+    );
     store.accept_fetched(32).await.unwrap();
     assert_eq!(
         store.read(0, 30, usize::MAX).await.unwrap(),
@@ -234,7 +237,10 @@ async fn a_damaged_leaf_is_missing_and_comes_back() {
     let store = leaves(&disk);
     assert_eq!(store.first_missing(), None, "nobody has looked yet");
     let read = store.read(0, 50, usize::MAX).await;
-    let absent = matches!(read, Err(ReadLeavesError::Absent { first_absent: 7 }));
+    let absent = matches!(
+        read,
+        Err(ReadLeavesError::NotFetchedYet { first_absent: 7 })
+    );
     assert!(absent, "{read:?}");
     assert_eq!(store.first_missing(), Some((7, 9)));
     let around = store.read(9, 30, usize::MAX).await;

@@ -319,7 +319,11 @@ fn what_cannot_be_a_token_is_refused() {
     ];
     for request in refused {
         let error = make(&request).err().unwrap();
-        assert_eq!(error.codes().1, Code::InvalidArgument, "{request:?}");
+        assert_eq!(
+            error.error_and_grpc_codes().1,
+            Code::InvalidArgument,
+            "{request:?}"
+        );
     }
 }
 

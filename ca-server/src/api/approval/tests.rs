@@ -20,7 +20,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::id_token::nonce_for_key;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::testing::SoftwareAuthenticator;
-use mintmark_identity::webauthn::{ApprovalPage, registration_challenge};
+use mintmark_identity::webauthn::{ApprovalPageOrigin, registration_challenge};
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
 use mintmark_proto::mintmark::cluster::v1::{
@@ -584,7 +584,7 @@ async fn a_page_without_a_session_takes_the_approval_of_an_authenticator() {
         place.sign_in("grace", "ops").await,
         place.sign_in("ada", "ops").await,
     );
-    let page = ApprovalPage::parse("https://approvals.example.org").unwrap();
+    let page = ApprovalPageOrigin::parse("https://approvals.example.org").unwrap();
     let rule = |approvals, demands_authenticators| {
         local_request(wire::ChangeRuleRequest {
             rule: (approvals > 0).then_some(ApprovalRule {

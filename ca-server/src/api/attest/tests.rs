@@ -105,12 +105,16 @@ async fn of_two_agents_with_one_token_exactly_one_wins() {
         (Err(error), Ok(_)) => (&other, error),
         both => panic!("exactly one wins: {both:?}"),
     };
-    assert_eq!(loser.codes().1, Code::PermissionDenied, "{loser}");
-    assert_eq!(loser.codes().0.to_string(), "MM-1208");
+    assert_eq!(
+        loser.error_and_grpc_codes().1,
+        Code::PermissionDenied,
+        "{loser}"
+    );
+    assert_eq!(loser.error_and_grpc_codes().0.to_string(), "MM-1208");
     // A lost reply: the same key may ask again.
     attest_with(parts, &token, winner).await.unwrap();
     let unknown = attest_with(parts, "no-such-token", &one).await.unwrap_err();
-    assert_eq!(unknown.codes().0.to_string(), "MM-1209");
+    assert_eq!(unknown.error_and_grpc_codes().0.to_string(), "MM-1209");
 }
 
 /// An agent with one entry of its own, `web`, beside one of somebody else, `foreign`.
@@ -233,7 +237,11 @@ async fn a_banned_agent_gets_nothing_and_does_not_come_back() {
         refused.message()
     );
     let again = attest_with(&parts, &token, &key).await.unwrap_err();
-    assert_eq!(again.codes().1, Code::PermissionDenied, "{again}");
+    assert_eq!(
+        again.error_and_grpc_codes().1,
+        Code::PermissionDenied,
+        "{again}"
+    );
 }
 
 /// Later requests on a connection show what never verifies: one that is permitted was not verified again.
@@ -248,7 +256,7 @@ async fn a_connection_is_verified_once_until_the_bundle_changes_or_its_certifica
             .await;
         permitted
             .map(drop)
-            .map_err(|error| error.codes().0.to_string())
+            .map_err(|error| error.error_and_grpc_codes().0.to_string())
     };
     let mut connections = Vec::new();
     for _ in 0..3 {

@@ -32,7 +32,7 @@ fn a_proof_is_about_a_tree_that_exists_and_has_the_leaf() {
     ] {
         let refused = proof_size(leaf, asked, size, signed).unwrap_err();
         assert_eq!(
-            refused.codes().1,
+            refused.error_and_grpc_codes().1,
             Code::OutOfRange,
             "{leaf} in {asked} of {size}"
         );
@@ -41,13 +41,13 @@ fn a_proof_is_about_a_tree_that_exists_and_has_the_leaf() {
 
 #[test]
 fn errors_tell_what_passes_from_what_does_not() {
-    let code = |error: ApiError| error.codes().0.to_string();
+    let code = |error: ApiError| error.error_and_grpc_codes().0.to_string();
     assert_eq!(
         code(TailError::OutOfRange { start: 9, size: 3 }.into()),
         "MM-1401"
     );
     assert_eq!(
-        code(TailError::Leaves(LeavesError::Absent(3)).into()),
+        code(TailError::Leaves(LeavesError::NotFetchedYet(3)).into()),
         "MM-1403"
     );
     assert_eq!(code(TailError::ShuttingDown.into()), "MM-1310");
@@ -58,7 +58,7 @@ fn errors_tell_what_passes_from_what_does_not() {
 #[test]
 fn a_server_without_a_cluster_has_no_log() {
     let refused = log_info(&State::new()).unwrap_err();
-    assert_eq!(refused.codes().1, Code::Unavailable);
+    assert_eq!(refused.error_and_grpc_codes().1, Code::Unavailable);
 }
 
 async fn create(server: &TestServer, name: &str) {

@@ -18,7 +18,7 @@ use mintmark_proto::spire::bundle::batch_delete_federated_bundle_request::Mode;
 use mintmark_proto::spire::types;
 
 use super::super::federated_domains::{
-    bundle_not_found_error, check_length, error_status, ok_status, parse_other_domain, remove,
+    bundle_not_found_error, check_batch_size, error_status, ok_status, parse_other_domain, remove,
     save_federation,
 };
 use crate::request::RequestGuard;
@@ -49,7 +49,7 @@ pub(super) async fn put_bundles(
     bundles: &[types::Bundle],
     change: &BundleChange,
 ) -> Result<Vec<BundleOutcome>, ApiError> {
-    check_length(bundles.len())?;
+    check_batch_size(bundles.len())?;
     let mut outcomes = Vec::new();
     for bundle in bundles {
         let outcome = match put_bundle(guard, actor, bundle, change).await {

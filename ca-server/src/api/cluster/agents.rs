@@ -26,15 +26,15 @@ const NAMES_MAX: usize = 8;
 pub(super) async fn locate_agents(
     guard: &RequestGuard,
     permit: &Permit,
-    asked: &wire::LocateAgentsRequest,
+    request: &wire::LocateAgentsRequest,
 ) -> Result<wire::LocateAgentsResponse, ApiError> {
-    if asked.agent_ids.len() > SIGHTING_QUERY_MAX {
+    if request.agent_ids.len() > SIGHTING_QUERY_MAX {
         return Err(ApiError::TooLarge {
             what: "the list of agents",
             limit: SIGHTING_QUERY_MAX,
         });
     }
-    let ids = asked.agent_ids.iter().map(|id| SpiffeId::parse(id));
+    let ids = request.agent_ids.iter().map(|id| SpiffeId::parse(id));
     let ids: Vec<SpiffeId> = ids
         .collect::<Result<_, _>>()
         .map_err(|error| ApiError::invalid("agent_ids", error))?;

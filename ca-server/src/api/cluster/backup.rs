@@ -31,18 +31,18 @@ pub type BackupStream = Pin<Box<dyn Stream<Item = Result<wire::BackupChunk, Stat
 
 pub async fn create_backup(
     guard: &RequestGuard,
-    copies: &BackupSource,
+    backup_source: &BackupSource,
     actor: Actor,
-    asked: &wire::CreateBackupRequest,
+    request: &wire::CreateBackupRequest,
 ) -> Result<BackupStream, ApiError> {
-    let recipients = asked.recipients.iter().map(|text| text.parse());
+    let recipients = request.recipients.iter().map(|text| text.parse());
     let recipients: Result<Vec<AgeRecipient>, _> = recipients.collect();
     let recipients = recipients.map_err(|error| ApiError::invalid("recipients", error))?;
     let asked_for = Allowed::Backup(approval::CreateBackup {
         recipients: recipients.iter().map(ToString::to_string).collect(),
     });
     let actor = guard.authorize_once(actor, asked_for).await?;
-    let pieces = copies.create(actor, recipients).await?;
+    let pieces = backup_source.create(actor, recipients).await?;
     let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
         Ok(piece) => Ok(wire::BackupChunk {
             data: piece.data,
@@ -57,7 +57,7 @@ pub async fn create_backup(
 impl From<CreateBackupError> for ApiError {
     fn from(error: CreateBackupError) -> Self {
         match error {
-            CreateBackupError::Recipients => Self::invalid("recipients", error),
+            CreateBackupError::InvalidRecipientCount => Self::invalid("recipients", error),
             CreateBackupError::Log(error) => error,
             CreateBackupError::Keyring(error) => Self::Keyring(error),
             error => Self::Backup(describe_with_causes(&error)),
@@ -76,9 +76,9 @@ pub async fn confirm_restore(
     guard: &RequestGuard,
     keyring: &Keyring,
     actor: Actor,
-    asked: &wire::ConfirmRestoreRequest,
+    request: &wire::ConfirmRestoreRequest,
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
-    if asked.denials.len() > DENIALS_MAX {
+    if request.denials.len() > DENIALS_MAX {
         return Err(ApiError::TooLarge {
             what: "the list of denials",
             limit: DENIALS_MAX,
@@ -92,9 +92,9 @@ pub async fn confirm_restore(
                     .to_owned(),
         });
     };
-    let actor = allow_confirmation(guard, actor, &asked.denials).await?;
+    let actor = allow_confirmation(guard, actor, &request.denials).await?;
     let mut denied = PendingDenials::default();
-    let (applied_denials, by_hand) = repeat(guard, &actor, &asked.denials, &mut denied).await?;
+    let (applied_denials, by_hand) = repeat(guard, &actor, &request.denials, &mut denied).await?;
     let (log_key, log_key_record, epoch) = create_next_log_key(guard, keyring)?;
     let body = BeginEpoch {
         epoch,
@@ -156,9 +156,9 @@ async fn repeat(
             .read(|state| denied.repeat(&denial, state, now));
         let outcome = match step {
             DenialReplayStep::Command(body) => propose_denial(guard, actor, body).await?,
-            DenialReplayStep::Later => DenialOutcome::Applied,
-            DenialReplayStep::Nothing => DenialOutcome::NotNeeded,
-            DenialReplayStep::Manual(body) => {
+            DenialReplayStep::Deferred => DenialOutcome::Applied,
+            DenialReplayStep::NothingToReplay => DenialOutcome::NotNeeded,
+            DenialReplayStep::NeedsOperator(body) => {
                 if let Some(body) = body {
                     propose_denial(guard, actor, body).await?;
                 }
@@ -171,7 +171,7 @@ async fn repeat(
             DenialOutcome::LeftToOperator => by_hand.push(one.clone()),
         }
     }
-    for body in denied.deletions() {
+    for body in denied.entry_deletion_commands() {
         propose_denial(guard, actor, body).await?;
     }
     Ok((applied, by_hand))
@@ -229,7 +229,7 @@ pub fn create_next_log_key(
             epoch,
         ))
     });
-    let (cluster_id, wrapped, trust_domain, epoch) = known.ok_or(KeyringError::NotAdmitted)?;
+    let (cluster_id, wrapped, trust_domain, epoch) = known.ok_or(KeyringError::NoWrappedDataKey)?;
     let entropy = &*guard.host.entropy;
     let seal = |name: &str, bytes: &[u8]| {
         let sealed = keyring.seal_record(&cluster_id, &wrapped, name, bytes, entropy);

@@ -50,19 +50,19 @@ impl EntrySearch {
     ///
     /// # Errors
     /// When it is too long, or this server did not make the page token.
-    pub(super) fn from_wire(asked: &wire::FindEntriesRequest) -> Result<Self, ApiError> {
-        let words: Vec<String> = asked
+    pub(super) fn from_wire(request: &wire::FindEntriesRequest) -> Result<Self, ApiError> {
+        let words: Vec<String> = request
             .text
             .split_whitespace()
             .map(str::to_lowercase)
             .collect();
-        if asked.text.len() > TEXT_MAX || words.len() > WORDS_MAX {
+        if request.text.len() > TEXT_MAX || words.len() > WORDS_MAX {
             return Err(ApiError::invalid(
                 "text",
                 format!("has more than {WORDS_MAX} words or {TEXT_MAX} bytes"),
             ));
         }
-        let page = PageRequest::from_wire(asked.page_size, &asked.page_token)?;
+        let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let after =
             match page.after.as_str() {
                 "" => None,
@@ -168,15 +168,15 @@ pub(super) async fn list_expiring(
     guard: &RequestGuard,
     caller: &Caller,
     permit: &Permit,
-    asked: &wire::ListExpiringRequest,
+    request: &wire::ListExpiringRequest,
 ) -> Vec<wire::Expiring> {
-    let limit = usize::try_from(asked.limit).unwrap_or(EXPIRING_MAX);
+    let limit = usize::try_from(request.limit).unwrap_or(EXPIRING_MAX);
     let limit = match limit {
         0 => EXPIRING_MAX,
         limit => limit.min(EXPIRING_MAX),
     };
     let now = guard.host.clock.now().unix_millis();
-    let since = match asked.since_ms {
+    let since = match request.since_ms {
         0 => now,
         since => since,
     };

@@ -60,7 +60,7 @@ pub(super) struct LocalStatus {
     /// The newest format that every server understands, if all say so.
     pub(super) understood_format: Option<u32>,
     /// The same of each server that says so.
-    pub(super) formats: BTreeMap<u64, u32>,
+    pub(super) format_by_server: BTreeMap<u64, u32>,
     /// Why the last backup that was due was not made.
     pub(super) backup_problem: String,
     /// Servers of this cluster that run in another epoch.
@@ -121,7 +121,11 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
         silent: !local_status.reachable_members.contains(&node_id),
         matched_index: matched_index(raft, local_status, node_id),
         health: local_status.health_of(node_id),
-        understood_format: local_status.formats.get(&node_id).copied().unwrap_or(0),
+        understood_format: local_status
+            .format_by_server
+            .get(&node_id)
+            .copied()
+            .unwrap_or(0),
     }
 }
 
@@ -238,7 +242,7 @@ fn matched_index(raft: &RaftStatus, local_status: &LocalStatus, node_id: u64) ->
     if node_id == local_status.node_id {
         return raft.last_log_index.unwrap_or(0);
     }
-    raft.replicated
+    raft.replicated_through
         .get(&node_id)
         .copied()
         .flatten()
@@ -321,13 +325,13 @@ impl ExplainQuery {
 pub(super) fn explain_entries(
     state: &State,
     view: &StateView<'_>,
-    question: &ExplainQuery,
+    query: &ExplainQuery,
     now: Timestamp,
 ) -> wire::ExplainEntriesResponse {
     let ExplainQuery {
         spiffe_id,
         selectors,
-    } = question;
+    } = query;
     let found = match spiffe_id {
         Some(id) => view.explain_spiffe_id(id, selectors, MATCHES_MAX),
         None => view.explain_selectors(selectors, MISSING_SELECTORS_MAX, MATCHES_MAX),

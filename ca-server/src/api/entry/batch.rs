@@ -71,8 +71,8 @@ impl ItemOutcome {
 }
 
 /// Refuses a batch that is too long.
-pub(super) fn check_length(items: usize) -> Result<(), ApiError> {
-    if items > BATCH_ITEMS_MAX {
+pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
+    if item_count > BATCH_ITEMS_MAX {
         return Err(ApiError::TooLarge {
             what: "the batch",
             limit: BATCH_ITEMS_MAX,

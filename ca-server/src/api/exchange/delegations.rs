@@ -17,19 +17,20 @@ impl ExchangeService {
     pub(super) async fn delegate(
         &self,
         permit: &Permit,
-        asked: wire::CreateDelegationRequest,
+        request: wire::CreateDelegationRequest,
         key: Option<[u8; 16]>,
     ) -> Result<wire::CreateDelegationResponse, ApiError> {
         self.guard.check_format(FORMAT_WITHDRAWALS)?;
         let actor = permit.actor();
         let body = command::Body::CreateDelegation(CreateDelegation {
-            program: asked.program.clone(),
-            audience: asked.audience.clone(),
-            until_ms: asked.until_ms,
+            program: request.program.clone(),
+            audience: request.audience.clone(),
+            until_ms: request.until_ms,
         });
         self.guard.propose(actor.clone(), body, key).await?;
-        let is_new =
-            |one: &wire::Delegation| one.program == asked.program && one.audience == asked.audience;
+        let is_new = |one: &wire::Delegation| {
+            one.program == request.program && one.audience == request.audience
+        };
         let delegation = self.delegations_of(permit).into_iter().find(is_new);
         // Only when it ended in the same moment.
         let delegation = delegation.ok_or_else(|| ApiError::NotFound {
@@ -53,11 +54,11 @@ impl ExchangeService {
     pub(super) async fn end_delegations(
         &self,
         permit: &Permit,
-        asked: wire::EndDelegationRequest,
+        request: wire::EndDelegationRequest,
         key: Option<[u8; 16]>,
     ) -> Result<(), ApiError> {
         self.guard.check_format(FORMAT_WITHDRAWALS)?;
-        let wire::EndDelegationRequest { program, audience } = asked;
+        let wire::EndDelegationRequest { program, audience } = request;
         let body = command::Body::EndDelegation(EndDelegation { program, audience });
         let actor = permit.actor().clone();
         self.guard.propose(actor, body, key).await.map(drop)

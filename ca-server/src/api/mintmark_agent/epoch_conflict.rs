@@ -32,7 +32,7 @@ impl MintmarkAgentService {
     /// Begins the next epoch when a statement shows that this one's number was taken.
     pub(super) async fn begin_next_epoch_on_conflict(
         &self,
-        shown: Option<&wire::GetStatementResponse>,
+        presented_statement: Option<&wire::GetStatementResponse>,
     ) {
         let now = self.guard.host.clock.now();
         let is_taken = |statement: &mut wire::Statement, state: &State| {
@@ -40,7 +40,11 @@ impl MintmarkAgentService {
                 && statement.epoch >= state.epoch()
                 && statement.log_vkey != own_log(state)
         };
-        if self.guard.verify_statement(shown, is_taken).is_none() {
+        if self
+            .guard
+            .verify_statement(presented_statement, is_taken)
+            .is_none()
+        {
             return;
         }
         match self.begin_next_epoch().await {

@@ -202,10 +202,10 @@ fn note(
     match message.body {
         Some(wire::agent_message::Body::Acknowledge(acknowledge)) => {
             let position = acknowledge.position.as_ref().map(position_from_wire);
-            let replaced = position.filter(|_| acknowledge.holds_nothing_tainted);
+            let tainted_replaced_up_to = position.filter(|_| acknowledge.holds_nothing_tainted);
             let served = ServedVersion {
                 bundle_sequence: acknowledge.bundle_sequence,
-                replaced,
+                tainted_replaced_up_to,
             };
             guard
                 .acknowledgements

@@ -75,7 +75,11 @@ async fn a_workload_gets_each_value_once_and_each_time_a_leaf_says_so() {
     let (name, web) = ("db".parse().unwrap(), web());
     let refused = service.release(&agent, &name, Some(&web), None).await;
     let refused = refused.unwrap_err();
-    assert_eq!(refused.codes().1, Code::PermissionDenied, "{refused}");
+    assert_eq!(
+        refused.error_and_grpc_codes().1,
+        Code::PermissionDenied,
+        "{refused}"
+    );
 
     let allow = wire::AllowEntryRequest {
         name: "db".into(),

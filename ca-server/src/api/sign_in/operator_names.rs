@@ -12,11 +12,11 @@ use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
 use crate::policy::Permit;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{State, operator_name_record};
+use crate::state::{State, operator_name_vault_record};
 
 /// The name of one operator, if there is one and this server can open it.
 pub fn operator_name(guard: &RequestGuard, keyring: &Keyring, id: &OperatorId) -> Option<String> {
-    let name = operator_name_record(id);
+    let name = operator_name_vault_record(id);
     let find = |state: &State| SealedRecord::find(state, keyring.node_id(), &name);
     let sealed = guard.consensus.read(find).ok()?;
     open(keyring, &sealed).ok()
@@ -38,7 +38,8 @@ pub fn all_operator_names(
     let found: Vec<_> = guard.consensus.read(|state| {
         let operators = state.operators();
         let find = |id| {
-            let sealed = SealedRecord::find(state, keyring.node_id(), &operator_name_record(&id));
+            let sealed =
+                SealedRecord::find(state, keyring.node_id(), &operator_name_vault_record(&id));
             Some((id, sealed.ok()?))
         };
         operators.filter_map(|one| find(one.id)).collect()
@@ -55,7 +56,7 @@ pub async fn save_operator_name(
     id: &OperatorId,
     name: &str,
 ) {
-    let record = operator_name_record(id);
+    let record = operator_name_vault_record(id);
     if guard
         .consensus
         .read(|state| state.vault_record(&record).is_some())
@@ -78,7 +79,7 @@ async fn put(
         let wrapped = state.wrapped_data_key(node_id).cloned();
         Some((state.cluster_id()?, wrapped?))
     });
-    let (cluster_id, wrapped) = known.ok_or(KeyringError::NotAdmitted)?;
+    let (cluster_id, wrapped) = known.ok_or(KeyringError::NoWrappedDataKey)?;
     let entropy = &*guard.host.entropy;
     let record = keyring.seal_record(&cluster_id, &wrapped, record, name.as_bytes(), entropy)?;
     let actor = Actor::server(node_id);

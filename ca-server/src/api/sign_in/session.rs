@@ -13,9 +13,9 @@ use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_vault::keyring::Keyring;
 
 use super::operator_names::save_operator_name;
-use super::verifier::{VerifiedSignIn, find_person, next_sign_in_time};
+use super::verifier::{VerifiedSignIn, find_operator_by_person, next_sign_in_time};
 use crate::issuance::subject::SvidSubject;
-use crate::issuance::svid_requests::SvidRequests;
+use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::policy::{Caller, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -31,7 +31,7 @@ const SELECTORS_IN_ERROR_MAX: usize = 12;
 pub async fn start_session(
     guard: &RequestGuard,
     keyring: &Keyring,
-    svid_requests: &SvidRequests,
+    svid_requests: &SvidRequestHandler,
     caller: &Caller,
     permit: Permit,
     verified_sign_in: VerifiedSignIn,
@@ -90,10 +90,10 @@ async fn became_known(
     operator: &Operator,
 ) -> Result<Option<Operator>, ApiError> {
     let read = guard.consensus.read_index().await;
-    read.map_err(|_| ApiError::Stale)?;
+    read.map_err(|_| ApiError::StaleState)?;
     let known = operator
         .person_selector()
-        .and_then(|person| find_person(guard, person));
+        .and_then(|person| find_operator_by_person(guard, person));
     Ok(known.filter(|known| known.id != operator.id))
 }
 

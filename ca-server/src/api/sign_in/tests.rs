@@ -256,7 +256,7 @@ fn agent_permit(agent: &SpiffeId, now: Timestamp) -> Permit {
         admin: false,
         agent: Some(Ok(serial)),
         roles: None,
-        has_approvals: false,
+        approvals_enabled: false,
     };
     let caller = Caller::verified(&svid, rights, "192.0.2.1".to_owned());
     decide(&caller, Action::IssueJwt).unwrap()

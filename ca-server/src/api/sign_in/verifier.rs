@@ -121,18 +121,18 @@ impl SignInVerifier {
             .rate_limit_anonymous_attempt(caller, known.as_deref())?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         if !self.nonces.is_valid(&request.nonce, now) {
-            return Err(ApiError::ResumeNonce);
+            return Err(ApiError::InvalidResumeNonce);
         }
         let settings = self.provider_settings()?;
         let token = oidc::verify(&self.provider, &settings, &request.id_token, now).await;
         let token = token.map_err(|error| self.refuse(caller, error))?;
         let bound = nonce_for_key(&request.nonce, csr.public_key_spki());
         if token.nonce.as_deref() != Some(&bound) || !self.nonces.consume(&request.nonce, now) {
-            return Err(self.refuse(caller, SignInError::OtherKey));
+            return Err(self.refuse(caller, SignInError::TokenKeyMismatch));
         }
         let selectors = self.selectors(&token, &settings)?;
         let person = oidc::subject_selector(&settings.issuer, &token.subject);
-        let known = person.and_then(|person| find_person(&self.guard, &person));
+        let known = person.and_then(|person| find_operator_by_person(&self.guard, &person));
         let signed_in_at = known
             .as_ref()
             .map_or(now, |known| next_sign_in_time(known, now));
@@ -184,7 +184,7 @@ impl SignInVerifier {
         let mut shown = consensus.read(|state| api_key::verify(&secret, state, now));
         if shown.is_err() {
             let read = consensus.read_index().await;
-            read.map_err(|_| ApiError::Stale)?;
+            read.map_err(|_| ApiError::StaleState)?;
             shown = consensus.read(|state| api_key::verify(&secret, state, now));
         }
         let (selectors, until) = shown.map_err(|error| self.refuse(caller, error))?;
@@ -240,7 +240,7 @@ impl SignInVerifier {
             let person = oidc::subject_selector(&settings.issuer, &token.subject);
             match person.is_some_and(|person| operator.selectors.contains(&person)) {
                 true => Ok(token),
-                false => Err(SignInError::OtherSubject),
+                false => Err(SignInError::SubjectMismatch),
             }
         });
         let token = token.map_err(|error| self.refuse(caller, error))?;
@@ -291,7 +291,7 @@ impl SignInVerifier {
 }
 
 /// The operator that this person signed in as last. If there are two, a suspended one counts.
-pub fn find_person(guard: &RequestGuard, person: &Selector) -> Option<Operator> {
+pub fn find_operator_by_person(guard: &RequestGuard, person: &Selector) -> Option<Operator> {
     guard.consensus.read(|state| {
         let operators = state.operators();
         let same = operators.filter(|one| one.selectors.contains(person));
@@ -300,7 +300,9 @@ pub fn find_person(guard: &RequestGuard, person: &Selector) -> Option<Operator> 
 }
 
 /// When somebody signs in who did so before: later than that, also if another server's clock is ahead.
-pub fn next_sign_in_time(known: &Operator, now: Timestamp) -> Timestamp {
-    let next = known.signed_in_at.saturating_add(Duration::from_millis(1));
+pub fn next_sign_in_time(operator: &Operator, now: Timestamp) -> Timestamp {
+    let next = operator
+        .signed_in_at
+        .saturating_add(Duration::from_millis(1));
     now.max(next)
 }

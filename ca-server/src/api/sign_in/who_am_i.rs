@@ -16,7 +16,7 @@ pub fn describe_caller(
     keyring: &Keyring,
     caller: &Caller,
 ) -> wire::WhoAmIResponse {
-    let (id, powers) = match caller.identity() {
+    let (id, scoped_roles) = match caller.identity() {
         CallerIdentity::Local => {
             return wire::WhoAmIResponse {
                 caller: "local".to_owned(),
@@ -29,11 +29,13 @@ pub fn describe_caller(
         | CallerIdentity::UntrustedSvid(_) => {
             return wire::WhoAmIResponse::default();
         }
-        CallerIdentity::Svid { id, powers, .. } => (id, powers),
+        CallerIdentity::Svid {
+            id, scoped_roles, ..
+        } => (id, scoped_roles),
     };
     let is_marked = caller.roles().contains(&CallerRole::Admin);
-    let powers = powers.iter().flatten().flat_map(ScopedRoles::iter);
-    let roles = powers.map(|power| match power.scope.is_whole_trust_domain() {
+    let scoped_roles = scoped_roles.iter().flatten().flat_map(ScopedRoles::iter);
+    let roles = scoped_roles.map(|power| match power.scope.is_whole_trust_domain() {
         true => power.role.to_string(),
         false => format!("{} {}", power.role, power.scope),
     });

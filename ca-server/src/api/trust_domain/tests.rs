@@ -8,7 +8,7 @@ use tonic::Code;
 use super::*;
 use crate::api::fixture::{TestServer, anonymous_request, local_request};
 use crate::code;
-use crate::federation::fake_endpoint::{FakeAuthority, PARTNER};
+use crate::federation::fake_endpoint::{FakeAuthority, PARTNER_TRUST_DOMAIN};
 use crate::state::FORMAT_NEWEST;
 
 async fn service() -> TrustDomainService {
@@ -55,14 +55,14 @@ async fn each_item_of_a_batch_has_the_status_that_spire_gives() {
     };
     let of_other = types::FederationRelationship {
         trust_domain_bundle: Some(types::Bundle {
-            trust_domain: PARTNER.to_owned(),
+            trust_domain: PARTNER_TRUST_DOMAIN.to_owned(),
             ..types::Bundle::default()
         }),
         ..relationship("other.test", url)
     };
     let wanted = vec![
-        relationship(PARTNER, url),
-        relationship(PARTNER, url),
+        relationship(PARTNER_TRUST_DOMAIN, url),
+        relationship(PARTNER_TRUST_DOMAIN, url),
         relationship("example.org", url),
         relationship("no domain", url),
         relationship("other.test", "http://ca.other.test/"),
@@ -75,7 +75,7 @@ async fn each_item_of_a_batch_has_the_status_that_spire_gives() {
 
     let asked = wire::BatchUpdateFederationRelationshipRequest {
         federation_relationships: vec![
-            relationship(PARTNER, "https://new.partner.test/"),
+            relationship(PARTNER_TRUST_DOMAIN, "https://new.partner.test/"),
             relationship("other.test", url),
         ],
         ..Default::default()
@@ -88,7 +88,10 @@ async fn each_item_of_a_batch_has_the_status_that_spire_gives() {
     assert_eq!(Code::from(missing), Code::NotFound);
 
     let asked = wire::BatchDeleteFederationRelationshipRequest {
-        trust_domains: vec![PARTNER.to_owned(), PARTNER.to_owned()],
+        trust_domains: vec![
+            PARTNER_TRUST_DOMAIN.to_owned(),
+            PARTNER_TRUST_DOMAIN.to_owned(),
+        ],
     };
     let deleted = service.batch_delete_federation_relationship(local_request(asked));
     let results = deleted.await.unwrap().into_inner().results;
@@ -142,19 +145,19 @@ async fn a_bundle_that_cannot_be_refreshed_says_why() {
     let service = service().await;
     let refresh = async || {
         let asked = wire::RefreshBundleRequest {
-            trust_domain: PARTNER.to_owned(),
+            trust_domain: PARTNER_TRUST_DOMAIN.to_owned(),
         };
         let refused = service.refresh_bundle(local_request(asked)).await;
         refused.unwrap_err()
     };
     assert_eq!(refresh().await.code(), Code::NotFound);
-    let mut wanted = relationship(PARTNER, "https://ca.partner.test/");
-    let bundle = FakeAuthority::new().bundle(PARTNER, 1);
+    let mut wanted = relationship(PARTNER_TRUST_DOMAIN, "https://ca.partner.test/");
+    let bundle = FakeAuthority::new().bundle(PARTNER_TRUST_DOMAIN, 1);
     wanted.trust_domain_bundle = Some(mintmark_proto::convert::bundle::bundle_to_spire(
         &bundle, None,
     ));
     let profile = types::HttpsspiffeProfile {
-        endpoint_spiffe_id: format!("spiffe://{PARTNER}/ca"),
+        endpoint_spiffe_id: format!("spiffe://{PARTNER_TRUST_DOMAIN}/ca"),
     };
     wanted.bundle_endpoint_profile = Some(BundleEndpointProfile::HttpsSpiffe(profile));
     assert_eq!(create(&service, vec![wanted]).await, [Code::Ok]);

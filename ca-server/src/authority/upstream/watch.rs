@@ -99,7 +99,7 @@ async fn look(
         is_upstream: matches!(
             error,
             RotationError::Lifecycle(
-                LifecycleError::Upstream(_) | LifecycleError::UpstreamIsClassical
+                LifecycleError::Upstream(_) | LifecycleError::UpstreamNotPostQuantum
             )
         ),
     })

@@ -68,7 +68,7 @@ impl Stanza {
 }
 
 pub(super) fn cipher(key: &[u8; KEY_BYTES]) -> Result<LessSafeKey, AgeError> {
-    let key = UnboundKey::new(&CHACHA20_POLY1305, key).map_err(|_| AgeError::Refused)?;
+    let key = UnboundKey::new(&CHACHA20_POLY1305, key).map_err(|_| AgeError::CryptoFailure)?;
     Ok(LessSafeKey::new(key))
 }
 
@@ -84,7 +84,7 @@ pub(super) fn seal_file_key(
     let mut sealed = file_key.to_vec();
     cipher(key)?
         .seal_in_place_append_tag(only_nonce(), Aad::empty(), &mut sealed)
-        .map_err(|_| AgeError::Refused)?;
+        .map_err(|_| AgeError::CryptoFailure)?;
     Ok(sealed)
 }
 
@@ -134,14 +134,14 @@ pub(super) fn has_age_header(content: &[u8]) -> bool {
 /// Reads the head of a file, and the file's key out of the parts for its recipients.
 pub(super) fn read_file_key(
     input: &mut impl BufRead,
-    open: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
+    find_file_key: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
 ) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError> {
     let mut lines = HeaderLines {
         input,
         text: Vec::new(),
     };
     if lines.next()? != VERSION {
-        return Err(AgeError::NotAge);
+        return Err(AgeError::NotAgeFile);
     }
     let mut stanzas = Vec::new();
     let tag = loop {
@@ -163,7 +163,7 @@ pub(super) fn read_file_key(
             body,
         });
     };
-    let file_key = open(&stanzas)?;
+    let file_key = find_file_key(&stanzas)?;
     let tag = BASE64
         .decode(tag)
         .map_err(|_| AgeError::InvalidHeader("its seal is malformed"))?;
@@ -185,7 +185,7 @@ pub(super) fn unwrap_file_key(
 ) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError> {
     for stanza in stanzas {
         if stanza.kind == SCRYPT_TYPE {
-            return Err(AgeError::Passphrase);
+            return Err(AgeError::NeedsPassphrase);
         }
         for identity in identities {
             if let Some(key) = identity.unwrap(stanza)? {
@@ -193,7 +193,7 @@ pub(super) fn unwrap_file_key(
             }
         }
     }
-    Err(AgeError::OtherKey)
+    Err(AgeError::NoMatchingKey)
 }
 
 /// The lines of a head, and all of its bytes so far.
@@ -212,11 +212,11 @@ impl<R: BufRead> HeaderLines<'_, R> {
         let line = self.text.get(start..).unwrap_or_default();
         let Some(line) = line.strip_suffix(b"\n") else {
             return Err(match start {
-                0 => AgeError::NotAge,
+                0 => AgeError::NotAgeFile,
                 _ => AgeError::InvalidHeader("it has no end"),
             });
         };
-        let line = std::str::from_utf8(line).map_err(|_| AgeError::NotAge)?;
+        let line = std::str::from_utf8(line).map_err(|_| AgeError::NotAgeFile)?;
         Ok(line.to_owned())
     }
 

@@ -21,19 +21,19 @@ const WRAP_INFO: &[u8] = b"age-encryption.org/v1/X25519";
 pub enum AgeKeyError {
     /// A secret key stands where a public one belongs.
     #[error("this is a secret key; name the public key that belongs to it, which begins with age1")]
-    IsSecret,
+    UnexpectedSecretKey,
     /// A public key stands where a secret one belongs.
     #[error("this is a public key; the secret key begins with AGE-SECRET-KEY-1")]
-    IsPublic,
+    UnexpectedPublicKey,
     /// Of a kind that is not supported.
     #[error("only keys that begin with age1 and that age-keygen makes by default are supported")]
-    OtherKind,
+    UnsupportedKeyType,
     /// The key is malformed.
     #[error("it is not a key of age: characters are missing or changed")]
     Malformed,
     /// A file without any.
     #[error("the file holds no line that begins with AGE-SECRET-KEY-1")]
-    None,
+    NoKeyInFile,
 }
 
 fn decode(text: &str) -> Result<(Hrp, [u8; KEY_BYTES]), AgeKeyError> {
@@ -41,7 +41,7 @@ fn decode(text: &str) -> Result<(Hrp, [u8; KEY_BYTES]), AgeKeyError> {
     let bytes = Zeroizing::new(bytes);
     let key = <[u8; KEY_BYTES]>::try_from(bytes.as_slice());
     key.map(|key| (kind, key))
-        .map_err(|_| AgeKeyError::OtherKind)
+        .map_err(|_| AgeKeyError::UnsupportedKeyType)
 }
 
 /// The recipient of a file.
@@ -53,8 +53,8 @@ impl FromStr for AgeRecipient {
     fn from_str(text: &str) -> Result<Self, AgeKeyError> {
         match decode(text)? {
             (kind, key) if kind == RECIPIENT => Ok(Self(key)),
-            (kind, _) if kind == IDENTITY => Err(AgeKeyError::IsSecret),
-            _ => Err(AgeKeyError::OtherKind),
+            (kind, _) if kind == IDENTITY => Err(AgeKeyError::UnexpectedSecretKey),
+            _ => Err(AgeKeyError::UnsupportedKeyType),
         }
     }
 }
@@ -80,7 +80,7 @@ impl AgeRecipient {
     ) -> Result<Stanza, AgeError> {
         let seed = Zeroizing::new(draw_bytes::<KEY_BYTES>(entropy));
         let ephemeral = PrivateKey::from_private_key(&X25519, seed.as_slice())
-            .map_err(|_| AgeError::Refused)?;
+            .map_err(|_| AgeError::CryptoFailure)?;
         let share = public_half(&ephemeral)?;
         let key = wrap_key(&ephemeral, &self.0, &share, &self.0)?;
         Ok(Stanza::x25519(&share, &seal_file_key(&key, file_key)?))
@@ -106,7 +106,7 @@ impl AgeIdentity {
     fn new(secret: [u8; KEY_BYTES]) -> Result<Self, AgeError> {
         let secret = Zeroizing::new(secret);
         let key = PrivateKey::from_private_key(&X25519, secret.as_slice());
-        let key = key.map_err(|_| AgeError::Refused)?;
+        let key = key.map_err(|_| AgeError::CryptoFailure)?;
         let recipient = AgeRecipient(public_half(&key)?);
         Ok(Self {
             secret,
@@ -124,7 +124,7 @@ impl AgeIdentity {
         let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let found: Vec<Self> = keys.map(str::parse).collect::<Result<_, _>>()?;
         if found.is_empty() {
-            return Err(AgeKeyError::None);
+            return Err(AgeKeyError::NoKeyInFile);
         }
         Ok(found)
     }
@@ -165,8 +165,8 @@ impl FromStr for AgeIdentity {
     fn from_str(text: &str) -> Result<Self, AgeKeyError> {
         match decode(text)? {
             (kind, key) if kind == IDENTITY => Self::new(key).map_err(|_| AgeKeyError::Malformed),
-            (kind, _) if kind == RECIPIENT => Err(AgeKeyError::IsPublic),
-            _ => Err(AgeKeyError::OtherKind),
+            (kind, _) if kind == RECIPIENT => Err(AgeKeyError::UnexpectedPublicKey),
+            _ => Err(AgeKeyError::UnsupportedKeyType),
         }
     }
 }
@@ -178,8 +178,13 @@ impl fmt::Debug for AgeIdentity {
 }
 
 fn public_half(key: &PrivateKey) -> Result<[u8; KEY_BYTES], AgeError> {
-    let public = key.compute_public_key().map_err(|_| AgeError::Refused)?;
-    public.as_ref().try_into().map_err(|_| AgeError::Refused)
+    let public = key
+        .compute_public_key()
+        .map_err(|_| AgeError::CryptoFailure)?;
+    public
+        .as_ref()
+        .try_into()
+        .map_err(|_| AgeError::CryptoFailure)
 }
 
 fn wrap_key(
@@ -190,7 +195,7 @@ fn wrap_key(
 ) -> Result<Zeroizing<[u8; KEY_BYTES]>, AgeError> {
     let salt = [share.as_slice(), recipient].concat();
     let peer = UnparsedPublicKey::new(&X25519, peer);
-    agree(own, peer, AgeError::Refused, |secret| {
+    agree(own, peer, AgeError::CryptoFailure, |secret| {
         derive(secret, &salt, WRAP_INFO)
     })
 }

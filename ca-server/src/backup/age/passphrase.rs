@@ -17,7 +17,7 @@ use super::{AgeError, Decryptor, Encryptor, FILE_KEY_BYTES, KEY_BYTES};
 /// Binary logarithm of the work that `age` demands: 256 MiB of memory, and about a second.
 const SCRYPT_WORK_FACTOR: u32 = 18;
 /// The most that is done to open a file: 1 GiB.
-pub const SCRYPT_WORK_MAX: u32 = 20;
+pub const SCRYPT_WORK_FACTOR_MAX: u32 = 20;
 const SALT_BYTES: usize = 16;
 const WRAP_INFO: &[u8] = b"age-encryption.org/v1/scrypt";
 const LABEL: &str = "AGE ENCRYPTED FILE";
@@ -88,10 +88,10 @@ fn file_key(
 ) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError> {
     // With others beside it, somebody who has only a key could have made the file.
     let [stanza] = stanzas else {
-        return Err(AgeError::Key);
+        return Err(AgeError::NeedsKey);
     };
     if stanza.kind != SCRYPT_TYPE {
-        return Err(AgeError::Key);
+        return Err(AgeError::NeedsKey);
     }
     let malformed = AgeError::InvalidHeader("the part for its passphrase is malformed");
     let [salt, work] = stanza.arguments.as_slice() else {
@@ -103,11 +103,11 @@ fn file_key(
     let (Some(salt), Some(work)) = (salt, work) else {
         return Err(malformed);
     };
-    if work > SCRYPT_WORK_MAX {
-        return Err(AgeError::TooMuchWork(work));
+    if work > SCRYPT_WORK_FACTOR_MAX {
+        return Err(AgeError::WorkFactorTooHigh(work));
     }
     let key = wrap_key(passphrase, &salt, work)?;
-    open_file_key(&key, &stanza.body)?.ok_or(AgeError::OtherPassphrase)
+    open_file_key(&key, &stanza.body)?.ok_or(AgeError::WrongPassphrase)
 }
 
 fn wrap_key(
@@ -115,8 +115,8 @@ fn wrap_key(
     salt: &[u8; SALT_BYTES],
     work: u32,
 ) -> Result<Zeroizing<[u8; KEY_BYTES]>, AgeError> {
-    let work = u8::try_from(work).map_err(|_| AgeError::Refused)?;
-    let parameters = Params::new(work, 8, 1).map_err(|_| AgeError::Refused)?;
+    let work = u8::try_from(work).map_err(|_| AgeError::CryptoFailure)?;
+    let parameters = Params::new(work, 8, 1).map_err(|_| AgeError::CryptoFailure)?;
     let salt = [WRAP_INFO, salt].concat();
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     scrypt(
@@ -125,7 +125,7 @@ fn wrap_key(
         &parameters,
         key.as_mut_slice(),
     )
-    .map_err(|_| AgeError::Refused)?;
+    .map_err(|_| AgeError::CryptoFailure)?;
     Ok(key)
 }
 
@@ -191,7 +191,7 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
                 b"AGE-SECRET-KEY-1"[..]
             );
             let other = decrypt(file, "open barley");
-            assert!(matches!(other, Err(AgeError::OtherPassphrase)));
+            assert!(matches!(other, Err(AgeError::WrongPassphrase)));
         }
         assert!(!is_encrypted(b"AGE-SECRET-KEY-1"));
     }
@@ -212,7 +212,10 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
         for work in ["21", "63", "4000000000"] {
             let greedy = [head, b" ", work.as_bytes(), rest].concat();
             let found = decrypt(&greedy, "open sesame");
-            assert!(matches!(found, Err(AgeError::TooMuchWork(_))), "{found:?}");
+            assert!(
+                matches!(found, Err(AgeError::WorkFactorTooHigh(_))),
+                "{found:?}"
+            );
         }
     }
 
@@ -221,6 +224,9 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
         let identity = AgeIdentity::generate(&SeededEntropy::new(1)).unwrap();
         let encryptor = Encryptor::new(&[identity.recipient()], &SeededEntropy::new(2)).unwrap();
         let file = encryptor.finish().unwrap();
-        assert!(matches!(decrypt(&file, "open sesame"), Err(AgeError::Key)));
+        assert!(matches!(
+            decrypt(&file, "open sesame"),
+            Err(AgeError::NeedsKey)
+        ));
     }
 }

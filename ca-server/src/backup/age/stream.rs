@@ -15,12 +15,12 @@ const PIECE_BYTES: usize = 64 * 1024;
 const SALT_BYTES: usize = 16;
 
 /// Seals pieces in order.
-struct PieceCipher {
+struct ChunkCipher {
     key: LessSafeKey,
     next: u64,
 }
 
-impl PieceCipher {
+impl ChunkCipher {
     fn new(file_key: &[u8; FILE_KEY_BYTES], salt: &[u8; SALT_BYTES]) -> Result<Self, AgeError> {
         let key = derive(file_key, salt, b"payload")?;
         let key = header::cipher(&key)?;
@@ -39,7 +39,7 @@ impl PieceCipher {
 
 /// Encrypts what it is given, piece by piece.
 pub struct Encryptor {
-    pieces: PieceCipher,
+    pieces: ChunkCipher,
     /// Ready for the caller.
     out: Vec<u8>,
     /// Not sealed yet: whether a piece is the last is known only when more comes.
@@ -68,7 +68,7 @@ impl Encryptor {
         let salt = draw_bytes::<SALT_BYTES>(entropy);
         out.extend_from_slice(&salt);
         Ok(Self {
-            pieces: PieceCipher::new(file_key, &salt)?,
+            pieces: ChunkCipher::new(file_key, &salt)?,
             out,
             waiting: Vec::new(),
         })
@@ -113,7 +113,7 @@ impl Encryptor {
             self.pieces
                 .key
                 .seal_in_place_append_tag(nonce, Aad::empty(), &mut self.waiting);
-        sealed.map_err(|_| AgeError::Refused)?;
+        sealed.map_err(|_| AgeError::CryptoFailure)?;
         self.out.append(&mut self.waiting);
         Ok(())
     }
@@ -122,7 +122,7 @@ impl Encryptor {
 /// Reads the content of a file.
 pub struct Decryptor<R> {
     input: BufReader<R>,
-    pieces: PieceCipher,
+    pieces: ChunkCipher,
     piece: io::Cursor<Vec<u8>>,
     given: u64,
     is_over: bool,
@@ -142,16 +142,16 @@ impl<R: Read> Decryptor<R> {
     /// The same with another way to the file's key.
     pub(super) fn with_key_finder(
         input: R,
-        open: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
+        find_file_key: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
     ) -> Result<Self, AgeError> {
         let mut input = BufReader::with_capacity(PIECE_BYTES, input);
-        let file_key = header::read_file_key(&mut input, open)?;
+        let file_key = header::read_file_key(&mut input, find_file_key)?;
         let mut salt = [0; SALT_BYTES];
         let read = input.read_exact(&mut salt);
         read.map_err(|_| AgeError::Damaged(0))?;
         Ok(Self {
             input,
-            pieces: PieceCipher::new(&file_key, &salt)?,
+            pieces: ChunkCipher::new(&file_key, &salt)?,
             piece: io::Cursor::default(),
             given: 0,
             is_over: false,

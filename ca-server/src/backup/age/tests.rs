@@ -39,7 +39,7 @@ fn each_recipient_reads_what_was_written_of_any_length() {
         }
         assert!(matches!(
             decrypt(&file, identity(3)),
-            Err(AgeError::OtherKey)
+            Err(AgeError::NoMatchingKey)
         ));
     }
 }
@@ -81,14 +81,17 @@ fn keys_are_read_as_people_save_them_and_confusion_is_named() {
     );
     let read = AgeIdentity::parse_file(&file).unwrap();
     assert_eq!(read[0].recipient(), identity.recipient());
-    assert_eq!(secret.parse::<AgeRecipient>(), Err(AgeKeyError::IsSecret));
+    assert_eq!(
+        secret.parse::<AgeRecipient>(),
+        Err(AgeKeyError::UnexpectedSecretKey)
+    );
     assert_eq!(
         public.parse::<AgeIdentity>().err(),
-        Some(AgeKeyError::IsPublic)
+        Some(AgeKeyError::UnexpectedPublicKey)
     );
     assert_eq!(
         AgeIdentity::parse_file("# nothing").err(),
-        Some(AgeKeyError::None)
+        Some(AgeKeyError::NoKeyInFile)
     );
     assert_eq!(
         public.replace('1', "2").parse::<AgeRecipient>(),
@@ -102,9 +105,12 @@ fn a_passphrase_and_other_files_are_named() {
     let with_passphrase = b"age-encryption.org/v1\n-> scrypt c2FsdA 18\nAAAA\n--- AAAA\n";
     assert!(matches!(
         decrypt(with_passphrase, identity(1)),
-        Err(AgeError::Passphrase)
+        Err(AgeError::NeedsPassphrase)
     ));
     for other in [&b""[..], b"\x1f\x8b\x08", b"hello\n"] {
-        assert!(matches!(decrypt(other, identity(1)), Err(AgeError::NotAge)));
+        assert!(matches!(
+            decrypt(other, identity(1)),
+            Err(AgeError::NotAgeFile)
+        ));
     }
 }

@@ -62,7 +62,7 @@ impl PodCluster {
         let namespace = own.join("namespace");
         let written = host.disk.write_atomic(&namespace, b"mintmark", MODE_SECRET);
         written.unwrap();
-        let access = KubernetesAccess::File(api.config("token: server"));
+        let access = KubernetesAccess::Kubeconfig(api.config("token: server"));
         Self {
             server,
             pods: ServerPodVerifier::new(&host, access, "ca-server".to_owned()),

@@ -3,7 +3,7 @@
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile};
 use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RemoveFederation};
 
-use super::super::fake_endpoint::{FakeAuthority, PARTNER};
+use super::super::fake_endpoint::{FakeAuthority, PARTNER_TRUST_DOMAIN};
 use super::*;
 use crate::api::fixture::TestServer;
 use crate::state::FORMAT_NEWEST;
@@ -11,7 +11,7 @@ use crate::state::FORMAT_NEWEST;
 #[test]
 fn fed_37_a_first_bundle_is_a_spiffe_document_or_pem() {
     let authority = FakeAuthority::new();
-    let bundle = authority.bundle(PARTNER, 5);
+    let bundle = authority.bundle(PARTNER_TRUST_DOMAIN, 5);
     let domain = &bundle.trust_domain;
     let document = String::from_utf8(bundle.to_document()).unwrap();
     assert_eq!(parse_bundle(domain, &document).unwrap(), bundle);
@@ -27,7 +27,7 @@ async fn a_file_begins_a_federation_once_and_not_after_an_operator_ended_it() {
     let server = TestServer::new().await;
     let begin = async || {
         let domain = ConfiguredDomain {
-            trust_domain: TrustDomain::parse(PARTNER).unwrap(),
+            trust_domain: TrustDomain::parse(PARTNER_TRUST_DOMAIN).unwrap(),
             endpoint: BundleEndpoint {
                 url: "https://ca.partner.test/".parse().unwrap(),
                 profile: EndpointProfile::HttpsWeb,
@@ -46,7 +46,7 @@ async fn a_file_begins_a_federation_once_and_not_after_an_operator_ended_it() {
     assert_eq!(begin().await, 1);
     assert_eq!(begin().await, 1);
     let end = command::Body::RemoveFederation(RemoveFederation {
-        trust_domain: PARTNER.to_owned(),
+        trust_domain: PARTNER_TRUST_DOMAIN.to_owned(),
         ..RemoveFederation::default()
     });
     server.apply(end).await;

@@ -7,7 +7,9 @@ use mintmark_runtime::task::Tasks;
 use mintmark_runtime::testing::MemoryHost;
 use rustls::sign::CertifiedKey;
 
-use super::super::fake_endpoint::{FakeAuthority, FakeEndpoint, PARTNER, YEARS};
+use super::super::fake_endpoint::{
+    FakeAuthority, FakeEndpoint, PARTNER_TRUST_DOMAIN, VALIDITY_YEARS,
+};
 use super::*;
 use crate::api::fixture::START_TIME;
 
@@ -43,18 +45,19 @@ impl World {
 
     async fn serve(&self, host: &str, certificate: Arc<CertifiedKey>) -> FakeEndpoint {
         let machine = (&self.host, &self.tasks);
-        let bundle = self.authority.bundle(PARTNER, 5);
+        let bundle = self.authority.bundle(PARTNER_TRUST_DOMAIN, 5);
         FakeEndpoint::start(machine, (host, 443), certificate, &bundle).await
     }
 
     /// An endpoint in each profile that shows what it should.
     async fn serve_both(&self, host: &str, is_spiffe: bool) -> FakeEndpoint {
         let name = if is_spiffe { ID } else { host };
-        self.serve(host, self.authority.sign(name, YEARS)).await
+        self.serve(host, self.authority.sign(name, VALIDITY_YEARS))
+            .await
     }
 
     async fn fetch(&self, host: &str, is_spiffe: bool) -> Result<FetchedBundle, FetchError> {
-        let endpoint_trust_bundle = self.authority.bundle(PARTNER, 1);
+        let endpoint_trust_bundle = self.authority.bundle(PARTNER_TRUST_DOMAIN, 1);
         self.fetch_with(host, is_spiffe, Some(endpoint_trust_bundle))
             .await
     }
@@ -74,7 +77,7 @@ impl World {
             host: self.host.clone(),
             settings: self.settings.clone(),
         };
-        let domain = TrustDomain::parse(PARTNER).unwrap();
+        let domain = TrustDomain::parse(PARTNER_TRUST_DOMAIN).unwrap();
         let endpoint = BundleEndpoint { url, profile };
         let endpoint_trust_bundle = endpoint_trust_bundle.map(Arc::new);
         fetcher
@@ -89,7 +92,10 @@ async fn fed_10_17_29_48_both_profiles_need_no_more_than_was_configured() {
         let world = World::new();
         world.serve_both(FIRST, is_spiffe).await;
         let fetched = world.fetch(FIRST, is_spiffe).await.unwrap();
-        assert_eq!(fetched.bundle, world.authority.bundle(PARTNER, 5));
+        assert_eq!(
+            fetched.bundle,
+            world.authority.bundle(PARTNER_TRUST_DOMAIN, 5)
+        );
         assert!(fetched.redirects.is_empty());
     }
 }
@@ -101,19 +107,23 @@ async fn fed_26_27_28_a_web_server_shows_a_certificate_for_its_host_from_a_known
     let sign = |name, years| world.authority.sign(name, years);
     let endpoint = world.serve_both(FIRST, false).await;
     for (certificate, is_good) in [
-        (sign("*.partner.test", YEARS), true),
-        (sign(SECOND, YEARS), false),
-        (sign("*.test", YEARS), false),
+        (sign("*.partner.test", VALIDITY_YEARS), true),
+        (sign(SECOND, VALIDITY_YEARS), false),
+        (sign("*.test", VALIDITY_YEARS), false),
         (sign(FIRST, (2_020, 2_026)), false),
         (sign(FIRST, (2_030, 2_040)), false),
-        (stranger.sign(FIRST, YEARS), false),
-        (sign(ID, YEARS), false),
+        (stranger.sign(FIRST, VALIDITY_YEARS), false),
+        (sign(ID, VALIDITY_YEARS), false),
     ] {
         endpoint.behaviour().certificate = certificate;
         let fetched = world.fetch(FIRST, false).await;
         assert_eq!(fetched.is_ok(), is_good, "{fetched:?}");
     }
-    assert_eq!(endpoint.behaviour().asked, 1, "others are not even asked");
+    assert_eq!(
+        endpoint.behaviour().request_count,
+        1,
+        "others are not even asked"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,25 +133,27 @@ async fn fed_36_46_n3_a_spiffe_server_shows_the_configured_id_and_no_web_certifi
     let sign = |name, years| world.authority.sign(name, years);
     let endpoint = world.serve_both(FIRST, true).await;
     for certificate in [
-        sign("spiffe://partner.test/web", YEARS),
-        sign("spiffe://other.test/spire/server", YEARS),
-        sign(FIRST, YEARS),
+        sign("spiffe://partner.test/web", VALIDITY_YEARS),
+        sign("spiffe://other.test/spire/server", VALIDITY_YEARS),
+        sign(FIRST, VALIDITY_YEARS),
         sign(ID, (2_020, 2_026)),
-        stranger.sign(ID, YEARS),
+        stranger.sign(ID, VALIDITY_YEARS),
     ] {
         endpoint.behaviour().certificate = certificate;
         let refused = world.fetch(FIRST, true).await;
         assert!(matches!(refused, Err(FetchError::Http(_))), "{refused:?}");
     }
-    endpoint.behaviour().certificate = sign(ID, YEARS);
+    endpoint.behaviour().certificate = sign(ID, VALIDITY_YEARS);
     for nothing in [
         None,
-        Some(Bundle::empty(TrustDomain::parse(PARTNER).unwrap())),
+        Some(Bundle::empty(
+            TrustDomain::parse(PARTNER_TRUST_DOMAIN).unwrap(),
+        )),
     ] {
         let refused = world.fetch_with(FIRST, true, nothing).await;
         assert!(matches!(refused, Err(FetchError::NoBundle(_))));
     }
-    assert_eq!(endpoint.behaviour().asked, 0);
+    assert_eq!(endpoint.behaviour().request_count, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,14 +167,18 @@ async fn fed_30_31_32_33_49_50_51_52_53_a_redirect_is_checked_like_the_first_url
         for round in 1..=2 {
             let fetched = world.fetch(FIRST, is_spiffe).await.unwrap();
             assert_eq!(fetched.redirects.len(), 1);
-            assert_eq!(first.behaviour().asked, round, "it begins there again");
+            assert_eq!(
+                first.behaviour().request_count,
+                round,
+                "it begins there again"
+            );
         }
         let other = match is_spiffe {
             true => [SECOND, "spiffe://partner.test/web"],
             false => [FIRST, ID],
         };
         for name in other {
-            second.behaviour().certificate = world.authority.sign(name, YEARS);
+            second.behaviour().certificate = world.authority.sign(name, VALIDITY_YEARS);
             assert!(world.fetch(FIRST, is_spiffe).await.is_err(), "{name}");
         }
     }
@@ -230,5 +246,5 @@ async fn only_an_operator_leads_into_a_private_network() {
     public.behaviour().status = 307;
     public.behaviour().location = Some(format!("https://{private}/"));
     assert!(world.fetch(FIRST, false).await.is_err());
-    assert_eq!(within.behaviour().asked, 1);
+    assert_eq!(within.behaviour().request_count, 1);
 }

@@ -5,7 +5,9 @@ use mintmark_proto::mintmark::raft::v1::{PutFederation, RaiseFormat, RemoveFeder
 use mintmark_proto::mintmark::state::v1::BundleEndpoint as EndpointRecord;
 use mintmark_runtime::task::Tasks;
 
-use super::super::fake_endpoint::{FakeAuthority, FakeEndpoint, PARTNER, YEARS};
+use super::super::fake_endpoint::{
+    FakeAuthority, FakeEndpoint, PARTNER_TRUST_DOMAIN, VALIDITY_YEARS,
+};
 use super::*;
 use crate::api::fixture::TestServer;
 use crate::state::FORMAT_NEWEST;
@@ -43,10 +45,12 @@ impl World {
         server.apply(raise).await;
         let authority = FakeAuthority::new();
         let machine = (&server.context.host, &tasks);
-        let (place, shown) = (("ca.partner.test", 443), authority.sign(ID, YEARS));
-        let bundle = authority.bundle(PARTNER, 1);
+        let (place, shown) = (("ca.partner.test", 443), authority.sign(ID, VALIDITY_YEARS));
+        let bundle = authority.bundle(PARTNER_TRUST_DOMAIN, 1);
         let endpoint = FakeEndpoint::start(machine, place, shown, &bundle).await;
-        server.apply(put(PARTNER, ID, bundle.to_document())).await;
+        server
+            .apply(put(PARTNER_TRUST_DOMAIN, ID, bundle.to_document()))
+            .await;
         let world = Self {
             server,
             tasks,
@@ -61,7 +65,7 @@ impl World {
     fn offer(&self, authority: &FakeAuthority, sequence: u64) {
         let bundle = Bundle {
             refresh_hint: Some(HINT),
-            ..authority.bundle(PARTNER, sequence)
+            ..authority.bundle(PARTNER_TRUST_DOMAIN, sequence)
         };
         self.endpoint.behaviour().body = bundle.to_document();
     }
@@ -71,13 +75,13 @@ impl World {
     }
 
     async fn refresh(&self) -> Result<(), RefreshError> {
-        let domain = TrustDomain::parse(PARTNER).unwrap();
+        let domain = TrustDomain::parse(PARTNER_TRUST_DOMAIN).unwrap();
         self.refresher().refresh(&domain).await
     }
 
     /// Number of the known bundle, and the last problem.
     fn known(&self) -> (Option<u64>, String) {
-        let domain = TrustDomain::parse(PARTNER).unwrap();
+        let domain = TrustDomain::parse(PARTNER_TRUST_DOMAIN).unwrap();
         self.server.context.consensus.read(|state| {
             let known = state.federated_domain(&domain).unwrap();
             let sequence = known.bundle().and_then(|bundle| bundle.sequence);
@@ -87,9 +91,9 @@ impl World {
 
     /// How often the endpoint is asked in that time.
     async fn asked_in(&self, periods: u32) -> u32 {
-        self.endpoint.behaviour().asked = 0;
+        self.endpoint.behaviour().request_count = 0;
         tokio::time::sleep(HINT * periods).await;
-        self.endpoint.behaviour().asked
+        self.endpoint.behaviour().request_count
     }
 }
 
@@ -102,12 +106,12 @@ async fn fed_04_05_54_55_an_endpoint_is_asked_as_often_as_its_bundle_wants_and_n
     world.tasks.spawn("refresher", running);
     tokio::time::sleep(HINT).await;
     assert_eq!(world.known(), (Some(2), String::new()));
-    let asked = world.asked_in(10).await;
-    assert!((9..=12).contains(&asked), "{asked}");
+    let request_count = world.asked_in(10).await;
+    assert!((9..=12).contains(&request_count), "{request_count}");
 
     world.endpoint.behaviour().status = 500;
-    let asked = world.asked_in(20).await;
-    assert!((4..=10).contains(&asked), "{asked}");
+    let request_count = world.asked_in(20).await;
+    assert!((4..=10).contains(&request_count), "{request_count}");
     let (sequence, problem) = world.known();
     assert_eq!(sequence, Some(2), "the last bundle stays");
     assert!(problem.contains("500"), "{problem}");
@@ -118,7 +122,7 @@ async fn fed_04_05_54_55_an_endpoint_is_asked_as_often_as_its_bundle_wants_and_n
     assert_eq!(world.known(), (Some(3), String::new()));
 
     let end = RemoveFederation {
-        trust_domain: PARTNER.to_owned(),
+        trust_domain: PARTNER_TRUST_DOMAIN.to_owned(),
         ..RemoveFederation::default()
     };
     let end = command::Body::RemoveFederation(end);
@@ -130,14 +134,14 @@ async fn fed_04_05_54_55_an_endpoint_is_asked_as_often_as_its_bundle_wants_and_n
 async fn fed_47_the_last_bundle_says_who_the_endpoint_is() {
     let world = Box::pin(World::new()).await;
     let next = FakeAuthority::new();
-    let mut both = world.authority.bundle(PARTNER, 3);
-    both.x509.extend(next.bundle(PARTNER, 0).x509);
+    let mut both = world.authority.bundle(PARTNER_TRUST_DOMAIN, 3);
+    both.x509.extend(next.bundle(PARTNER_TRUST_DOMAIN, 0).x509);
     world.endpoint.behaviour().body = both.to_document();
     world.refresh().await.unwrap();
-    world.endpoint.behaviour().certificate = next.sign(ID, YEARS);
+    world.endpoint.behaviour().certificate = next.sign(ID, VALIDITY_YEARS);
     world.offer(&next, 4);
     world.refresh().await.unwrap();
-    world.endpoint.behaviour().certificate = world.authority.sign(ID, YEARS);
+    world.endpoint.behaviour().certificate = world.authority.sign(ID, VALIDITY_YEARS);
     let refused = world.refresh().await;
     assert!(
         matches!(refused, Err(RefreshError::Fetch(_))),
@@ -154,7 +158,7 @@ async fn an_older_bundle_is_refused_and_an_operator_hears_of_it() {
     let refused = world.refresh().await;
     assert!(matches!(
         refused,
-        Err(RefreshError::Older {
+        Err(RefreshError::SequenceRollback {
             known: 7,
             fetched: 6,
             ..
@@ -169,8 +173,11 @@ async fn an_older_bundle_is_refused_and_an_operator_hears_of_it() {
 async fn fed_38_an_endpoint_of_a_third_trust_domain_is_known_by_the_bundle_of_that_one() {
     let world = Box::pin(World::new()).await;
     let (host, id) = (FakeAuthority::new(), "spiffe://host.test/endpoint");
-    world.server.apply(put(PARTNER, id, Vec::new())).await;
-    world.endpoint.behaviour().certificate = world.authority.sign(id, YEARS);
+    world
+        .server
+        .apply(put(PARTNER_TRUST_DOMAIN, id, Vec::new()))
+        .await;
+    world.endpoint.behaviour().certificate = world.authority.sign(id, VALIDITY_YEARS);
     let refused = world.refresh().await;
     let no_bundle = matches!(refused, Err(RefreshError::Fetch(FetchError::NoBundle(_))));
     assert!(no_bundle, "{refused:?}");
@@ -178,6 +185,6 @@ async fn fed_38_an_endpoint_of_a_third_trust_domain_is_known_by_the_bundle_of_th
     let of_host = host.bundle("host.test", 1).to_document();
     world.server.apply(put("host.test", "", of_host)).await;
     assert!(world.refresh().await.is_err(), "the partner does not vouch");
-    world.endpoint.behaviour().certificate = host.sign(id, YEARS);
+    world.endpoint.behaviour().certificate = host.sign(id, VALIDITY_YEARS);
     world.refresh().await.unwrap();
 }

@@ -36,7 +36,7 @@ async fn beyond_the_queue_a_server_says_at_once_that_it_is_overloaded() {
                 let error = outcome.into_iter().next().unwrap().err().unwrap();
                 let error = ApiError::from(IssueError::from(error));
                 let told = (code::OVERLOADED, tonic::Code::ResourceExhausted);
-                assert_eq!(error.codes(), told, "{error}");
+                assert_eq!(error.error_and_grpc_codes(), told, "{error}");
                 overloaded += 1;
             }
         }

@@ -77,7 +77,9 @@ fn in_touch() -> QuorumStatus {
 
 /// The stable code that a caller is told.
 fn told(error: ReleaseError) -> Code {
-    ApiError::from(IssueError::from(error)).codes().0
+    ApiError::from(IssueError::from(error))
+        .error_and_grpc_codes()
+        .0
 }
 
 fn rechecked(
@@ -103,7 +105,7 @@ async fn without_word_from_the_quorum_for_a_second_nothing_is_signed() {
     for age in [None, Some(Duration::from_millis(1_001))] {
         let refused = after(age);
         assert!(
-            matches!(refused, Err(ReleaseError::QuorumSilent(_))),
+            matches!(refused, Err(ReleaseError::NoRecentQuorumContact(_))),
             "{refused:?}"
         );
         assert_eq!(told(refused.unwrap_err()), code::STALE);
@@ -119,7 +121,7 @@ async fn an_acceptance_of_more_than_five_seconds_ago_is_not_signed() {
     tokio::time::advance(Duration::from_millis(1)).await;
     let refused = rechecked(&fixture, &committed, in_touch());
     assert!(
-        matches!(refused, Err(ReleaseError::TooLate(_))),
+        matches!(refused, Err(ReleaseError::AcceptanceTooOld(_))),
         "{refused:?}"
     );
     assert_eq!(told(refused.unwrap_err()), code::TOO_LATE);

@@ -9,14 +9,14 @@ use mintmark_runtime::kubernetes::ObjectChange;
 pub struct ObjectMap<T> {
     objects: BTreeMap<String, T>,
     /// Whether all of them were listed once.
-    pub is_listed: bool,
+    pub has_initial_list: bool,
 }
 
 impl<T> Default for ObjectMap<T> {
     fn default() -> Self {
         Self {
             objects: BTreeMap::new(),
-            is_listed: false,
+            has_initial_list: false,
         }
     }
 }
@@ -49,12 +49,12 @@ impl<T: PartialEq> ObjectMap<T> {
     ) -> BTreeMap<String, Option<T>> {
         let mut changed = BTreeMap::new();
         let (put, gone) = match change {
-            ObjectChange::Put(object) if is_wanted(&object) => (vec![object], BTreeSet::new()),
-            ObjectChange::Put(object) | ObjectChange::Deleted(object) => {
+            ObjectChange::Upserted(object) if is_wanted(&object) => (vec![object], BTreeSet::new()),
+            ObjectChange::Upserted(object) | ObjectChange::Deleted(object) => {
                 (Vec::new(), BTreeSet::from([key(&object).to_owned()]))
             }
-            ObjectChange::All(mut all) => {
-                self.is_listed = true;
+            ObjectChange::Snapshot(mut all) => {
+                self.has_initial_list = true;
                 all.retain(is_wanted);
                 let mut gone: BTreeSet<String> = self.objects.keys().cloned().collect();
                 for object in &all {

@@ -35,12 +35,12 @@ pub struct EntrySettings {
 }
 
 impl RawEntries {
-    pub fn check(&self, fault: &mut dyn FnMut(&'static str, String)) -> EntrySettings {
+    pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> EntrySettings {
         let domain = self.cluster_domain.clone();
         let domain = domain.unwrap_or_else(|| "cluster.local".to_owned());
         if !domain.is_empty() && !is_object_name(&domain) {
             let problem = "is no domain, such as cluster.local".to_owned();
-            fault("kubernetes.entries.cluster_domain", problem);
+            report_fault("kubernetes.entries.cluster_domain", problem);
         }
         let ignored = self.ignore_namespaces.clone();
         EntrySettings {

@@ -48,7 +48,7 @@ pub enum EntryOutcome {
 
 /// What follows for one owner.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct OwnerPlan {
+pub struct DesiredEntries {
     pub entries: Vec<RegistrationEntry>,
     /// By the UID of the resource.
     pub outcomes: BTreeMap<String, EntryOutcome>,
@@ -67,7 +67,7 @@ pub struct KubernetesView {
     pods: ObjectMap<PodOrNode>,
     services: ObjectMap<ServicePods>,
     /// Owners whose entries have to be looked at.
-    pub dirty: BTreeSet<String>,
+    pub dirty_owners: BTreeSet<String>,
 }
 
 impl KubernetesView {
@@ -83,19 +83,19 @@ impl KubernetesView {
             nodes: ObjectMap::default(),
             pods: ObjectMap::default(),
             services: ObjectMap::default(),
-            dirty: BTreeSet::new(),
+            dirty_owners: BTreeSet::new(),
         }
     }
 
     /// Whether everything was listed once.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.spiffe_ids.is_listed
-            && self.static_entries.is_listed
-            && self.namespaces.is_listed
-            && self.nodes.is_listed
-            && self.pods.is_listed
-            && (self.services.is_listed || !self.needs_services())
+        self.spiffe_ids.has_initial_list
+            && self.static_entries.has_initial_list
+            && self.namespaces.has_initial_list
+            && self.nodes.has_initial_list
+            && self.pods.has_initial_list
+            && (self.services.has_initial_list || !self.needs_services())
     }
 
     /// Whether a resource asks for the names of services.
@@ -125,7 +125,7 @@ impl KubernetesView {
                 let is_ours = |one: &ClusterStaticEntry| settings.is_our_class(one.class_name());
                 let entries = &mut self.static_entries;
                 let changed = entries.update(change, |one| &one.metadata.uid, is_ours);
-                self.dirty.extend(changed.into_keys());
+                self.dirty_owners.extend(changed.into_keys());
             }
             ViewChange::Namespaces(change) => {
                 let all = &mut self.namespaces;
@@ -140,7 +140,7 @@ impl KubernetesView {
             }
             ViewChange::Pods(change) => {
                 let changed = self.pods.update(change, |one| &one.metadata.uid, |_| true);
-                self.dirty.extend(changed.into_keys());
+                self.dirty_owners.extend(changed.into_keys());
             }
             ViewChange::Services(change) => {
                 let services = &mut self.services;
@@ -148,7 +148,8 @@ impl KubernetesView {
                     let none = BTreeSet::new();
                     let before = before.as_ref().map_or(&none, |one| &one.pod_uids);
                     let now = services.get(&uid).map_or(&none, |one| &one.pod_uids);
-                    self.dirty.extend(before.symmetric_difference(now).cloned());
+                    self.dirty_owners
+                        .extend(before.symmetric_difference(now).cloned());
                 }
             }
         }
@@ -156,14 +157,15 @@ impl KubernetesView {
 
     fn mark_pods(&mut self, is_concerned: impl Fn(&PodOrNode) -> bool) {
         let pods = self.pods.iter().filter(|(_, pod)| is_concerned(pod));
-        self.dirty.extend(pods.map(|(uid, _)| uid.clone()));
+        self.dirty_owners.extend(pods.map(|(uid, _)| uid.clone()));
     }
 
     /// Marks everything, and the owners of entries that there are.
     pub fn mark_all_dirty(&mut self, owners: impl IntoIterator<Item = String>) {
-        self.dirty.extend(owners);
-        self.dirty.extend(self.pods.keys().cloned());
-        self.dirty.extend(self.static_entries.keys().cloned());
+        self.dirty_owners.extend(owners);
+        self.dirty_owners.extend(self.pods.keys().cloned());
+        self.dirty_owners
+            .extend(self.static_entries.keys().cloned());
     }
 
     /// The owner of an entry that this cluster made; `None` for entries of others.
@@ -202,8 +204,8 @@ impl KubernetesView {
 
     /// The entries that an owner should have.
     #[must_use]
-    pub fn plan(&self, owner: &str) -> OwnerPlan {
-        let mut plan = OwnerPlan::default();
+    pub fn plan(&self, owner: &str) -> DesiredEntries {
+        let mut plan = DesiredEntries::default();
         if let Some(entry) = self.static_entries.get(owner) {
             let made = self
                 .entry_id(owner, STATIC_ENTRY_MARKER)
@@ -254,7 +256,7 @@ impl KubernetesView {
         rules
     }
 
-    fn plan_pod(&self, pod: &PodOrNode, plan: &mut OwnerPlan) {
+    fn plan_pod(&self, pod: &PodOrNode, plan: &mut DesiredEntries) {
         let rules = self.rules_for(pod);
         let Some(node) = self.nodes.get(&pod.node_name).filter(|_| !rules.is_empty()) else {
             return;
@@ -315,7 +317,7 @@ impl KubernetesView {
     }
 }
 
-impl OwnerPlan {
+impl DesiredEntries {
     fn add(&mut self, by: &str, made: Result<RegistrationEntry, String>) {
         let outcome = match made {
             Err(problem) => EntryOutcome::Failed(problem),

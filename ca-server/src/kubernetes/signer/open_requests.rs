@@ -50,7 +50,7 @@ impl OpenRequests {
     /// Takes over what Kubernetes says.
     pub fn update(&mut self, change: ObjectChange<Value>, now: Instant) {
         match change {
-            ObjectChange::All(all) => {
+            ObjectChange::Snapshot(all) => {
                 let open = all
                     .into_iter()
                     .filter_map(CertificateRequest::read_unanswered);
@@ -64,7 +64,7 @@ impl OpenRequests {
                     self.insert(request, now);
                 }
             }
-            ObjectChange::Put(object) => {
+            ObjectChange::Upserted(object) => {
                 let uid = uid(&object);
                 match CertificateRequest::read_unanswered(object) {
                     Some(request) => self.insert(request, now),

@@ -60,7 +60,7 @@ struct RequestStatus {
 
 /// The `status` of a request.
 #[derive(Debug)]
-pub struct RequestAnswer(Value);
+pub struct CertificateRequestStatus(Value);
 
 impl CertificateRequest {
     /// Reads a request; `None` if it has its answer, or is none.
@@ -95,7 +95,7 @@ impl CertificateRequest {
 
     /// The longest life that the pod accepts.
     #[must_use]
-    pub fn life_max(&self) -> Duration {
+    pub fn ttl_max(&self) -> Duration {
         let seconds = self.spec.max_expiration_seconds;
         Duration::from_secs(seconds.unwrap_or(LIFE_MAX_SECONDS))
     }
@@ -113,7 +113,7 @@ impl CertificateRequest {
 
     /// The whole object, with its answer.
     #[must_use]
-    pub fn with_answer(&self, answer: RequestAnswer) -> Value {
+    pub fn with_status(&self, answer: CertificateRequestStatus) -> Value {
         let mut object = self.object.clone();
         if let Some(fields) = object.as_object_mut() {
             fields.insert("apiVersion".to_owned(), json!("certificates.k8s.io/v1"));
@@ -124,7 +124,7 @@ impl CertificateRequest {
     }
 }
 
-impl RequestAnswer {
+impl CertificateRequestStatus {
     /// The certificate. The kubelet renews it after half of its life.
     #[must_use]
     pub fn issued(signed: &SignedX509, now: Timestamp) -> Self {

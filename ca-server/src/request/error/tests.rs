@@ -29,9 +29,9 @@ use crate::api::svid::SvidService;
 use crate::request::check_accepted;
 
 /// What a caller is told of a command that the state refuses as a whole.
-fn told(result: &CommandResult) -> (Code, Grpc, String) {
+fn told(result: &CommandResult) -> (Code, GrpcCode, String) {
     let error = check_accepted(result).unwrap_err();
-    let (code, grpc) = error.codes();
+    let (code, grpc) = error.error_and_grpc_codes();
     let status = Status::from(error);
     assert_eq!(status.code(), grpc);
     (code, grpc, status.message().to_owned())
@@ -46,14 +46,14 @@ async fn what_the_state_refuses_as_a_whole_has_its_code() {
     });
     let refused = fixture.propose(actor::Kind::Local, last).await;
     let (code, grpc, text) = told(&refused);
-    assert_eq!((code, grpc), (code::CONFLICT, Grpc::FailedPrecondition));
+    assert_eq!((code, grpc), (code::CONFLICT, GrpcCode::FailedPrecondition));
     assert!(text.starts_with("MM-1206: the last server"), "{text}");
 
     let intents = vec![Intent::default(); crate::state::INTENT_BATCH_MAX + 1];
     let many = Body::IssueBatch(IssueBatch { intents });
     let refused = fixture.propose(actor::Kind::Local, many).await;
     let (code, grpc, text) = told(&refused);
-    assert_eq!((code, grpc), (code::LIMIT, Grpc::ResourceExhausted));
+    assert_eq!((code, grpc), (code::LIMIT, GrpcCode::ResourceExhausted));
     assert!(text.starts_with("MM-1213: "), "{text}");
 }
 
@@ -66,17 +66,20 @@ fn an_approval_after_an_old_sign_in_has_its_code() {
     let (code, grpc, _) = told(&refused);
     assert_eq!(
         (code, grpc),
-        (code::SIGN_IN_TOO_OLD, Grpc::PermissionDenied)
+        (code::SIGN_IN_TOO_OLD, GrpcCode::PermissionDenied)
     );
 }
 
 #[test]
 fn keys_of_an_issuer_that_cannot_be_read_are_no_fault_of_the_token() {
-    let error = ApiError::from(ProgramTokenError::Keys {
+    let error = ApiError::from(ProgramTokenError::UnreadableIssuerKeys {
         name: "ci".to_owned(),
         source: ProviderKeys::parse(b"{").unwrap_err(),
     });
-    assert_eq!(error.codes(), (code::ISSUER_SILENT, Grpc::Unavailable));
+    assert_eq!(
+        error.error_and_grpc_codes(),
+        (code::ISSUER_SILENT, GrpcCode::Unavailable)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +108,7 @@ async fn an_entry_that_is_there_already_has_its_code() {
         detail: again.items[0].detail.clone(),
     };
     let item = error.to_item_status();
-    assert_eq!(item.code, i32::from(Grpc::AlreadyExists));
+    assert_eq!(item.code, i32::from(GrpcCode::AlreadyExists));
     assert!(item.message.starts_with("MM-1204: "), "{item:?}");
 }
 
@@ -125,7 +128,7 @@ async fn a_server_without_authorities_says_so() {
         .mint_jwtsvid(local_request(request))
         .await
         .unwrap_err();
-    assert_eq!(status.code(), Grpc::Unavailable);
+    assert_eq!(status.code(), GrpcCode::Unavailable);
     assert!(status.message().starts_with("MM-1305"), "{status:?}");
 }
 
@@ -175,7 +178,7 @@ async fn a_second_authority_on_its_way_is_refused_and_so_is_one_that_nobody_ackn
     };
     let prepared = prepare().await.unwrap().into_inner().authority_id;
     let status = prepare().await.unwrap_err();
-    assert_eq!(status.code(), Grpc::FailedPrecondition);
+    assert_eq!(status.code(), GrpcCode::FailedPrecondition);
     assert!(status.message().starts_with("MM-1313"), "{status:?}");
 
     let published = async {

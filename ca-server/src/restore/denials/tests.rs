@@ -187,8 +187,8 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
             DenialReplayStep::Command(body) => {
                 cluster.accept(local_actor(), body);
             }
-            DenialReplayStep::Later | DenialReplayStep::Nothing => {}
-            DenialReplayStep::Manual(body) => {
+            DenialReplayStep::Deferred | DenialReplayStep::NothingToReplay => {}
+            DenialReplayStep::NeedsOperator(body) => {
                 if let Some(body) = body {
                     cluster.accept(local_actor(), body);
                 }
@@ -196,7 +196,7 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
             }
         }
     }
-    for body in denied.deletions().collect::<Vec<_>>() {
+    for body in denied.entry_deletion_commands().collect::<Vec<_>>() {
         cluster.accept(local_actor(), body);
     }
     (cluster, by_hand)
@@ -423,7 +423,7 @@ fn operators_stay_suspended_and_their_names_erased() {
         let sign_in = old.sign_in(byte, &["group:admins", &person]);
         old.accept(unidentified_actor(), sign_in);
     }
-    let name = operator_name_record(&id_from_byte(1).parse().unwrap());
+    let name = operator_name_vault_record(&id_from_byte(1).parse().unwrap());
     let record = Some(VaultRecord {
         name: name.clone(),
         ..record("", old.state.data_key_version().max(1))
@@ -527,7 +527,7 @@ fn an_entry_that_was_changed_gives_no_more_than_before_and_after() {
         ..LostDenial::default()
     };
     let step = PendingDenials::default().repeat(&denial, &restored.state, restored.timestamp());
-    let DenialReplayStep::Manual(Some(Body::UpdateEntries(body))) = step else {
+    let DenialReplayStep::NeedsOperator(Some(Body::UpdateEntries(body))) = step else {
         panic!("{step:?}");
     };
     let changed = body.updates.first().and_then(|update| update.entry.clone());
@@ -548,7 +548,7 @@ fn removed_servers_and_stricter_settings_are_left_to_people() {
     let mut denied = PendingDenials::default();
     for id in ["x0", "never heard of"] {
         let step = denied.repeat(&taint(id), &old.state, old.timestamp());
-        assert_eq!(step, DenialReplayStep::Later);
+        assert_eq!(step, DenialReplayStep::Deferred);
     }
     assert_eq!(denied.authorities, ["x0", "never heard of"]);
     let mut now = old.clone();

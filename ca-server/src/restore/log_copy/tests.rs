@@ -76,7 +76,7 @@ fn a_kind_can_be_left_out_from_a_time_on() {
     ];
     let told = told(&lines, 0).unwrap();
     let since: Timestamp = "2027-01-15T08:00:01Z".parse().unwrap();
-    let wanted = |kind, at| kind != DenialKind::Deletions || at < since;
+    let wanted = |kind, at| kind != DenialKind::EntryDeletions || at < since;
     let left: Vec<_> = told
         .denials(wanted)
         .unwrap()
@@ -118,7 +118,7 @@ fn a_copy_of_another_cluster_is_told_from_that_of_the_back_up() {
     assert_eq!(compared(known(1, "agent.ban", "b")), Ok(true));
     assert_eq!(compared(known(1, "agent.ban", "hidden:0a")), Ok(true));
     let other = known(1, "agent.ban", "c");
-    assert_eq!(compared(other), Err(LogCopyError::OtherLog { leaf: 1 }));
+    assert_eq!(compared(other), Err(LogCopyError::LogMismatch { leaf: 1 }));
     let told = read_log_copy(copy.as_bytes(), 0, &BTreeMap::new()).unwrap();
     assert!(!told.overlaps_known_log, "nothing was compared");
 }
@@ -137,28 +137,31 @@ fn a_copy_that_cannot_tell_is_refused() {
     assert_eq!(of(&[1, 3], 1), Some(LogCopyError::Gap { missing: 2 }));
     assert_eq!(of(&[], 0), Some(LogCopyError::TooOld { last: 0, known: 0 }));
     let rubbish = told(&["rubbish".to_owned()], 0);
-    assert!(matches!(rubbish, Err(LogCopyError::Line { line: 1, .. })));
+    assert!(matches!(
+        rubbish,
+        Err(LogCopyError::InvalidLine { line: 1, .. })
+    ));
 }
 
 #[test]
 fn a_denial_that_names_nobody_is_refused_unless_its_kind_is_left_out() {
     let of = |action: &str, subject: &str| {
         let told = told(&[line(0, action, subject)], 0).unwrap();
-        let skipped = told.denials(|kind, _| kind != DenialKind::Bans);
+        let skipped = told.denials(|kind, _| kind != DenialKind::AgentBans);
         assert_eq!(skipped.is_ok(), action == "agent.ban", "{action}");
         told.denials(|_, _| true).unwrap_err()
     };
     assert!(matches!(
         of("agent.ban", ""),
-        LogCopyError::Erased { leaf: 0, .. }
+        LogCopyError::ErasedLeaf { leaf: 0, .. }
     ));
     assert!(matches!(
         of(LOST_LEAF_ACTION, ""),
-        LogCopyError::Erased { leaf: 0, .. }
+        LogCopyError::ErasedLeaf { leaf: 0, .. }
     ));
     assert!(matches!(
         of("agent.ban", "hidden:0a"),
-        LogCopyError::Hidden { leaf: 0, .. }
+        LogCopyError::RedactedLeaf { leaf: 0, .. }
     ));
     // Nobody needs to know who got what.
     let harmless = [

@@ -11,7 +11,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::operator::Operator;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::{self, ApprovalPage, registration_challenge};
+use mintmark_identity::webauthn::{self, ApprovalPageOrigin, registration_challenge};
 use mintmark_proto::mintmark::approval::v1::{Assertion, Authenticator};
 use mintmark_proto::mintmark::raft::v1::{AddAuthenticator, CommandResult, WithdrawAuthenticator};
 use sha2::{Digest as _, Sha256};
@@ -202,15 +202,15 @@ impl State {
     }
 
     /// Whether only authenticators approve.
-    pub(super) fn demands_authenticators(&self) -> bool {
+    pub(super) fn requires_authenticators(&self) -> bool {
         self.approval_rule()
             .is_some_and(|rule| rule.demands_authenticators)
     }
 
     /// Whether somebody can approve in the way that the rule demands.
-    pub(super) fn has_needed_authenticator(&self, operator: &SpiffeId) -> bool {
+    pub(super) fn meets_authenticator_requirement(&self, operator: &SpiffeId) -> bool {
         let mut all = self.approvals.authenticators.values();
-        !self.demands_authenticators()
+        !self.requires_authenticators()
             || all.any(|one| one.withdrawn_at_ms == 0 && one.operator == operator.as_str())
     }
 }
@@ -219,8 +219,8 @@ impl State {
 impl State {
     /// Where people approve with an authenticator, if there is such a page.
     #[must_use]
-    pub fn approval_page(&self) -> Option<ApprovalPage> {
-        ApprovalPage::parse(&self.approvals.page).ok()
+    pub fn approval_page(&self) -> Option<ApprovalPageOrigin> {
+        ApprovalPageOrigin::parse(&self.approvals.page).ok()
     }
 
     /// All authenticators, in order of their ids, also those that were withdrawn.

@@ -317,14 +317,17 @@ impl State {
 
 /// What can be done at once in an emergency: it stops harm, or keeps the service running. Nothing in it hands out the
 /// cluster's keys, or changes who decides from the next day on.
-pub(super) fn is_allowed_in_emergency(body: &Body, ends_soon: impl Fn(&PutGrant) -> bool) -> bool {
+pub(super) fn is_allowed_in_emergency(
+    body: &Body,
+    is_short_lived_grant: impl Fn(&PutGrant) -> bool,
+) -> bool {
     match body {
         Body::TaintAuthority(_)
         | Body::RevokeAuthority(_)
         | Body::ReplaceAuthorities(_)
         | Body::ControlReplacement(_)
         | Body::RemoveServer(_) => true,
-        Body::PutGrant(body) => ends_soon(body),
+        Body::PutGrant(body) => is_short_lived_grant(body),
         Body::AllowOnce(body) => matches!(
             body.action,
             Some(Allowed::Mint(_) | Allowed::ConfirmRestore(_) | Allowed::PrepareAuthority(_))

@@ -81,7 +81,7 @@ impl State {
     ) -> Decision<Approval> {
         let operator = self.approving_person(actor)?;
         self.check_approver(&actor.spiffe_id, request, now)?;
-        if self.demands_authenticators() {
+        if self.requires_authenticators() {
             return Err(CommandRefusal::authenticator_needed());
         }
         self.check_recent_sign_in(operator, now, request)?;

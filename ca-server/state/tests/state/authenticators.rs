@@ -1,7 +1,7 @@
 //! Approving with a security key, a phone or a computer.
 
 use mintmark_identity::testing::SoftwareAuthenticator;
-use mintmark_identity::webauthn::{ApprovalPage, registration_challenge};
+use mintmark_identity::webauthn::{ApprovalPageOrigin, registration_challenge};
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, Assertion, NewAuthenticator};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
@@ -14,8 +14,8 @@ use super::approvals::{ALICE, BOB, CAROL, Place, needs, taint};
 
 const PAGE: &str = "https://approvals.example.org";
 
-fn page() -> ApprovalPage {
-    ApprovalPage::parse(PAGE).unwrap()
+fn page() -> ApprovalPageOrigin {
+    ApprovalPageOrigin::parse(PAGE).unwrap()
 }
 
 fn change_rule(rule: Option<ApprovalRule>, page: &str) -> Body {
@@ -143,7 +143,7 @@ fn what_is_withdrawn_approves_nothing_and_never_comes_back() {
 fn an_authenticator_counts_only_while_its_owner_is_signed_in_and_on_the_cluster_s_page() {
     let (mut place, key) = place();
     place.ask(ALICE, 1, taint());
-    let elsewhere = ApprovalPage::parse("https://approvals.example.com").unwrap();
+    let elsewhere = ApprovalPageOrigin::parse("https://approvals.example.com").unwrap();
     let foreign = SoftwareAuthenticator::new(elsewhere);
     let unknown = approve(&place, CAROL, &foreign, 1);
     let nobody = unidentified_actor();

@@ -50,7 +50,7 @@ fn what_only_a_newer_build_knows_is_neither_read_nor_applied() {
     let mut snapshot = Snapshot::decode(&*cluster.state.encode()).unwrap();
     snapshot.version = newer;
     let read = State::decode(&snapshot.encode_to_vec());
-    assert!(matches!(read, Err(SnapshotError::Version(found)) if found == newer));
+    assert!(matches!(read, Err(SnapshotError::UnsupportedVersion(found)) if found == newer));
 }
 
 /// `web` under `team`, which ends in a minute and is under the agent: directly, or as an alias of its node.

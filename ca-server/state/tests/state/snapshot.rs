@@ -58,12 +58,15 @@ fn bytes_that_are_no_snapshot_are_refused() {
     assert!(broken(|_| {}).is_ok());
     assert!(matches!(
         State::decode(&[0xff; 9]),
-        Err(SnapshotError::Encoding(_))
+        Err(SnapshotError::InvalidEncoding(_))
     ));
-    assert!(matches!(State::decode(&[]), Err(SnapshotError::Version(0))));
+    assert!(matches!(
+        State::decode(&[]),
+        Err(SnapshotError::UnsupportedVersion(0))
+    ));
     assert!(matches!(
         broken(|s| s.version = FORMAT_NEWEST + 1),
-        Err(SnapshotError::Version(_))
+        Err(SnapshotError::UnsupportedVersion(_))
     ));
     let impossible: [fn(&mut Snapshot); 11] = [
         |s| s.trust_domain = "NOT A DOMAIN".into(),
@@ -79,7 +82,10 @@ fn bytes_that_are_no_snapshot_are_refused() {
         |s| s.recent_roots.last_mut().unwrap().root[0] ^= 1,
     ];
     for change in impossible {
-        assert!(matches!(broken(change), Err(SnapshotError::Record(_))));
+        assert!(matches!(
+            broken(change),
+            Err(SnapshotError::InvalidRecord(_))
+        ));
     }
 }
 

@@ -43,7 +43,7 @@ impl Place {
         let entropy = SeededEntropy::new(5);
         let made =
             SealedKeyPair::create(self.disk(), &self.path("vault.key"), source, &entropy).unwrap();
-        made.unwrap().1.public().clone()
+        made.unwrap().1.public_key().clone()
     }
 
     fn open(&self, source: &KekSource) -> Result<Option<VaultKeyPair>, KekError> {
@@ -70,7 +70,7 @@ fn a_key_file_is_made_once_and_opens_what_it_sealed() {
     source
         .create_if_absent(place.disk(), &SeededEntropy::new(2))
         .unwrap();
-    assert_eq!(place.open(&source).unwrap().unwrap().public(), &public);
+    assert_eq!(place.open(&source).unwrap().unwrap().public_key(), &public);
     assert_eq!(
         place.disk().metadata_mode(&place.path("kek")).unwrap() & 0o777,
         0o600
@@ -92,7 +92,10 @@ fn raw_and_hexadecimal_key_files_are_the_same_key() {
     let public = place.create(&raw);
     let text = format!("{}\n", "ab".repeat(32));
     let hexadecimal = KekSource::File(place.write("hex", text.as_bytes(), 0o600));
-    assert_eq!(place.open(&hexadecimal).unwrap().unwrap().public(), &public);
+    assert_eq!(
+        place.open(&hexadecimal).unwrap().unwrap().public_key(),
+        &public
+    );
 }
 
 #[test]
@@ -112,7 +115,7 @@ fn an_absent_kek_is_no_error_and_a_wrong_one_is() {
             .is_none()
     );
     let wrong = KekSource::File(place.write("wrong", &[2; 32], 0o600));
-    assert!(matches!(place.open(&wrong), Err(KekError::Wrong { .. })));
+    assert!(matches!(place.open(&wrong), Err(KekError::WrongKey { .. })));
 }
 
 #[test]
@@ -124,10 +127,13 @@ fn a_passphrase_opens_with_the_stored_cost_and_a_wrong_one_does_not() {
         source: PassphraseSource::File(file),
         cost: PassphraseCost::DEFAULT,
     };
-    assert_eq!(place.open(&from_file).unwrap().unwrap().public(), &public);
+    assert_eq!(
+        place.open(&from_file).unwrap().unwrap().public_key(),
+        &public
+    );
     assert!(matches!(
         place.open(&passphrase("wrong")),
-        Err(KekError::Wrong { .. })
+        Err(KekError::WrongKey { .. })
     ));
     assert!(matches!(
         place.open(&passphrase("")),
@@ -145,7 +151,10 @@ fn another_kind_of_kek_is_named() {
     let place = Place::new();
     place.create(&passphrase("correct horse"));
     let file = KekSource::File(place.write("kek", &[1; 32], 0o600));
-    assert!(matches!(place.open(&file), Err(KekError::OtherKind { .. })));
+    assert!(matches!(
+        place.open(&file),
+        Err(KekError::SourceKindMismatch { .. })
+    ));
 }
 
 #[test]
@@ -158,7 +167,10 @@ fn key_files_of_wrong_length_or_open_to_others_are_refused() {
     assert!(matches!(made, Err(KekError::KeyLength { .. })));
     let open = KekSource::File(place.write("open", &[1; 32], 0o644));
     let made = SealedKeyPair::create(place.disk(), &path, &open, &entropy);
-    assert!(matches!(made, Err(KekError::Exposed { mode: 0o644, .. })));
+    assert!(matches!(
+        made,
+        Err(KekError::InsecurePermissions { mode: 0o644, .. })
+    ));
     let credential = KekSource::Credential(place.write("credential", &[1; 32], 0o440));
     assert!(SealedKeyPair::create(place.disk(), &path, &credential, &entropy).is_ok());
 }
@@ -174,9 +186,15 @@ fn a_damaged_file_is_told_from_a_wrong_kek() {
     sealed[40] ^= 1;
     file.sealed = STANDARD.encode(sealed);
     place.write("vault.key", &serde_json::to_vec(&file).unwrap(), 0o600);
-    assert!(matches!(place.open(&source), Err(KekError::Damaged { .. })));
+    assert!(matches!(
+        place.open(&source),
+        Err(KekError::DamagedKeyFile { .. })
+    ));
     place.write("vault.key", b"{}", 0o600);
-    assert!(matches!(place.open(&source), Err(KekError::Damaged { .. })));
+    assert!(matches!(
+        place.open(&source),
+        Err(KekError::DamagedKeyFile { .. })
+    ));
 }
 
 #[test]

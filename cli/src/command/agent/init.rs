@@ -157,7 +157,7 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
     if there != args.trust_domain {
         let what = format!("{path} is there already, for an agent of {there}");
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
-            .why("nothing was changed")
+            .with_reason("nothing was changed")
             .next("to start over, move the file away"));
     }
     let pin = args.pin.trim_start_matches("sha256:").to_ascii_lowercase();
@@ -171,7 +171,7 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
         let what = "the agent runs, and its configuration pins another trust-domain key";
         let stop = DaemonRole::Agent.stop_command(file);
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
-            .why("nothing was changed")
+            .with_reason("nothing was changed")
             .next(format!(
                 "if the key was replaced: {stop}, then repeat the command"
             )));
@@ -258,7 +258,7 @@ async fn start(
         ("next, on a server", next),
     ]);
     fields.extend(stop.map(|stop| ("process", stop)));
-    context.output.item(&document, &fields)?;
+    context.output.print_item(&document, &fields)?;
     tell_namesakes(&document, &status.trust_domain);
     Ok(())
 }

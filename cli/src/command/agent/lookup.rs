@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use super::{AgentDocument, list, with_sights};
 use crate::agent_sightings::strip_trust_domain;
 use crate::command::entry::document::spiffe_id_to_wire;
-use crate::connect::ANSWER_BYTES_MAX;
+use crate::connect::RESPONSE_BYTES_MAX;
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -21,27 +21,28 @@ const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 /// The SPIFFE ID of the agent that somebody names.
 pub async fn find_agent(
     channel: &Channel,
-    given: &str,
+    id_or_name: &str,
     context: &Context,
 ) -> Result<types::Spiffeid, Failure> {
     let what = "the agent";
-    if given.contains(AGENT_PATH_PREFIX) && !given.contains('…') {
-        return spiffe_id_to_wire(what, given);
+    if id_or_name.contains(AGENT_PATH_PREFIX) && !id_or_name.contains('…') {
+        return spiffe_id_to_wire(what, id_or_name);
     }
-    let mut client = AgentClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client =
+        AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let agents = list(&mut client, Consistency::Linearizable, None, context).await?;
     let mut found: Vec<&str> = Vec::new();
-    if is_partial_id(given) {
+    if is_partial_id(id_or_name) {
         let ids = agents.iter().map(|agent| &*agent.id);
-        found.extend(ids.filter(|id| matches_partial_id(id, given)));
+        found.extend(ids.filter(|id| matches_partial_id(id, id_or_name)));
     }
     if !found.is_empty() {
-        return spiffe_id_to_wire(what, &resolve_unique_id(given, &found)?);
+        return spiffe_id_to_wire(what, &resolve_unique_id(id_or_name, &found)?);
     }
     let agents = with_sights(agents, channel).await;
-    match &*with_name(&agents, given) {
-        [] => Err(unknown(given)),
-        named => spiffe_id_to_wire(what, &resolve_unique_id(given, named)?),
+    match &*with_name(&agents, id_or_name) {
+        [] => Err(unknown(id_or_name)),
+        named => spiffe_id_to_wire(what, &resolve_unique_id(id_or_name, named)?),
     }
 }
 

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::{AgentDocument, list, with_sights};
 use crate::command::entry::document::spiffe_id_to_wire;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -37,7 +37,8 @@ pub struct PruneArgs {
 
 /// Runs `mintmark agent prune`.
 pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Result<(), Failure> {
-    let client = &mut AgentClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let client =
+        &mut AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let before = now(context)
         .await?
         .saturating_sub(args.expired_for.duration());
@@ -89,7 +90,7 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
     }
     let what = "cannot tell which agents are gone";
     let why = format!("the clock of the server that answers is {}", status.clock);
-    Err(Failure::new("MM-1314", Exit::Unavailable, what).why(why))
+    Err(Failure::new("MM-1314", Exit::Unavailable, what).with_reason(why))
 }
 
 /// Removes an agent, unless it was banned, came back or was removed since it was listed.

@@ -22,7 +22,7 @@ pub enum ArchiveError {
     Damaged,
     /// Its files would have been written in another way.
     #[error("a byte outside its files was changed")]
-    Changed,
+    MetadataModified,
 }
 
 /// Writes files as an archive. Names are short, and of ours.
@@ -91,7 +91,7 @@ pub fn read_archive(bytes: &[u8]) -> Result<FilesByName, ArchiveError> {
     if write_archive(&files) == bytes {
         Ok(files)
     } else {
-        Err(ArchiveError::Changed)
+        Err(ArchiveError::MetadataModified)
     }
 }
 

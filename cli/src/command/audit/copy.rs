@@ -89,7 +89,7 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
         ),
         ("key", document.vkey.clone()),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// Where bundles of leaves are.
@@ -109,7 +109,7 @@ async fn check_older(
     if older.lines().next() != Some(verifier.name()) {
         let what = format!("{name} has a copy of another log");
         return Err(Failure::new("MM-3530", Exit::Conflict, what)
-            .why(format!(
+            .with_reason(format!(
                 "it is of {}, and this is {}",
                 older.lines().next().unwrap_or_default(),
                 verifier.name()

@@ -63,8 +63,9 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
 }
 
 fn chosen_rules(place: Option<&Path>, context: &Context) -> Result<Vec<DetectionRule>, Failure> {
-    let unusable =
-        |why: String| Failure::new("MM-3681", Exit::Usage, "these rules cannot be used").why(why);
+    let unusable = |why: String| {
+        Failure::new("MM-3681", Exit::Usage, "these rules cannot be used").with_reason(why)
+    };
     if let Some(file) = place.filter(|place| context.host.disk.is_file(place)) {
         let name = file.display().to_string();
         let rules = parse_rules(&name, &context.read(file)?);

@@ -51,12 +51,16 @@ pub struct EvidenceManifest {
 
 impl EvidenceManifest {
     /// What is said of the leaves of a log.
-    pub fn new(log: (String, String), range: &Range<u64>, times: [String; 3]) -> Self {
-        let [since, until, made_at] = times;
+    pub fn new(
+        origin_and_vkey: (String, String),
+        range: &Range<u64>,
+        since_until_made_at: [String; 3],
+    ) -> Self {
+        let [since, until, made_at] = since_until_made_at;
         Self {
             format: FORMAT.to_owned(),
-            origin: log.0,
-            vkey: log.1,
+            origin: origin_and_vkey.0,
+            vkey: origin_and_vkey.1,
             from: range.start,
             leaves: range.end.saturating_sub(range.start),
             since,
@@ -107,7 +111,7 @@ impl Evidence {
                 "{} is neither a proof nor complete evidence",
                 path.display()
             );
-            Failure::new("MM-3531", Exit::Unhealthy, what).why(why)
+            Failure::new("MM-3531", Exit::Unhealthy, what).with_reason(why)
         };
         let files = archive::read_archive(content).map_err(|e| wrong(e.to_string()))?;
         if files.get(CHECKSUMS_FILE) != Some(&sums(&files)) {
@@ -125,7 +129,7 @@ impl Evidence {
     }
 
     /// Whether the manifest names this log and its key.
-    pub fn is_of_log(&self, verifier: &NoteVerifier) -> bool {
+    pub fn belongs_to_log(&self, verifier: &NoteVerifier) -> bool {
         self.manifest.origin == verifier.name() && self.manifest.vkey == verifier.to_string()
     }
 

@@ -142,7 +142,7 @@ impl ExportSummary {
             ("sha256", self.sha256.clone()),
             ("key", verifier.to_string()),
         ];
-        context.output.item(self, &fields)?;
+        context.output.print_item(self, &fields)?;
         if !context.output.is_machine_readable() {
             print_note("Send the checksum and the key through a different channel than the file.");
         }

@@ -29,7 +29,7 @@ pub fn decode_search_result(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
 
 pub fn print_leaf(leaf: wire::Leaf, output: Output) -> Result<(), Failure> {
     let line = line(&leaf);
-    output.stream_item(&LeafDocument::from(leaf), &output.short(&line))
+    output.stream_item(&LeafDocument::from(leaf), &output.abbreviate_ids(&line))
 }
 
 fn line(leaf: &wire::Leaf) -> String {

@@ -32,11 +32,11 @@ pub enum LogSource {
     /// A server of the cluster.
     Server(Client, Consistency),
     /// A web server.
-    Site(WebLog),
+    Web(WebLog),
     /// A folder with the same paths.
     Folder(LogFolder),
     /// Files in memory, by path.
-    Files(BTreeMap<String, Vec<u8>>),
+    InMemoryFiles(BTreeMap<String, Vec<u8>>),
 }
 
 /// A folder on this machine.
@@ -66,20 +66,24 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
 }
 
 /// The log has no such part there.
-pub fn missing_file_error(place: &str, name: &str) -> Failure {
-    let what = format!("{place} has no {name}");
+pub fn missing_file_error(log_location: &str, name: &str) -> Failure {
+    let what = format!("{log_location} has no {name}");
     Failure::new("MM-3504", Exit::NotFound, what)
 }
 
 impl LogSource {
     /// The log at a URL or in a folder.
-    pub fn open(place: &str, roots: Option<&Path>, context: &Context) -> Result<Self, Failure> {
-        if place.starts_with("http://") || place.starts_with("https://") {
-            return Ok(Self::Site(WebLog::parse(place, roots, context)?));
+    pub fn open(
+        url_or_path: &str,
+        roots: Option<&Path>,
+        context: &Context,
+    ) -> Result<Self, Failure> {
+        if url_or_path.starts_with("http://") || url_or_path.starts_with("https://") {
+            return Ok(Self::Web(WebLog::parse(url_or_path, roots, context)?));
         }
         Ok(Self::Folder(LogFolder {
             disk: Arc::clone(&context.host.disk),
-            path: PathBuf::from(place),
+            path: PathBuf::from(url_or_path),
         }))
     }
 
@@ -87,9 +91,9 @@ impl LogSource {
     pub fn name(&self) -> String {
         match self {
             Self::Server(..) => "the server".to_owned(),
-            Self::Site(site) => site.to_string(),
+            Self::Web(site) => site.to_string(),
             Self::Folder(folder) => folder.path.display().to_string(),
-            Self::Files(_) => "the file".to_owned(),
+            Self::InMemoryFiles(_) => "the file".to_owned(),
         }
     }
 
@@ -112,9 +116,9 @@ impl LogSource {
                 );
                 Ok(Some(got.await?.content))
             }
-            Self::Site(site) => site.get(name).await,
+            Self::Web(site) => site.get(name).await,
             Self::Folder(folder) => folder.read(name),
-            Self::Files(files) => Ok(files.get(name).cloned()),
+            Self::InMemoryFiles(files) => Ok(files.get(name).cloned()),
         }
     }
 
@@ -134,10 +138,14 @@ impl LogSource {
     }
 
     /// The leaves whose hashes a tile has; `None` where they are not shown.
-    pub async fn leaves(&self, number: u64, width: u16) -> Result<Option<Vec<Vec<u8>>>, Failure> {
+    pub async fn leaves(
+        &self,
+        tile_index: u64,
+        width: u16,
+    ) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         let id = TileId {
             level: TileLevel::Entries,
-            index: number,
+            index: tile_index,
             width,
         };
         let Some(bundle) = self.either(id).await? else {
@@ -155,11 +163,11 @@ impl LogSource {
         let marker = format!("{bundle}{ERASED_SUFFIX}");
         match self {
             Self::Server(..) => Ok(false),
-            Self::Site(site) => {
+            Self::Web(site) => {
                 Ok(site.is_gone(&bundle.to_string()).await? || site.get(&marker).await?.is_some())
             }
             Self::Folder(folder) => Ok(folder.read(&marker)?.is_some()),
-            Self::Files(files) => Ok(files.contains_key(&marker)),
+            Self::InMemoryFiles(files) => Ok(files.contains_key(&marker)),
         }
     }
 

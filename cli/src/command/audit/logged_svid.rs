@@ -24,7 +24,7 @@ const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 pub struct LoggedSvid {
     pub(super) hash: Vec<u8>,
     /// Since when it is valid: a few seconds before its leaf.
-    pub since: Timestamp,
+    pub valid_from: Timestamp,
 }
 
 impl LoggedSvid {
@@ -41,7 +41,7 @@ impl LoggedSvid {
             let svid = UnverifiedJwtSvid::parse(token).map_err(|e| wrong(&e))?;
             return Ok(Self {
                 hash: svid_hash_of_token(token).to_vec(),
-                since: svid.issued_at.unwrap_or(Timestamp::from_unix_secs(0)),
+                valid_from: svid.issued_at.unwrap_or(Timestamp::from_unix_secs(0)),
             });
         }
         let chain = inspect::parse_certificates(file, text)?;
@@ -50,27 +50,31 @@ impl LoggedSvid {
         let certificate = Certificate::parse(certificate).map_err(|e| wrong(&e))?;
         Ok(Self {
             hash: hash.to_vec(),
-            since: certificate.content.validity.not_before,
+            valid_from: certificate.content.validity.not_before,
         })
     }
 
     /// Whether a leaf is of an SVID that was issued at that time, whoever it is for.
     pub fn matches_issuance_time(&self, leaf: &Leaf) -> bool {
-        leaf.action.ends_with(".issue") && !self.is_long_before(leaf) && !self.is_long_after(leaf)
+        leaf.action.ends_with(".issue")
+            && !self.was_issued_long_before(leaf)
+            && !self.was_issued_long_after(leaf)
     }
 
     /// Whether it was issued long before a leaf.
-    pub fn is_long_before(&self, leaf: &Leaf) -> bool {
-        Timestamp::from_unix_millis(leaf.time_ms).since(self.since) > ISSUANCE_TIME_TOLERANCE
+    pub fn was_issued_long_before(&self, leaf: &Leaf) -> bool {
+        Timestamp::from_unix_millis(leaf.time_ms).since(self.valid_from) > ISSUANCE_TIME_TOLERANCE
     }
 
     /// Whether it was issued long after a leaf.
-    pub fn is_long_after(&self, leaf: &Leaf) -> bool {
-        self.since.since(Timestamp::from_unix_millis(leaf.time_ms)) > ISSUANCE_TIME_TOLERANCE
+    pub fn was_issued_long_after(&self, leaf: &Leaf) -> bool {
+        self.valid_from
+            .since(Timestamp::from_unix_millis(leaf.time_ms))
+            > ISSUANCE_TIME_TOLERANCE
     }
 
     /// Whether a leaf says that this SVID was issued.
-    pub fn is_issued_by(&self, leaf: &Leaf) -> bool {
+    pub fn is_recorded_in(&self, leaf: &Leaf) -> bool {
         let issuance = leaf.issuance.as_ref();
         leaf.decision == "accepted" && issuance.is_some_and(|it| it.svid_hash == self.hash)
     }

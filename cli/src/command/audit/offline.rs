@@ -24,7 +24,7 @@ use super::log_source::LogSource;
 use super::logged_svid::LoggedSvid;
 use super::signed_log::{LeafContents, SignedLog, tampered_log_error, verify_checkpoint};
 use super::witness_quorum::{Cosigner, WitnessQuorum, cosigner_field};
-use crate::answer_time::time;
+use crate::answer_time::format_unix_millis;
 use crate::command::report;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -61,7 +61,7 @@ pub struct OfflineArgs {
 
 /// Runs `audit verify FILE|DIR|URL`.
 pub async fn run(
-    place: &str,
+    url_or_path: &str,
     args: &OfflineArgs,
     key: &LogKeyArgs,
     quorum: &WitnessQuorum,
@@ -71,8 +71,8 @@ pub async fn run(
         (None, Some(log)) => log.clone(),
         _ => key.required_verifier()?,
     };
-    let path = Path::new(place);
-    if !place.starts_with("http") && context.host.disk.is_file(path) {
+    let path = Path::new(url_or_path);
+    if !url_or_path.starts_with("http") && context.host.disk.is_file(path) {
         let content = context.read(path)?;
         if content.starts_with(PROOF_PREFIX) {
             return verify_proof(path, &content, args, &verifier, quorum, context);
@@ -81,9 +81,9 @@ pub async fn run(
             return report::verify_report(path, &content, &verifier, context);
         }
         let evidence = Evidence::open(path, &content)?;
-        if !evidence.is_of_log(&verifier) {
+        if !evidence.belongs_to_log(&verifier) {
             return Err(tampered_log_error(format!(
-                "{place} names another log or key"
+                "{url_or_path} names another log or key"
             )));
         }
         let expected = ExpectedLeaves {
@@ -92,10 +92,10 @@ pub async fn run(
                 .incident()
                 .map(|text| report::leaf_subject(INCIDENT_KIND, text)),
         };
-        let source = LogSource::Files(evidence.into_files());
+        let source = LogSource::InMemoryFiles(evidence.into_files());
         return verify_log(&source, expected, args, &verifier, quorum, context).await;
     }
-    let source = LogSource::open(place, key.ca.as_deref(), context)?;
+    let source = LogSource::open(url_or_path, key.ca.as_deref(), context)?;
     let expected = ExpectedLeaves {
         range: 0..u64::MAX,
         incident: None,
@@ -157,11 +157,10 @@ fn verify_proof(
     let leaf = leaf::read_leaf_at(proof.index, &proof.extra)?;
     if let Some(file) = &args.svid {
         let svid = LoggedSvid::from_file(file, context)?;
-        if !svid.is_issued_by(&leaf) {
+        if !svid.is_recorded_in(&leaf) {
             let what = format!("{name} is not about the SVID in {}", file.display());
-            return Err(
-                tampered_log_error(what).why(format!("leaf {} is about another one", leaf.index))
-            );
+            return Err(tampered_log_error(what)
+                .with_reason(format!("leaf {} is about another one", leaf.index)));
         }
     }
     if args.print {
@@ -183,8 +182,8 @@ impl ProvedSvid {
             leaf: leaf.index,
             spiffe_id: leaf.subject.clone(),
             serial: hex::encode(&issuance.serial),
-            issued_at: time(leaf.time_ms),
-            not_after: time(issuance.not_after_ms),
+            issued_at: format_unix_millis(leaf.time_ms),
+            not_after: format_unix_millis(issuance.not_after_ms),
             checkpoint_size: checkpoint.size,
             svid_given,
             witnesses: None,
@@ -202,7 +201,7 @@ impl ProvedSvid {
             ("valid until", self.not_after.clone()),
         ];
         fields.extend(cosigner_field(self.witnesses.as_deref()));
-        context.output.item(self, &fields)?;
+        context.output.print_item(self, &fields)?;
         if !self.svid_given && !context.output.is_machine_readable() {
             print_note(
                 "The proof is right. To check that it is about the SVID you have: --svid FILE.",
@@ -271,7 +270,7 @@ async fn verify_log(
             || log.has_leaves(tiles.start).await?);
     let wanted = match source {
         // A file with evidence has to have all leaves that it is about; copies may lack some.
-        LogSource::Files(_) => LeafContents::Required,
+        LogSource::InMemoryFiles(_) => LeafContents::Required,
         _ if shows_any => LeafContents::IfAvailable,
         _ => LeafContents::Omitted,
     };
@@ -295,7 +294,7 @@ async fn verify_log(
     if expected.incident.is_some() && is_all && !has_incident {
         return Err(
             tampered_log_error(format!("{} was changed", evidence::INCIDENT_FILE))
-                .why("the log has another text of this incident"),
+                .with_reason("the log has another text of this incident"),
         );
     }
     if let Some(file) = &args.seen {
@@ -362,6 +361,6 @@ impl VerifiedLog {
         let incident = "its text is the one that the log vouches for";
         fields.extend(self.incident.then(|| ("incident", incident.to_owned())));
         fields.extend(cosigner_field(self.witnesses.as_deref()));
-        context.output.item(self, &fields)
+        context.output.print_item(self, &fields)
     }
 }

@@ -47,7 +47,7 @@ pub struct ProveArgs {
 pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
     let svid = LoggedSvid::from_file(&args.svid, context)?;
     let (source, verifier) = args.log_args.open_log(context).await?;
-    let is_new = context.now().since(svid.since) < RECENT_SVID_AGE;
+    let is_new = context.now().since(svid.valid_from) < RECENT_SVID_AGE;
     let (mut searched, mut textless) = (0, ErasedLeaves::default());
     for _ in 0..if is_new { TRIES } else { 1 } {
         let mut log = SignedLog::open(&source, &verifier).await?;
@@ -69,14 +69,14 @@ pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
         let file = args.svid.display();
         let what = format!("cannot tell whether {file} is in the log");
         return Err(Failure::new("MM-3504", Exit::NotFound, what)
-            .why(format!(
+            .with_reason(format!(
                 "{} leaves from the time when it was issued have been erased or lost; only their hashes are left",
                 textless.count
             ))
             .next("look for an older proof, copy or export; `mintmark cluster settings` shows how long leaves are kept"));
     }
     let what = format!("{} is not in the log", args.svid.display());
-    let failure = Failure::new("MM-3509", Exit::NotFound, what).why(format!(
+    let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
         "none of the {searched} leaves of {} says that it was issued",
         verifier.name()
     ));
@@ -123,7 +123,7 @@ pub async fn prove_leaf(
 fn show(proof: &OfflineProof, verifier: &NoteVerifier, context: &Context) -> Result<(), Failure> {
     let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
     verified.map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
-    context.output.raw(&proof.to_string())?;
+    context.output.print_raw(&proof.to_string())?;
     print_note(&format!(
         "Whoever has this proof can check it with the public key of the log: mintmark audit verify FILE --vkey '{verifier}'"
     ));
@@ -143,10 +143,10 @@ impl ErasedLeaves {
         if is_lost(bytes) {
             self.lost = self
                 .lost
-                .saturating_add(u64::from(!svid.is_long_before(leaf)));
+                .saturating_add(u64::from(!svid.was_issued_long_before(leaf)));
             return;
         }
-        if svid.is_long_after(leaf) {
+        if svid.was_issued_long_after(leaf) {
             self.lost = 0;
         }
         self.end_run();
@@ -169,7 +169,7 @@ async fn find(
     textless: &mut ErasedLeaves,
 ) -> Result<Option<(u64, Vec<u8>)>, Failure> {
     let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
-    let likely = first_leaf_since(log, svid.since.saturating_sub(SKEW_MAX)).await?;
+    let likely = first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await?;
     let likely = (likely / TILE_WIDTH).clamp(begin, end);
     // A clock may have been wrong: what is unlikely comes last.
     for tiles in [likely..end, begin..likely] {
@@ -178,7 +178,7 @@ async fn find(
             log.read([number], LeafContents::Required, |stretch| {
                 for (index, bytes) in stretch.leaves() {
                     let leaf = leaf::read_leaf_at(index, bytes)?;
-                    if svid.is_issued_by(&leaf) {
+                    if svid.is_recorded_in(&leaf) {
                         found = Some((index, bytes.to_vec()));
                     }
                     textless.see(bytes, &leaf, svid);
@@ -219,7 +219,7 @@ mod tests {
     fn leaves_without_text_count_if_the_svid_may_be_in_them() {
         let svid = LoggedSvid {
             hash: vec![1],
-            since: Timestamp::from_unix_secs(10_000),
+            valid_from: Timestamp::from_unix_secs(10_000),
         };
         let [long_ago, early, then, late] = [1_000, 5_000, 10_010, 20_000].map(issued);
         let lost_at = |second: i64| lost_leaf_placeholder(0, second * 1000, [2; 32]);

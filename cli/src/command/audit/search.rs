@@ -220,7 +220,7 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
 pub async fn read_leaves_between(
     times: Range<Timestamp>,
     context: &Context,
-    take: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let query = wire::SearchRequest {
         since_ms: times.start.unix_millis(),
@@ -228,7 +228,7 @@ pub async fn read_leaves_between(
         ..wire::SearchRequest::default()
     };
     let client = super::connect(context).await?;
-    full_scan::read_leaves(client, query, Consistency::default(), take).await
+    full_scan::read_leaves(client, query, Consistency::default(), on_leaf).await
 }
 
 /// Hands over each leaf that fits.
@@ -236,7 +236,7 @@ pub async fn search_leaves(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
-    mut take: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let failed = |status: tonic::Status| {
         consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
@@ -252,13 +252,13 @@ pub async fn search_leaves(
     let (mut stream, mut next) = match begun.await {
         Ok(begun) => begun,
         Err(status) if lacks_index(&status) => {
-            return full_scan::scan_leaves(client, query, consistency, take).await;
+            return full_scan::scan_leaves(client, query, consistency, on_leaf).await;
         }
         Err(status) => return Err(failed(status)),
     };
     while let Some(message) = next {
         for bytes in &message.leaves {
-            take(leaf::decode_search_result(bytes)?)?;
+            on_leaf(leaf::decode_search_result(bytes)?)?;
         }
         next = stream.message().await.map_err(failed)?;
     }

@@ -67,8 +67,8 @@ impl TileLeaves<'_> {
 }
 
 /// Something that was altered, or belongs to another log.
-pub fn tampered_log_error(what: impl Into<String>) -> Failure {
-    Failure::new("MM-3501", Exit::Unhealthy, what).next(
+pub fn tampered_log_error(description: impl Into<String>) -> Failure {
+    Failure::new("MM-3501", Exit::Unhealthy, description).next(
         "do not rely on it; keep what you got, and ask for the log at another server or copy of it",
     )
 }
@@ -77,12 +77,12 @@ pub fn tampered_log_error(what: impl Into<String>) -> Failure {
 pub fn verify_checkpoint(
     note: &str,
     verifier: &NoteVerifier,
-    place: &str,
+    log_location: &str,
 ) -> Result<Checkpoint, Failure> {
     Checkpoint::open(note, verifier).map_err(|error| {
-        let refused = tampered_log_error(format!("the checkpoint of {place} does not verify")).with_cause(&error);
+        let refused = tampered_log_error(format!("the checkpoint of {log_location} does not verify")).with_cause(&error);
         match error {
-            OpenCheckpointError::Signature(_) | OpenCheckpointError::Origin => refused.next(format!(
+            OpenCheckpointError::Signature(_) | OpenCheckpointError::OriginMismatch => refused.next(format!(
                 "compare its first line with the name in your key, {}: after a restore a log has a new name and a new key",
                 verifier.name()
             )),
@@ -122,24 +122,27 @@ impl<'a> SignedLog<'a> {
     }
 
     /// Whether the place shows leaves, beside their hashes.
-    pub async fn has_leaves(&self, number: u64) -> Result<bool, Failure> {
-        let leaves = self.source.leaves(number, self.width(number)).await?;
+    pub async fn has_leaves(&self, tile_index: u64) -> Result<bool, Failure> {
+        let leaves = self
+            .source
+            .leaves(tile_index, self.width(tile_index))
+            .await?;
         Ok(leaves.is_some())
     }
 
     /// The bundle with the leaves of a tile.
-    pub fn entry_tile_id(&self, number: u64) -> TileId {
+    pub fn entry_tile_id(&self, tile_index: u64) -> TileId {
         TileId {
             level: TileLevel::Entries,
-            index: number,
-            width: self.width(number),
+            index: tile_index,
+            width: self.width(tile_index),
         }
     }
 
     /// Whether the place says that it has erased some of those.
-    pub async fn is_marked_erased(&self, number: u64) -> Result<bool, Failure> {
+    pub async fn is_marked_erased(&self, tile_index: u64) -> Result<bool, Failure> {
         self.source
-            .is_marked_erased(self.entry_tile_id(number))
+            .is_marked_erased(self.entry_tile_id(tile_index))
             .await
     }
 
@@ -151,14 +154,16 @@ impl<'a> SignedLog<'a> {
     }
 
     /// A tile, checked.
-    pub async fn tile(&mut self, level: u8, number: u64) -> Result<&[Hash], Failure> {
-        while let Some(id) = self.tiles.next_missing(level, number) {
+    pub async fn tile(&mut self, level: u8, tile_index: u64) -> Result<&[Hash], Failure> {
+        while let Some(id) = self.tiles.next_missing(level, tile_index) {
             let hashes = self.source.hashes(id).await?;
             self.add(id, hashes)?;
         }
-        let tile = self.tiles.get(level, number);
+        let tile = self.tiles.get(level, tile_index);
         tile.ok_or_else(|| {
-            tampered_log_error(format!("tile {number} of level {level} is beyond the log"))
+            tampered_log_error(format!(
+                "tile {tile_index} of level {level} is beyond the log"
+            ))
         })
     }
 
@@ -167,15 +172,18 @@ impl<'a> SignedLog<'a> {
         added.map_err(|error| tampered_log_error(error.to_string()))
     }
 
-    /// Reads these tiles of leaf hashes, and the leaves if they are wanted, and shows each to `each`.
+    /// Reads these tiles of leaf hashes, and the leaves if they are wanted, and shows each to `on_tile`.
     pub async fn read(
         &mut self,
-        numbers: impl IntoIterator<Item = u64>,
+        tile_indexes: impl IntoIterator<Item = u64>,
         leaves: LeafContents,
-        mut each: impl FnMut(TileLeaves<'_>) -> Result<(), Failure>,
+        mut on_tile: impl FnMut(TileLeaves<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let source = self.source;
-        let wanted: Vec<(u64, u16)> = numbers.into_iter().map(|n| (n, self.width(n))).collect();
+        let wanted: Vec<(u64, u16)> = tile_indexes
+            .into_iter()
+            .map(|n| (n, self.width(n)))
+            .collect();
         let fetch = |(number, width)| async move {
             let id = TileId {
                 level: TileLevel::Hashes(0),
@@ -223,7 +231,7 @@ impl<'a> SignedLog<'a> {
                 leaves,
             };
             stretch.check(&self.available_leaves)?;
-            each(stretch)?;
+            on_tile(stretch)?;
         }
         Ok(())
     }
@@ -315,7 +323,7 @@ fn forked(what: String) -> Failure {
 struct FetchedTiles(BTreeMap<(u8, u64), Vec<Hash>>);
 
 impl TileReader for &FetchedTiles {
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
-        Ok(self.0.get(&(level, number)).cloned())
+    fn tile(&self, level: u8, tile_index: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
+        Ok(self.0.get(&(level, tile_index)).cloned())
     }
 }

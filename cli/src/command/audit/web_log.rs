@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
-use mintmark_runtime::http::address::{WebFolder, WebFolderError};
+use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
 use mintmark_runtime::http::client::{HttpClient, HttpError};
 use mintmark_runtime::http::web::{system_web_trust, web_target};
 use mintmark_runtime::tls::web::WebTrust;
@@ -37,7 +37,7 @@ const SHOWN_MAX: usize = 300;
 pub struct WebLog {
     client: HttpClient,
     url: String,
-    place: WebFolder,
+    place: BaseUrl,
 }
 
 impl fmt::Display for WebLog {
@@ -49,7 +49,7 @@ impl fmt::Display for WebLog {
 impl WebLog {
     /// Reads a URL. `roots` is a file with certificates that vouch for the server instead of the machine's.
     pub fn parse(url: &str, roots: Option<&Path>, context: &Context) -> Result<Self, Failure> {
-        let place: WebFolder = url.parse().map_err(|why: WebFolderError| {
+        let place: BaseUrl = url.parse().map_err(|why: BaseUrlError| {
             Failure::new("MM-3505", Exit::Usage, format!("{url} {why}"))
         })?;
         let trust = match roots {
@@ -89,7 +89,7 @@ impl WebLog {
             status => {
                 let text = String::from_utf8_lossy(answer.body());
                 let text: String = text.trim().chars().take(SHOWN_MAX).collect();
-                Err(self.failed(name).why(format!("{status}: {text}")))
+                Err(self.failed(name).with_reason(format!("{status}: {text}")))
             }
         }
     }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::Client;
 use super::search::{SearchStart, search_leaves};
-use crate::answer_time::time;
+use crate::answer_time::format_unix_millis;
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -66,8 +66,8 @@ impl HeldSvid {
             holder,
             entry_id: issuance.entry_id,
             serial: hex::encode_upper(issuance.serial),
-            issued_at: time(leaf.time_ms),
-            expires_at: time(issuance.not_after_ms),
+            issued_at: format_unix_millis(leaf.time_ms),
+            expires_at: format_unix_millis(issuance.not_after_ms),
             leaf: leaf.index,
         })
     }

@@ -90,7 +90,7 @@ impl WitnessQuorum {
         }
         let what = "too few witnesses have cosigned the checkpoint";
         let missing = format!("there is no cosignature of {}", missing.join(", "));
-        Err(Failure::new("MM-3566", Exit::Unhealthy, what).why(missing))
+        Err(Failure::new("MM-3566", Exit::Unhealthy, what).with_reason(missing))
     }
 }
 

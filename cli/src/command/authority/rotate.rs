@@ -14,7 +14,7 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::kind_name;
-use crate::answer_time::{optional_time, time};
+use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::{send_and_report_approval, send_with_approval};
 use crate::connect::send_request;
 use crate::context::Context;
@@ -181,7 +181,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
                             then `mintmark authority rotate --status`";
                 return Err(
                     Failure::new(SERVERS_UNREACHABLE_CODE, Exit::Unavailable, what)
-                        .why(failure.reason())
+                        .with_reason(failure.reason())
                         .next(next),
                 );
             }
@@ -220,12 +220,12 @@ fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failur
         agents: part.agents,
         agents_done: part.agents_done,
         waiting_for: part.waiting_for.clone(),
-        expected_by: time(part.expected_by_ms),
+        expected_by: format_unix_millis(part.expected_by_ms),
     });
     let document = ReplacementDocument {
         state: state_name(replacement),
-        started_at: time(replacement.started_at_ms),
-        ended_at: optional_time(replacement.ended_at_ms),
+        started_at: format_unix_millis(replacement.started_at_ms),
+        ended_at: format_optional_unix_millis(replacement.ended_at_ms),
         keep_old: replacement.keep_old,
         parts: parts.collect(),
     };
@@ -243,10 +243,13 @@ fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failur
         .map(|part| part.expected_by_ms)
         .max();
     if let Some(last) = last.filter(|_| document.state == "running") {
-        fields.push(("expected", format!("to end by {}", time(last))));
+        fields.push((
+            "expected",
+            format!("to end by {}", format_unix_millis(last)),
+        ));
     }
     fields.push(("next", next(replacement)));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// The progress, one line for each kind.
@@ -273,7 +276,7 @@ fn doing(part: &Part, replacement: &wire::Replacement) -> String {
         }
         Phase::Taint => format!(
             "taint: the last token of the old authority expires at {}",
-            time(part.expected_by_ms)
+            format_unix_millis(part.expected_by_ms)
         ),
         Phase::Done if replacement.keep_old => "done: a new authority signs".to_owned(),
         Phase::Done => "done: the old authority is out of use".to_owned(),

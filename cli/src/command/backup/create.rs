@@ -89,7 +89,7 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
             ),
         ),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// On a terminal only.

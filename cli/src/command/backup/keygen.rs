@@ -26,7 +26,7 @@ pub fn keygen(
     if context.host.disk.exists(file).unwrap_or(false) {
         let what = format!("{} exists", file.display());
         return Err(Failure::new("MM-3550", Exit::Conflict, what)
-            .why("it may be the only key to your backups")
+            .with_reason("it may be the only key to your backups")
             .next("choose another name"));
     }
     let failed = |error: &dyn std::error::Error| {
@@ -53,7 +53,7 @@ pub fn keygen(
     print_note(
         "keep it with the `join pin` that `mintmark cluster status` shows: `--pin` then proves that a backup is of your cluster",
     );
-    context.output.item(
+    context.output.print_item(
         &KeyDocument {
             recipient: recipient.clone(),
         },

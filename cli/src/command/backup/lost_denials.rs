@@ -113,37 +113,41 @@ impl LostDenialsArgs {
         }
         print_note(&format!(
             "{}. Without --dry-run, this command is refused ({}): do not delete any data yet",
-            refusal.what(),
+            refusal.message(),
             refusal.code()
         ));
         Ok(())
     }
 
-    /// Reads the copy of the log, if there is one. The first `known` leaves are there without it; `last` are some of them.
+    /// Reads the copy of the log, if there is one. The first `known_leaf_count` leaves are there without it; `last_known_leaves` are some of them.
     pub fn read_log_copy(
         &self,
-        known: u64,
-        last: &BTreeMap<u64, KnownLeaf>,
+        known_leaf_count: u64,
+        last_known_leaves: &BTreeMap<u64, KnownLeaf>,
         context: &Context,
     ) -> Result<Option<LostPeriod>, Failure> {
         let Some(path) = &self.evidence.audit else {
             return Ok(None);
         };
         let input = context.open(path)?;
-        Ok(Some(log_copy::read_log_copy(input, known, last)?))
+        Ok(Some(log_copy::read_log_copy(
+            input,
+            known_leaf_count,
+            last_known_leaves,
+        )?))
     }
 
-    /// The same beside a server that runs, whose log has `size` leaves.
+    /// The same beside a server that runs, whose log has `log_size` leaves.
     pub async fn read_log_copy_with_server(
         &self,
         server: Channel,
-        size: u64,
+        log_size: u64,
         context: &Context,
     ) -> Result<Option<LostPeriod>, Failure> {
         let Some(path) = &self.evidence.audit else {
             return Ok(None);
         };
-        let mut leaves = ServerLeaves::new(server, size);
+        let mut leaves = ServerLeaves::new(server, log_size);
         let known = async |index| leaves.get(index).await;
         let told = log_copy::read_from_fork(context.open(path)?, known).await;
         told.map(Some)
@@ -180,7 +184,7 @@ impl LostDenialsArgs {
         print_note(
             "without a copy of the audit log, later bans, evictions, deletions and revocations would be forgotten",
         );
-        let keeps_keys = self.skip.contains(&DenialKind::Keys);
+        let keeps_keys = self.skip.contains(&DenialKind::ApiKeys);
         let mut rows = Vec::new();
         if key_count > 0 {
             if !keeps_keys {
@@ -189,7 +193,7 @@ impl LostDenialsArgs {
                 ));
             }
             rows.push(DenialGroup {
-                kind: DenialKind::Keys.name(),
+                kind: DenialKind::ApiKeys.name(),
                 count: key_count,
                 first: None,
                 last: None,
@@ -199,12 +203,12 @@ impl LostDenialsArgs {
         context.output.list(&rows, "API keys to revoke")
     }
 
-    /// The denials to repeat; prints what is lost. Without a copy these are all API keys of `keys`.
+    /// The denials to repeat; prints what is lost. Without a copy these are all API keys of `api_key_ids`.
     pub fn denials_to_repeat(
         &self,
         lost_period: Option<&LostPeriod>,
         known_until: Timestamp,
-        keys: Vec<String>,
+        api_key_ids: Vec<String>,
         context: &Context,
     ) -> Result<Vec<LostDenial>, Failure> {
         let now = context.now();
@@ -212,14 +216,14 @@ impl LostDenialsArgs {
             print_note(&format!(
                 "bans, evictions, deletions and revocations between {known_until} and {now} are forgotten"
             ));
-            if keys.is_empty() || self.skip.contains(&DenialKind::Keys) {
+            if api_key_ids.is_empty() || self.skip.contains(&DenialKind::ApiKeys) {
                 return Ok(Vec::new());
             }
             print_note(&format!(
                 "nobody can tell which API keys were revoked in that time, so all {} are: make new ones with `mintmark key create`",
-                keys.len()
+                api_key_ids.len()
             ));
-            return Ok(keys
+            return Ok(api_key_ids
                 .iter()
                 .map(|key| LostDenial::api_key_revocation(key))
                 .collect());
@@ -250,16 +254,16 @@ impl From<LogCopyError> for Failure {
         let what = "the copy of the audit log does not show what happened since";
         let failure = Self::new("MM-3553", Exit::Usage, what).with_cause(&error);
         match error {
-            LogCopyError::OtherLog { .. } => {
+            LogCopyError::LogMismatch { .. } => {
                 let what = "the backup and the copy of the audit log are of two clusters";
                 Self::new("MM-3635", Exit::Unhealthy, what)
                     .with_cause(&error)
                     .next("compare the pin that `mintmark backup verify` shows with that of your cluster; if the backup is yours, name the right copy")
             }
-            LogCopyError::Erased { .. } => failure.next(
+            LogCopyError::ErasedLeaf { .. } => failure.next(
                 "name an older copy that still has the text of this leaf, or leave out its kind with --skip",
             ),
-            LogCopyError::Hidden { .. } => failure.next(
+            LogCopyError::RedactedLeaf { .. } => failure.next(
                 "name a copy that shows SPIFFE IDs, such as the output of `mintmark audit tail --from 0 -o json`, or leave out its kind with --skip",
             ),
             _ => failure.next("name a later copy, or accept the loss with --accept-lost-denials"),

@@ -12,7 +12,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::passphrase::PassphraseFileArgs;
-use crate::answer_time::time;
+use crate::answer_time::format_unix_millis;
 use crate::context::{Context, decode_text};
 use crate::failure::{Exit, Failure};
 
@@ -90,7 +90,9 @@ impl EncryptedBackup<'_> {
         }
         let what = format!("{} is not a file", self.file.display());
         Err(Failure::new("MM-3003", Exit::Usage, what)
-            .why("a restore reads the backup twice: first to verify all of it, then to use it")
+            .with_reason(
+                "a restore reads the backup twice: first to verify all of it, then to use it",
+            )
             .next("save the backup as a file, and name that"))
     }
 
@@ -129,8 +131,8 @@ pub fn print_verified(verified: &VerifiedBackup, context: &Context) -> Result<()
     let document = VerifiedDocument {
         trust_domain: head.trust_domain.clone(),
         epoch: head.epoch,
-        made_at: time(head.made_at_ms),
-        known_until: time(head.known_until_ms),
+        made_at: format_unix_millis(head.made_at_ms),
+        known_until: format_unix_millis(head.known_until_ms),
         entries: state.entry_count(),
         agents: state.agent_records().len(),
         audit_size: head.audit_size,
@@ -148,5 +150,5 @@ pub fn print_verified(verified: &VerifiedBackup, context: &Context) -> Result<()
             "all of it can be read and hashes to its seal".to_owned(),
         ),
     ];
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }

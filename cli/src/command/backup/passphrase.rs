@@ -37,16 +37,16 @@ impl PassphraseFileArgs {
     /// The content of a key's file that has a passphrase.
     pub fn open(
         &self,
-        key: &Path,
+        key_path: &Path,
         content: &[u8],
         context: &Context,
     ) -> Result<Zeroizing<Vec<u8>>, Failure> {
         let passphrase = match &self.passphrase_file {
             Some(file) => read(file, context)?,
-            None => ask(&format!("passphrase of {}", key.display()))?,
+            None => ask(&format!("passphrase of {}", key_path.display()))?,
         };
         decrypt(content, &passphrase).map_err(|error| {
-            let what = format!("{} cannot be opened", key.display());
+            let what = format!("{} cannot be opened", key_path.display());
             Failure::new("MM-3636", Exit::Usage, what)
                 .with_cause(&error)
                 .next("repeat the command with the passphrase that the key was protected with")
@@ -86,7 +86,7 @@ fn read(file: &Path, context: &Context) -> Result<Zeroizing<String>, Failure> {
 
 fn unusable(why: &str) -> Failure {
     Failure::new("MM-3636", Exit::Usage, "there is no passphrase")
-        .why(why)
+        .with_reason(why)
         .next("type it at a terminal, or name a file that has it in the first line with --passphrase-file")
 }
 

@@ -94,7 +94,7 @@ fn check_origin(
         let what = "the backup is not of the cluster that the configuration names";
         let known = hex::encode(join.pin);
         return Err(Failure::new("MM-3635", Exit::Unhealthy, what)
-            .why(format!("the key with the pin {pin} sealed it, and `join.pin` is {known}"))
+            .with_reason(format!("the key with the pin {pin} sealed it, and `join.pin` is {known}"))
             .next(format!(
                 "restore a backup of that cluster. If its key was replaced since, and the pin of the backup is \
                  the right one, add --pin {pin}"
@@ -105,7 +105,7 @@ fn check_origin(
     }
     let what = "nothing here shows that this backup is of your cluster";
     Err(Failure::new("MM-3634", Exit::Usage, what)
-        .why(format!(
+        .with_reason(format!(
             "the trust-domain key with the pin {pin} sealed it, and anybody who knows the public key for backups can \
              make one of another cluster"
         ))
@@ -117,7 +117,7 @@ fn check_origin(
 
 /// Says if agents may have SVIDs that the restored cluster cannot verify.
 fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) {
-    let later = lost_period.and_then(|told| told.activated.as_ref());
+    let later = lost_period.and_then(|told| told.last_activated_authority.as_ref());
     if let Some(later) = later.filter(|later| state.authority(&later.id).is_none()) {
         print_note(&format!(
             "the backup is older than authority {}, which has signed since {}. The restored server accepts what it \
@@ -142,10 +142,16 @@ pub async fn check_no_server_runs(
     state: &State,
     config: &Config,
     pin: TrustDomainKeyPin,
-    but: Option<u64>,
+    except_node_id: Option<u64>,
 ) -> Result<(), Failure> {
-    let living =
-        ask_living::find_live_servers(&context.host, state, &config.trust_domain, pin, but).await;
+    let living = ask_living::find_live_servers(
+        &context.host,
+        state,
+        &config.trust_domain,
+        pin,
+        except_node_id,
+    )
+    .await;
     let Some(first) = living.first() else {
         return Ok(());
     };
@@ -154,7 +160,7 @@ pub async fn check_no_server_runs(
         first.name, first.address
     );
     Err(Failure::new("MM-3554", Exit::Conflict, what)
-        .why("there would be two clusters with the same identities")
+        .with_reason("there would be two clusters with the same identities")
         .next("let a new server join instead: `mintmark token server`. To give up that server, stop it first"))
 }
 

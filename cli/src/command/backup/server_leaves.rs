@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::audit::v1::{Leaf, TailRequest};
 use prost::Message as _;
 use tonic::transport::Channel;
 
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::Failure;
 
 /// Leaves of one question.
@@ -25,7 +25,7 @@ impl ServerLeaves {
     /// The leaves of a log of this size.
     pub fn new(server: Channel, size: u64) -> Self {
         Self {
-            client: AuditClient::new(server).max_decoding_message_size(ANSWER_BYTES_MAX),
+            client: AuditClient::new(server).max_decoding_message_size(RESPONSE_BYTES_MAX),
             size,
             ahead: VecDeque::new(),
         }

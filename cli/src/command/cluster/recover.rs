@@ -115,7 +115,7 @@ fn by_hand_fields(denials: &[LostDenial]) -> impl Iterator<Item = (&'static str,
 /// Runs `mintmark cluster confirm-restore`.
 pub async fn confirm_restore(
     client: &mut ClusterClient<Channel>,
-    lost: &LostDenialsArgs,
+    lost_denials_args: &LostDenialsArgs,
     context: &Context,
 ) -> Result<(), Failure> {
     let status = client.get_status(wire::GetStatusRequest {});
@@ -125,18 +125,18 @@ pub async fn confirm_restore(
         .map_or(status.started_at_ms, |hold| hold.since_ms);
     let channel = context.args.connect_server(&context.host).await?;
     let size = status.audit_size;
-    let told = lost
+    let told = lost_denials_args
         .read_log_copy_with_server(channel.clone(), size, context)
         .await?;
     let keys = match told {
         Some(_) => Vec::new(),
         None => keys_at(channel).await?,
     };
-    if lost.is_dry_run() {
-        return lost.print_summary(told.as_ref(), keys.len(), context);
+    if lost_denials_args.is_dry_run() {
+        return lost_denials_args.print_summary(told.as_ref(), keys.len(), context);
     }
     let since = Timestamp::from_unix_millis(since);
-    let denials = lost.denials_to_repeat(told.as_ref(), since, keys, context)?;
+    let denials = lost_denials_args.denials_to_repeat(told.as_ref(), since, keys, context)?;
     let denials = denials.into_iter().map(wire::LostDenial::from);
     let asked = wire::ConfirmRestoreRequest {
         denials: denials.collect(),
@@ -159,7 +159,7 @@ pub async fn confirm_restore(
         "next",
         "agents return by themselves: see `mintmark agent list`".to_owned(),
     ));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// The API keys that a running cluster has.
@@ -213,5 +213,5 @@ pub fn print_restore_report(
     ];
     fields.extend(by_hand_fields(&report.manual_denials));
     fields.push(("next", next));
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }

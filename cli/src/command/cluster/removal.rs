@@ -70,7 +70,7 @@ pub async fn run(
         pinned_agents: removed.pinned_agents,
         staying_voters: removed.staying_voters,
     };
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// What the cluster is without the server, if that is less than it should be.

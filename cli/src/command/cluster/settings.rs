@@ -285,7 +285,7 @@ pub async fn run(
         settings: (&after).into(),
         changed: changed.into_iter().map(Into::into).collect(),
     };
-    context.output.item(&document, &fields)
+    context.output.print_item(&document, &fields)
 }
 
 /// What follows from another issuer. Services outside compare it letter by letter.

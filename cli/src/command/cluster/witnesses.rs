@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::state::v1::{WitnessMode, WitnessReport};
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::answer_time::optional_time;
+use crate::answer_time::format_optional_unix_millis;
 use crate::approvals::send_with_approval;
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -88,7 +88,7 @@ struct WitnessDocument {
 impl From<WitnessReport> for WitnessDocument {
     fn from(report: WitnessReport) -> Self {
         Self {
-            cosigned_at: optional_time(report.cosigned_at_ms),
+            cosigned_at: format_optional_unix_millis(report.cosigned_at_ms),
             name: report.name,
             size: report.size,
             problem: report.problem,
@@ -126,7 +126,7 @@ impl From<wire::Witnesses> for WitnessesDocument {
             grace: settings.grace_seconds,
             log_vkey: found.log_vkey,
             policy: String::from_utf8_lossy(&settings.policy).into_owned(),
-            quorum_at: optional_time(found.quorum_at_ms),
+            quorum_at: format_optional_unix_millis(found.quorum_at_ms),
             quorum_size: found.quorum_size,
             missing_for: found.missing_seconds,
             is_late: found.is_late,
@@ -165,7 +165,7 @@ impl WitnessesDocument {
             fields.push(("witnesses", witnesses.join("\n")));
         }
         fields.push(("key of the log", self.log_vkey.clone()));
-        context.output.item(self, &fields)?;
+        context.output.print_item(self, &fields)?;
         if self.mode == "off" && !context.output.is_machine_readable() {
             print_note("Witnesses need the key of the log. To have them asked: --policy FILE");
         }

@@ -15,7 +15,7 @@ pub struct Banner<'a> {
     /// Directory to put on the search path, if `mintmark` does not mean this binary yet.
     pub dir_missing_from_path: Option<String>,
     /// Whether the directory goes away with the cluster.
-    pub temporary: bool,
+    pub is_directory_temporary: bool,
     /// Milliseconds from the start of the command to the first SVID.
     pub ready_after_ms: u128,
 }
@@ -50,7 +50,7 @@ impl Banner<'_> {
         if let Some(server) = e.servers.first() {
             lines.push(format!("status page     http://{}/", server.http));
         }
-        let state = if self.temporary {
+        let state = if self.is_directory_temporary {
             "removed at the end"
         } else {
             "kept"
@@ -157,7 +157,7 @@ mod tests {
             endpoints: &endpoints,
             directory: "/run/user/1000/mintmark",
             dir_missing_from_path: None,
-            temporary: true,
+            is_directory_temporary: true,
             ready_after_ms: 812,
         }
         .text();
@@ -178,7 +178,7 @@ mod tests {
             endpoints: &endpoints,
             directory: "/d",
             dir_missing_from_path: None,
-            temporary: false,
+            is_directory_temporary: false,
             ready_after_ms: 1,
         };
         assert!(!banner.text().contains("kill -9"));

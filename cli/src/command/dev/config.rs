@@ -83,7 +83,7 @@ struct Sink<'a> {
 
 /// The text of a server's file. The first server also copies the audit log to a file.
 pub fn server_config(
-    shape: ClusterOptions,
+    options: ClusterOptions,
     layout: &DevDirectory,
     trust_domain: &str,
     server: &PlannedServer,
@@ -108,11 +108,11 @@ pub fn server_config(
                 private_addresses: true,
             }),
         ttl: Ttl {
-            ca: shape.ca_ttl.map(|ttl| ttl.to_string()),
-            x509_svid: Some(shape.x509_ttl.to_string()),
+            ca: options.ca_ttl.map(|ttl| ttl.to_string()),
+            x509_svid: Some(options.x509_ttl.to_string()),
         },
         settings: Settings {
-            pq: shape.pq.as_str(),
+            pq: options.pq.as_str(),
             development: true,
         },
         log: Log { level: "info" },

@@ -53,7 +53,7 @@ pub fn load_earlier_spec(
     if let Some(asked) = asked.filter(|asked| *asked != plan.trust_domain) {
         let what = "the directory holds another trust domain";
         return Err(Failure::new("MM-3105", Exit::Conflict, what)
-            .why(format!("{} is not {asked}", plan.trust_domain))
+            .with_reason(format!("{} is not {asked}", plan.trust_domain))
             .next("omit --trust-domain, or choose another directory"));
     }
     let differences = differences(args, &plan);
@@ -65,7 +65,7 @@ pub fn load_earlier_spec(
         layout.root().display()
     );
     Err(Failure::new("MM-3107", Exit::Conflict, what)
-        .why(differences.join("\n"))
+        .with_reason(differences.join("\n"))
         .next(
             "nothing was changed: omit these flags to start it as it is, or make another cluster with \
              another --dir",

@@ -66,7 +66,7 @@ impl DevDirectory {
                 Exit::Usage,
                 format!("the path of a socket would have {length} bytes"),
             )
-            .why(format!(
+            .with_reason(format!(
                 "{} is longer than the {SOCKET_PATH_MAX} bytes that Linux allows",
                 longest.display()
             ))

@@ -95,7 +95,7 @@ pub async fn wait_for_earlier_daemons(
                 _ => "`mintmark server run`",
             };
             return Err(Failure::new("MM-3100", Exit::Failure, what)
-                .why(format!("{name} runs on it already"))
+                .with_reason(format!("{name} runs on it already"))
                 .next(format!("stop it: somebody started it with {command}")));
         }
         if waited > SILENCE_MAX && !is_told {

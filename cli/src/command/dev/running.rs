@@ -59,7 +59,7 @@ impl RunningDaemons {
     }
 
     /// Notes them, and tells of them once.
-    pub fn wait_for_servers(&mut self, names: &[String]) {
+    pub fn set_missing_servers(&mut self, names: &[String]) {
         if self.missing_servers.is_some() {
             return;
         }
@@ -112,7 +112,7 @@ impl RunningDaemons {
                 }
                 let what = format!("{name} ended: {status}");
                 return Err(Failure::new("MM-3121", Exit::Failure, what)
-                    .why(read_exit_message(&layout.log(name), disk))
+                    .with_reason(read_exit_message(&layout.log(name), disk))
                     .next(format!("the whole log is {}", layout.log(name).display())));
             }
         }

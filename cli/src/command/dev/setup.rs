@@ -210,7 +210,7 @@ impl StartedCluster<'_> {
                         && !others.is_empty()
                         && began.elapsed() > ELECTION_TIMEOUT
                     {
-                        running.wait_for_servers(&others);
+                        running.set_missing_servers(&others);
                     }
                 }
             }

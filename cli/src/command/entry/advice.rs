@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use mintmark_identity::clock::Timestamp;
 
 use super::document::EntryDocument;
-use super::selector_typos::{problem, spire_only_prefix};
+use super::selector_typos::{describe_problem, spire_only_prefix};
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
@@ -16,9 +16,9 @@ use crate::output::print_note;
 pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure> {
     check_selectors(entry)?;
     let id = &entry.spiffe_id;
-    if let Some(why) = entry.expires_at.problem(now) {
+    if let Some(why) = entry.expires_at.describe_problem(now) {
         let what = format!("the entry for {id} would never be in force");
-        return Err(Failure::new("MM-3206", Exit::Usage, what).why(why));
+        return Err(Failure::new("MM-3206", Exit::Usage, what).with_reason(why));
     }
     Ok(())
 }
@@ -27,7 +27,7 @@ pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure
 pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
     let texts = entry.selectors.iter().map(ToString::to_string);
     let wrong: Vec<(String, String)> = texts
-        .filter_map(|text| Some((problem(&text)?, text)))
+        .filter_map(|text| Some((describe_problem(&text)?, text)))
         .collect();
     let (which, why) = match &wrong[..] {
         [] => return Ok(()),
@@ -46,7 +46,7 @@ pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
         entry.spiffe_id
     );
     Err(Failure::new("MM-3202", Exit::Usage, what)
-        .why(why)
+        .with_reason(why)
         .next("correct it; `mintmark explain --pid PID` lists the selectors of a process"))
 }
 

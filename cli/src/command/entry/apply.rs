@@ -238,7 +238,7 @@ impl EntryFilesArgs {
         }
         for one in &changes.create {
             let usable = advice::check_usable(&one.entry, context.now());
-            usable.map_err(|wrong| wrong.in_file(&one.place))?;
+            usable.map_err(|wrong| wrong.in_file(&one.source_file))?;
         }
         for one in &changes.update {
             advice::check_usable(&one.entry, context.now())?;
@@ -252,11 +252,13 @@ impl EntryFilesArgs {
         for given in self.files.iter().chain(&self.unflagged_files) {
             let origin = EntryOrigin::from_path(&std::path::absolute(given).unwrap_or_default());
             for path in files(given, context)? {
-                let place = path.display().to_string();
-                for entry in document::parse_entries(&place, &context.read_text(&path)?)? {
-                    let wire = entry.to_wire().map_err(|wrong| wrong.in_file(&place))?;
+                let source_file = path.display().to_string();
+                for entry in document::parse_entries(&source_file, &context.read_text(&path)?)? {
+                    let wire = entry
+                        .to_wire()
+                        .map_err(|wrong| wrong.in_file(&source_file))?;
                     wanted.push(DesiredEntry {
-                        place: place.clone(),
+                        source_file: source_file.clone(),
                         origin,
                         revision: entry.revision,
                         entry: EntryDocument::from_wire(&wire),
@@ -349,7 +351,7 @@ impl ApplySummary {
             print_note(&warning);
         }
         if context.output.is_machine_readable() {
-            return context.output.structured(self);
+            return context.output.print_structured(self);
         }
         let (create, update, delete) = if self.dry_run {
             ("would create", "would update", "would delete")

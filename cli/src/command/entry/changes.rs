@@ -24,7 +24,7 @@ use crate::failure::{Exit, Failure};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredEntry {
     /// File and line that describe the entry.
-    pub place: String,
+    pub source_file: String,
     /// The file or directory that was given.
     pub origin: EntryOrigin,
     /// The revision from which the file was written; 0: it does not say.
@@ -76,7 +76,7 @@ pub struct EntryChanges {
     /// How many are as they should be.
     pub unchanged: usize,
     /// How many there were that may be deleted if no file describes them.
-    pub prunable: usize,
+    pub prunable_count: usize,
     /// The cluster's, if it has an entry that shows it.
     pub trust_domain: Option<TrustDomain>,
 }
@@ -114,10 +114,10 @@ fn settled(text: &str) -> String {
 }
 
 /// Refuses files that describe one entry twice.
-pub fn check_no_duplicates(wanted: &[DesiredEntry]) -> Result<(), Failure> {
+pub fn check_no_duplicates(desired_entries: &[DesiredEntry]) -> Result<(), Failure> {
     let mut seen: BTreeMap<EntryIdentity, &DesiredEntry> = BTreeMap::new();
     let mut ids: BTreeMap<&str, &DesiredEntry> = BTreeMap::new();
-    for one in wanted {
+    for one in desired_entries {
         let same_id = (!one.entry.id.is_empty()).then(|| ids.insert(&one.entry.id, one));
         let same_key = seen.insert(key(&one.entry), one);
         if let Some(other) = same_id.flatten().or(same_key) {
@@ -126,7 +126,10 @@ pub fn check_no_duplicates(wanted: &[DesiredEntry]) -> Result<(), Failure> {
                 one.entry.spiffe_id
             );
             return Err(Failure::new("MM-3207", Exit::Usage, what)
-                .why(format!("in {} and in {}", other.place, one.place))
+                .with_reason(format!(
+                    "in {} and in {}",
+                    other.source_file, one.source_file
+                ))
                 .next("keep one of them"));
         }
     }
@@ -136,19 +139,19 @@ pub fn check_no_duplicates(wanted: &[DesiredEntry]) -> Result<(), Failure> {
 /// Where an identity is given out: the parts of an entry that stay when its selectors change.
 type IdentityLocation = (String, String);
 
-fn place(entry: &EntryDocument) -> IdentityLocation {
+fn identity_location(entry: &EntryDocument) -> IdentityLocation {
     (entry.spiffe_id.clone(), settled(&entry.parent_id))
 }
 
 impl EntryChanges {
-    /// Compares files with a cluster. What only the cluster has in the scope `pruned` is to go.
+    /// Compares files with a cluster. What only the cluster has in the scope `prune_scope` is to go.
     pub fn between(
-        wanted: Vec<DesiredEntry>,
+        desired_entries: Vec<DesiredEntry>,
         existing: Vec<EntryDocument>,
-        pruned: Option<&Scope>,
+        prune_scope: Option<&Scope>,
         now: Timestamp,
     ) -> Self {
-        let origins: BTreeSet<EntryOrigin> = wanted.iter().map(|one| one.origin).collect();
+        let origins: BTreeSet<EntryOrigin> = desired_entries.iter().map(|one| one.origin).collect();
         let prefixes: Vec<String> = origins
             .iter()
             .map(|origin| origin.entry_id_prefix())
@@ -161,20 +164,20 @@ impl EntryChanges {
             let id = SpiffeId::parse(&entry.spiffe_id);
             let holds = |scope: &Scope| id.is_ok_and(|id| scope.contains_id(&id));
             let is_own = is_join_token_alias(&entry.id) || entry.id == DEVELOPMENT_USER_ENTRY_ID;
-            !is_own && pruned.is_some_and(holds)
+            !is_own && prune_scope.is_some_and(holds)
         };
         let mut ids = existing.iter().map(|entry| &entry.spiffe_id);
         let known = ids.find_map(|id| SpiffeId::parse(id).ok());
         let mut changes = Self {
             trust_domain: known.map(|id| id.trust_domain().clone()),
-            prunable: existing.iter().filter(|entry| is_prunable(entry)).count(),
+            prunable_count: existing.iter().filter(|entry| is_prunable(entry)).count(),
             ..Self::default()
         };
         let mut by_id: BTreeMap<String, EntryDocument> = existing
             .into_iter()
             .map(|entry| (entry.id.clone(), entry))
             .collect();
-        let new = changes.find_described(wanted, &mut by_id);
+        let new = changes.find_described(desired_entries, &mut by_id);
         changes.find_replaced(new, is_own, &mut by_id, now);
         let touched = changes.touched();
         // The same service on another node is no news, unless a file may have named the wrong node.
@@ -235,7 +238,7 @@ impl EntryChanges {
     ) {
         let mut former: BTreeMap<IdentityLocation, Vec<String>> = BTreeMap::new();
         for entry in by_id.values().filter(|entry| is_own(entry)) {
-            let former = former.entry(place(entry)).or_default();
+            let former = former.entry(identity_location(entry)).or_default();
             former.push(entry.id.clone());
         }
         for one in new {
@@ -244,7 +247,7 @@ impl EntryChanges {
                 self.expired.push(one.entry);
                 continue;
             }
-            let candidates = former.get_mut(&place(&one.entry));
+            let candidates = former.get_mut(&identity_location(&one.entry));
             let old = candidates.filter(|_| one.entry.id.is_empty());
             match old.and_then(Vec::pop).and_then(|id| by_id.remove(&id)) {
                 // With its revision: an entry that somebody changes in the meantime may be another one's by then.

@@ -88,7 +88,7 @@ pub fn print_entries(mut entries: Vec<EntryDocument>, output: Output) -> Result<
         OutputFormat::Json => OutputFormat::Json,
         _ => OutputFormat::Yaml,
     };
-    Output::new(format).structured(&File { entries })
+    Output::new(format).print_structured(&File { entries })
 }
 
 #[cfg(test)]

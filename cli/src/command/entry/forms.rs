@@ -125,7 +125,7 @@ impl<'de> Deserialize<'de> for ExpiryTime {
 
 impl ExpiryTime {
     /// Why no entry can have this expiry, if that is so.
-    pub fn problem(self, now: Timestamp) -> Option<String> {
+    pub fn describe_problem(self, now: Timestamp) -> Option<String> {
         let Self(seconds) = self;
         if seconds == 0 {
             return None;

@@ -46,18 +46,18 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
     }
 }
 
-/// What to say when `given` is less than was wished for.
+/// What to say when `granted_ttl` is less than was wished for.
 pub fn shortened_ttl_warning(
     policy: &TtlPolicy,
-    wish: Duration,
-    given: Duration,
+    requested_ttl: Duration,
+    granted_ttl: Duration,
 ) -> Option<String> {
-    (given < wish).then(|| {
+    (granted_ttl < requested_ttl).then(|| {
         format!(
             "will live {}, not {}: an authority lives {}, and an SVID at most a sixth of that; raise `ttl.ca` with \
              `mintmark cluster settings` if they have to live longer",
-            DurationText(given),
-            DurationText(wish),
+            DurationText(granted_ttl),
+            DurationText(requested_ttl),
             DurationText(policy.ca),
         )
     })

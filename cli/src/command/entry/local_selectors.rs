@@ -14,7 +14,7 @@ use mintmark_runtime::accounts;
 use mintmark_runtime::disk::Disk;
 
 use super::document::EntryDocument;
-use crate::connect::ANSWER_BYTES_MAX;
+use crate::connect::RESPONSE_BYTES_MAX;
 use crate::context::Context;
 use crate::output::print_note;
 
@@ -60,7 +60,7 @@ async fn is_served_only_by(agent: &str, entry: &EntryDocument, context: &Context
     let Ok(channel) = context.args.connect_server(&context.host).await else {
         return false;
     };
-    let mut client = ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = ExplainEntriesRequest {
         spiffe_id: entry.spiffe_id.clone(),
         selectors: Vec::new(),

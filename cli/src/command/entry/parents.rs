@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use super::document::{EntryDocument, spiffe_id_from_wire};
 use crate::agent_sightings::{fetch_sightings, strip_trust_domain};
-use crate::connect::ANSWER_BYTES_MAX;
+use crate::connect::RESPONSE_BYTES_MAX;
 use crate::context::Context;
 use crate::output::print_note;
 
@@ -40,7 +40,7 @@ pub async fn warn_about_unknown_parents(entries: &[EntryDocument], context: &Con
         return;
     };
     let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let mut unserved = Vec::new();
     for (parent, entry) in by_parent.into_iter().take(PARENTS_MAX) {
         let asked = ExplainEntriesRequest {
@@ -85,7 +85,7 @@ pub async fn warn_about_parents_of_planned(planned: &[EntryDocument], context: &
         return;
     }
     let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     for parent in parents.into_keys().take(PARENTS_MAX) {
         if names.iter().any(|name| name == parent) {
             continue;
@@ -108,18 +108,18 @@ pub async fn warn_about_parents_of_planned(planned: &[EntryDocument], context: &
 /// shown the cluster's own, the names of its nodes do.
 pub async fn warn_about_foreign_ids<'a>(
     planned: impl Iterator<Item = &'a EntryDocument>,
-    known: Option<TrustDomain>,
+    cluster_trust_domain: Option<TrustDomain>,
     context: &Context,
 ) {
     let ids: BTreeSet<&str> = planned.map(|entry| &*entry.spiffe_id).collect();
     if ids.is_empty() {
         return;
     }
-    let of_nodes = match known.is_some() {
+    let of_nodes = match cluster_trust_domain.is_some() {
         true => None,
         false => trust_domain_of_nodes(context).await,
     };
-    let Some(own) = known.or(of_nodes) else {
+    let Some(own) = cluster_trust_domain.or(of_nodes) else {
         return;
     };
     for id in foreign_ids(&ids, &own).into_iter().take(PARENTS_MAX) {
@@ -162,7 +162,8 @@ fn warning(parent: &str, names: &[String]) -> String {
 
 /// What entries can name as their parent.
 async fn node_names(channel: &Channel) -> Vec<String> {
-    let mut client = AgentClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client =
+        AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = ListAgentsRequest {
         page_size: AGENTS_MAX,
         ..ListAgentsRequest::default()

@@ -175,7 +175,7 @@ pub async fn list(
 /// The entries that were created or changed. Failures are printed or kept.
 pub fn collect_results(
     (outcomes, end): BatchOutcomes,
-    asked: &[EntryDocument],
+    requested_entries: &[EntryDocument],
     verb: &str,
     failure: &mut Option<Failure>,
 ) -> Vec<EntryDocument> {
@@ -186,7 +186,9 @@ pub fn collect_results(
             entries.extend(entry.as_ref().map(EntryDocument::from_wire));
             continue;
         }
-        let what = asked.get(index).map_or("", |entry| &entry.spiffe_id);
+        let what = requested_entries
+            .get(index)
+            .map_or("", |entry| &entry.spiffe_id);
         let status = tonic::Status::new(tonic::Code::from(status.code), status.message);
         let refused = Failure::from_status(&format!("{verb} the entry for {what}"), &status);
         record_failure(failure, advise(refused, verb, entry.as_ref()));
@@ -218,11 +220,11 @@ fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Fail
 }
 
 /// A command fails with the first thing that did not succeed, and tells of the others.
-pub fn record_failure(first: &mut Option<Failure>, another: Failure) {
-    if first.is_some() {
-        print_note(&another.to_string());
+pub fn record_failure(first_failure: &mut Option<Failure>, new_failure: Failure) {
+    if first_failure.is_some() {
+        print_note(&new_failure.to_string());
     } else {
-        *first = Some(another);
+        *first_failure = Some(new_failure);
     }
 }
 

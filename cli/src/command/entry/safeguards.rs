@@ -33,7 +33,7 @@ fn stale(update: &EntryUpdate) -> Failure {
         entry.spiffe_id
     );
     Failure::new("MM-3655", Exit::Conflict, what)
-        .why(format!(
+        .with_reason(format!(
             "the file has revision {from_revision} of entry {id}, and the cluster has {revision}"
         ))
         .next(format!(
@@ -44,12 +44,12 @@ fn stale(update: &EntryUpdate) -> Failure {
 
 /// More deletions than a change of the files explains, unless that number was allowed.
 fn too_many(changes: &EntryChanges, allowed: Option<usize>) -> Option<Failure> {
-    let (count, all) = (changes.delete.len(), changes.prunable);
+    let (count, all) = (changes.delete.len(), changes.prunable_count);
     let usual = PRUNE_LIMIT_FLOOR.max(all.checked_div(PRUNE_LIMIT_DIVISOR).unwrap_or_default());
     (count > allowed.unwrap_or(usual)).then(|| {
         let what = format!("--prune would delete {count} of {all} entries, so nothing was applied");
         Failure::new("MM-3656", Exit::Usage, what)
-            .why("the files may be incomplete")
+            .with_reason("the files may be incomplete")
             .next(format!(
                 "look at the list with --dry-run. If it is right, add `--prune-max {count}`"
             ))
@@ -66,7 +66,7 @@ mod tests {
         let refused = |count, all, allowed| {
             let changes = EntryChanges {
                 delete: vec![EntryDocument::default(); count],
-                prunable: all,
+                prunable_count: all,
                 ..EntryChanges::default()
             };
             find_unsafe_change(&changes, allowed).is_some()

@@ -28,7 +28,7 @@ const SELECTOR_SYNONYMS: [(&str, &str, &str); 9] = [
 const KEY_VALUE_SELECTORS: [&str; 4] = ["pod-label", "pod-owner", "pod-owner-uid", "label"];
 
 /// Why no process has this selector, and what was probably meant.
-pub fn problem(text: &str) -> Option<String> {
+pub fn describe_problem(text: &str) -> Option<String> {
     let (kind, value) = text.split_once(':').unwrap_or((text, ""));
     if TOKEN_SELECTOR_KINDS.contains(&kind) {
         return None;
@@ -176,7 +176,7 @@ mod tests {
             ("unix:usr:root", "unix:user:root"),
             ("unix:path:./web", "unix:path:/"),
         ] {
-            let told = problem(text);
+            let told = describe_problem(text);
             let told = told.unwrap_or_else(|| panic!("{text} is a slip"));
             assert!(told.contains(&format!("did you mean {expected}")), "{told}");
         }
@@ -195,7 +195,7 @@ mod tests {
             ("unix:sha256:abc", "64"),
             ("k8s:ns", "k8s:ns:…"),
         ] {
-            let told = problem(text).unwrap_or_else(|| panic!("{text} passes"));
+            let told = describe_problem(text).unwrap_or_else(|| panic!("{text} passes"));
             assert!(told.contains(says), "{text}: {told}");
         }
         let hash = "ab".repeat(32);
@@ -205,7 +205,7 @@ mod tests {
             "unix:gid:5",
             &format!("unix:sha256:{hash}"),
         ] {
-            assert_eq!(problem(good), None, "{good}");
+            assert_eq!(describe_problem(good), None, "{good}");
         }
     }
 
@@ -223,7 +223,7 @@ mod tests {
             "github:repository_id:1",
         ] {
             assert_eq!(
-                (problem(text), spire_only_prefix(text)),
+                (describe_problem(text), spire_only_prefix(text)),
                 (None, None),
                 "{text}"
             );
@@ -234,7 +234,7 @@ mod tests {
             ("systemd:id:web.service", "systemd"),
         ] {
             assert_eq!(
-                (problem(text), spire_only_prefix(text)),
+                (describe_problem(text), spire_only_prefix(text)),
                 (None, Some(expected.to_owned()))
             );
         }

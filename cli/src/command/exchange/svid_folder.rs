@@ -40,36 +40,36 @@ pub struct ExchangedSvid {
 
 impl ExchangedSvid {
     pub fn new(
-        given: &wire::ExchangeTokenResponse,
+        response: &wire::ExchangeTokenResponse,
         key: &SessionKey,
         bundle: &Bundle,
     ) -> Result<Self, Failure> {
-        let spiffe_id = given.spiffe_id.parse::<SpiffeId>().map_err(|e| {
+        let spiffe_id = response.spiffe_id.parse::<SpiffeId>().map_err(|e| {
             let what = "the server's answer holds no SVID";
             Failure::new("MM-3426", Exit::Failure, what).with_cause(&e)
         })?;
-        let not_after = Timestamp::from_unix_millis(given.not_after_ms);
-        let earliest_expiry = match given.jwt_not_after_ms {
+        let not_after = Timestamp::from_unix_millis(response.not_after_ms);
+        let earliest_expiry = match response.jwt_not_after_ms {
             0 => not_after,
             end => not_after.min(Timestamp::from_unix_millis(end)),
         };
         let authorities = bundle.x509.iter().map(|anchor| anchor.certificate.clone());
         let identity = X509Identity {
             spiffe_id,
-            chain: given.certificate_chain.clone(),
+            chain: response.certificate_chain.clone(),
             private_key: key.private_key()?,
             bundle: authorities.collect(),
             hint: String::new(),
         };
         Ok(Self {
-            spiffe_id: given.spiffe_id.clone(),
+            spiffe_id: response.spiffe_id.clone(),
             not_after,
             earliest_expiry,
             identities: X509Update {
                 identities: vec![identity],
                 federated: BTreeMap::new(),
             },
-            tokens: given.jwt_svids.clone(),
+            tokens: response.jwt_svids.clone(),
         })
     }
 }
@@ -112,9 +112,9 @@ impl<'a> SvidFolder<'a> {
     }
 
     fn layout() -> FileLayout {
-        FileLayout::One {
+        FileLayout::SingleIdentity {
             choice: IdentityChoice::First,
-            forms: FileOptions::default(),
+            file_options: FileOptions::default(),
         }
     }
 
@@ -131,7 +131,7 @@ impl<'a> SvidFolder<'a> {
     pub fn write(&self, svid: &ExchangedSvid) -> Result<Vec<String>, Failure> {
         let layout = Self::layout();
         let files = layout.files(&svid.identities, self.context)?;
-        let place = layout.place(&self.path);
+        let place = layout.location_in(&self.path);
         let mut paths = file_set::replace_file_set(place, &files, self.context)?;
         for (number, token) in svid.tokens.iter().enumerate() {
             let path = self.token_path(number);
@@ -161,7 +161,7 @@ impl<'a> SvidFolder<'a> {
             return Ok(());
         }
         let place = Self::layout();
-        let removed = file_set::remove_file_set(place.place(&self.path), self.context);
+        let removed = file_set::remove_file_set(place.location_in(&self.path), self.context);
         let disk = &self.context.host.disk;
         for name in disk.list(&self.path).unwrap_or_default() {
             if is_token(&name) {

@@ -129,7 +129,7 @@ async fn request_github_token(
     }
     let failed = |why: String| {
         let what = "GitHub Actions gives this job no token";
-        Failure::new("MM-3672", Exit::Unavailable, what).why(why)
+        Failure::new("MM-3672", Exit::Unavailable, what).with_reason(why)
     };
     let address = url
         .parse::<WebAddress>()

@@ -9,9 +9,9 @@ use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
-use crate::answer_time::time;
+use crate::answer_time::format_unix_millis;
 use crate::command::entry::local_selectors::join_reasons;
-use crate::command::entry::selector_typos::problem;
+use crate::command::entry::selector_typos::describe_problem;
 use crate::output::to_one_line;
 
 /// Which identities somebody gets, and why.
@@ -80,8 +80,12 @@ fn selector_texts(selectors: &[state::Selector]) -> Vec<String> {
 /// Why the agent gives an entry to nobody.
 fn withheld(entry: &state::Entry, now: Timestamp) -> Option<String> {
     let selectors = selector_texts(&entry.selectors).into_iter();
-    let impossible =
-        selectors.filter_map(|text| Some(format!("no process has `{text}`: {}", problem(&text)?)));
+    let impossible = selectors.filter_map(|text| {
+        Some(format!(
+            "no process has `{text}`: {}",
+            describe_problem(&text)?
+        ))
+    });
     if let Some(reasons) = join_reasons(impossible) {
         return Some(reasons);
     }
@@ -185,31 +189,36 @@ impl Explanation {
     /// What servers say of a process that has only these selectors, on any machine.
     pub(super) fn for_any_machine(
         selectors: &[Selector],
-        found: &cluster::ExplainEntriesResponse,
+        response: &cluster::ExplainEntriesResponse,
     ) -> Self {
         let mut explanation = Self {
             is_for_any_machine: true,
             selectors: selectors.iter().map(ToString::to_string).collect(),
             ..Self::default()
         };
-        explanation.merge_server_response(found);
+        explanation.merge_server_response(response);
         explanation.verdict = explanation.verdict_anywhere();
         explanation
     }
 
     /// Adds what a server knows.
-    pub(super) fn merge_server_response(&mut self, found: &cluster::ExplainEntriesResponse) {
+    pub(super) fn merge_server_response(&mut self, response: &cluster::ExplainEntriesResponse) {
         self.server_asked = true;
-        self.registered = found.matches.iter().map(RegisteredEntry::new).collect();
+        self.registered = response.matches.iter().map(RegisteredEntry::new).collect();
     }
 
     /// Adds what the agent of this machine knows.
-    pub(super) fn merge_agent_response(&mut self, local: &agent::ExplainResponse, now: Timestamp) {
-        self.agent.clone_from(&local.agent_id);
-        self.agent_connected = local.connected;
-        self.last_update = (local.last_update_ms > 0).then(|| time(local.last_update_ms));
-        self.selectors = selector_texts(&local.selectors);
-        self.unreadable = local
+    pub(super) fn merge_agent_response(
+        &mut self,
+        response: &agent::ExplainResponse,
+        now: Timestamp,
+    ) {
+        self.agent.clone_from(&response.agent_id);
+        self.agent_connected = response.connected;
+        self.last_update =
+            (response.last_update_ms > 0).then(|| format_unix_millis(response.last_update_ms));
+        self.selectors = selector_texts(&response.selectors);
+        self.unreadable = response
             .unreadable
             .iter()
             .map(|u| UnreadableSelector {
@@ -217,7 +226,7 @@ impl Explanation {
                 reason: u.reason.clone(),
             })
             .collect();
-        self.matches = local
+        self.matches = response
             .matches
             .iter()
             .map(|found| {
@@ -227,15 +236,15 @@ impl Explanation {
                     withheld: withheld(&entry, now),
                     entry_id: entry.id,
                     spiffe_id: entry.spiffe_id,
-                    since: time(found.since_ms),
+                    since: format_unix_millis(found.since_ms),
                     svid_serial: found.serial.clone(),
                     svid_not_after: (found.svid_not_after_ms > 0)
-                        .then(|| time(found.svid_not_after_ms)),
+                        .then(|| format_unix_millis(found.svid_not_after_ms)),
                     problem: found.svid_problem.clone(),
                 }
             })
             .collect();
-        self.near = local
+        self.near = response
             .near
             .iter()
             .map(|near| {

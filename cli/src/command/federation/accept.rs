@@ -116,7 +116,7 @@ impl AcceptArgs {
             let text = context.read_text(path)?;
             let bundle = parse_bundle(&self.trust_domain, &text).map_err(|problem| {
                 let what = format!("{} has no bundle that can be used", path.display());
-                Failure::new("MM-3662", Exit::Usage, what).why(problem)
+                Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
             })?;
             return Ok(Some(bundle));
         }
@@ -127,7 +127,7 @@ impl AcceptArgs {
         for text in &self.authorities {
             bundle.x509.push(parse_authority(text).map_err(|problem| {
                 let what = "the line is not whole: --authorities has no certificates";
-                Failure::new("MM-3662", Exit::Usage, what).why(problem)
+                Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
             })?);
         }
         Ok(Some(bundle))
@@ -194,12 +194,12 @@ fn only(status: Option<types::Status>) -> Result<(), Status> {
 /// Federates with a trust domain. The server's refusal is the inner result.
 pub async fn create(
     client: &mut TrustDomainClient<Channel>,
-    wanted: types::FederationRelationship,
+    relationship: types::FederationRelationship,
     context: &Context,
 ) -> Result<Result<(), Status>, Failure> {
-    let operation = format!("federate with {}", wanted.trust_domain);
+    let operation = format!("federate with {}", relationship.trust_domain);
     let asked = wire::BatchCreateFederationRelationshipRequest {
-        federation_relationships: vec![wanted],
+        federation_relationships: vec![relationship],
         output_mask: None,
     };
     let call = async |asked| client.batch_create_federation_relationship(asked).await;

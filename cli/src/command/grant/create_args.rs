@@ -125,7 +125,7 @@ impl GrantFileEntry {
 }
 
 fn malformed(why: &str) -> Failure {
-    Failure::new("MM-3600", Exit::Usage, "this cannot be granted").why(why)
+    Failure::new("MM-3600", Exit::Usage, "this cannot be granted").with_reason(why)
 }
 
 #[cfg(test)]

@@ -35,18 +35,18 @@ pub struct ImportReport {
 }
 
 impl ImportReport {
-    pub fn record_skipped(&mut self, what: impl Into<String>, why: impl Into<String>) {
-        let names = self.left_out.entry(why.into()).or_default();
-        names.push(what.into());
+    pub fn record_skipped(&mut self, item: impl Into<String>, reason: impl Into<String>) {
+        let names = self.left_out.entry(reason.into()).or_default();
+        names.push(item.into());
     }
 
-    pub fn record_difference(&mut self, what: String) {
-        self.different.push(what);
+    pub fn record_difference(&mut self, description: String) {
+        self.different.push(description);
     }
 
     pub fn print(&self, context: &Context) -> Result<(), Failure> {
         if context.output.is_machine_readable() {
-            return context.output.structured(self);
+            return context.output.print_structured(self);
         }
         context.output.lines(&self.text())?;
         for (why, names) in &self.left_out {

@@ -29,7 +29,7 @@ use super::unless_unknown;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::forms::{number, or_default};
 use crate::command::entry::requests;
-use crate::connect::{ANSWER_BYTES_MAX, send_request, socket_channel};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request, socket_channel};
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -47,11 +47,11 @@ pub struct SpireRecords {
 
 impl SpireRecords {
     /// Only a cluster of the same trust domain can give the same identities.
-    pub fn check_trust_domain(&self, own: &TrustDomain) -> Result<(), Failure> {
+    pub fn check_trust_domain(&self, local_domain: &TrustDomain) -> Result<(), Failure> {
         match self.trust_domain.as_deref() {
-            Some(theirs) if theirs != own.as_str() => {
+            Some(theirs) if theirs != local_domain.as_str() => {
                 let what = format!(
-                    "the SPIRE server is of trust domain {theirs}, and this cluster of {own}"
+                    "the SPIRE server is of trust domain {theirs}, and this cluster of {local_domain}"
                 );
                 Err(Failure::new("MM-3791", Exit::Usage, what))
             }
@@ -64,14 +64,14 @@ impl SpireRecords {
         bundles.find(|bundle| bundle.trust_domain == domain.as_str())
     }
 
-    /// Bundles of other trust domains than `own` whose endpoint SPIRE does not tell.
+    /// Bundles of other trust domains than `local_domain` whose endpoint SPIRE does not tell.
     pub fn bundles_without_endpoint(
         &self,
-        own: &TrustDomain,
+        local_domain: &TrustDomain,
     ) -> impl Iterator<Item = &types::Bundle> {
         self.bundles.iter().filter(move |bundle| {
             let mut relationships = self.relationships.iter();
-            bundle.trust_domain != own.as_str()
+            bundle.trust_domain != local_domain.as_str()
                 && !relationships.any(|one| one.trust_domain == bundle.trust_domain)
         })
     }
@@ -236,12 +236,12 @@ impl From<RelationshipRecord> for types::FederationRelationship {
 /// Reads files that SPIRE's command line has written.
 pub fn read_files(
     files: &[PathBuf],
-    own: &TrustDomain,
+    local_domain: &TrustDomain,
     context: &Context,
 ) -> Result<SpireRecords, Failure> {
     let mut records = SpireRecords::default();
     for path in files {
-        parse_text(&context.read_text(path)?, own, &mut records)
+        parse_text(&context.read_text(path)?, local_domain, &mut records)
             .map_err(|why| unreadable(path, why))?;
     }
     Ok(records)
@@ -252,7 +252,7 @@ fn unreadable(path: &Path, why: String) -> Failure {
         "{} is not what SPIRE's commands print with `-output json`",
         path.display()
     );
-    Failure::new("MM-3790", Exit::Usage, what).why(why)
+    Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
 }
 
 /// Takes everything in a text. People append the output of one command to that of another.
@@ -284,7 +284,8 @@ pub async fn read_server(socket: &Path, context: &Context) -> Result<SpireRecord
     let asked = GetBundleRequest { output_mask: None };
     let mut client = BundleClient::new(channel.clone());
     let own = send_request("get SPIRE's bundle", client.get_bundle(asked)).await?;
-    let mut entries = EntryClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut entries =
+        EntryClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let entries = requests::list(&mut entries, Filter::default(), Consistency::Local).await?;
     let others = read_bundles(channel.clone()).await?;
     Ok(SpireRecords {
@@ -304,7 +305,7 @@ pub async fn read_server(socket: &Path, context: &Context) -> Result<SpireRecord
 }
 
 async fn read_bundles(channel: Channel) -> Result<Vec<types::Bundle>, Failure> {
-    let mut client = BundleClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = BundleClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let mut bundles = Vec::new();
     let mut page_token = String::new();
     loop {
@@ -325,7 +326,7 @@ async fn read_bundles(channel: Channel) -> Result<Vec<types::Bundle>, Failure> {
 async fn read_relationships(
     channel: Channel,
 ) -> Result<Vec<types::FederationRelationship>, Failure> {
-    let mut client = TrustDomainClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = TrustDomainClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let mut relationships = Vec::new();
     let mut page_token = String::new();
     loop {

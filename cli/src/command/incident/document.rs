@@ -4,7 +4,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty};
 use serde::Serialize;
 
-use crate::answer_time::{optional_time, time};
+use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::output::TableRow;
 
 #[derive(Debug, Serialize)]
@@ -46,11 +46,11 @@ impl IncidentDocument {
                 done if done > duty.due_at_ms => "done late",
                 _ => "done",
             },
-            due_at: time(duty.due_at_ms),
-            done_at: optional_time(duty.done_at_ms),
+            due_at: format_unix_millis(duty.due_at_ms),
+            done_at: format_optional_unix_millis(duty.done_at_ms),
         };
         let notes = incident.notes.iter().map(|note| NoteDocument {
-            time: time(note.time_ms),
+            time: format_unix_millis(note.time_ms),
             by: note.by.clone(),
             text: note.text.clone(),
         });
@@ -62,9 +62,9 @@ impl IncidentDocument {
             } else {
                 "closed"
             },
-            aware_at: time(incident.aware_at_ms),
-            opened_at: time(incident.opened_at_ms),
-            closed_at: optional_time(incident.closed_at_ms),
+            aware_at: format_unix_millis(incident.aware_at_ms),
+            opened_at: format_unix_millis(incident.opened_at_ms),
+            closed_at: format_optional_unix_millis(incident.closed_at_ms),
             duties: incident.duties.iter().map(duty).collect(),
             notes: notes.collect(),
         }

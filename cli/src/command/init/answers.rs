@@ -118,7 +118,7 @@ pub fn check_existing_config(
             );
             let there = there.unwrap_or_else(|| "nothing".to_owned());
             return Err(Failure::new("MM-3514", Exit::Conflict, what)
-                .why(format!("it has {there}; nothing was changed"))
+                .with_reason(format!("it has {there}; nothing was changed"))
                 .next(
                     "omit the flag to continue with that server; to start over, move the file away",
                 ));

@@ -12,12 +12,13 @@ use tonic::transport::Channel;
 
 use crate::command::entry::changes::is_join_token_alias;
 use crate::command::entry::document::{EntryDocument, spiffe_id_to_wire};
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::Failure;
 
 /// The agent that joined with this name, unless it is banned or was evicted.
 pub async fn agent_with_name(name: &str, channel: &Channel) -> Result<Option<String>, Failure> {
-    let mut entries = EntryClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut entries =
+        EntryClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = entries.list_entries(ListEntriesRequest {
         filter: Some(Filter {
             by_spiffe_id: Some(spiffe_id_to_wire("--agent", name)?),

@@ -108,7 +108,7 @@ impl InitReport<'_> {
             not_yet_safe: findings,
         };
         if self.context.output.is_machine_readable() {
-            return self.context.output.structured(&document);
+            return self.context.output.print_structured(&document);
         }
         self.context.output.lines(&self.text(&document))
     }

@@ -30,13 +30,13 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// For whom a token is, and whose.
 #[derive(Debug, Clone, Copy)]
-pub struct WantedToken<'a> {
+pub struct TokenRequest<'a> {
     pub audience: &'a [String],
     /// The agent's first identity, if nothing else is said.
     pub spiffe_id: Option<&'a SpiffeId>,
 }
 
-impl WantedToken<'_> {
+impl TokenRequest<'_> {
     async fn fetch(self, context: &Context) -> Result<JwtToken, Result<ClientError, Failure>> {
         let mut client = workload_api::client(&context.args, &context.host)
             .await

@@ -88,7 +88,7 @@ impl RelyingParty {
     }
 
     /// What to paste there.
-    pub fn instructions(self, facts: &OidcTrustParams<'_>) -> String {
+    pub fn instructions(self, params: &OidcTrustParams<'_>) -> String {
         let template = match self {
             Self::Aws => AWS,
             Self::Gcp => GCP,
@@ -99,15 +99,15 @@ impl RelyingParty {
             Self::Openai => OPENAI,
             Self::Anthropic => ANTHROPIC,
         };
-        let provider = facts.issuer.split_once("://").map_or("", |(_, rest)| rest);
-        let name = role_name(facts.subject);
-        let domain = facts.subject.split('/').nth(2).unwrap_or_default();
-        let realm = facts.audience.rsplit('/').next().unwrap_or_default();
+        let provider = params.issuer.split_once("://").map_or("", |(_, rest)| rest);
+        let name = role_name(params.subject);
+        let domain = params.subject.split('/').nth(2).unwrap_or_default();
+        let realm = params.audience.rsplit('/').next().unwrap_or_default();
         template
-            .replace("{issuer}", facts.issuer)
+            .replace("{issuer}", params.issuer)
             .replace("{provider}", provider)
-            .replace("{subject}", facts.subject)
-            .replace("{audience}", facts.audience)
+            .replace("{subject}", params.subject)
+            .replace("{audience}", params.audience)
             .replace("{name}", &name)
             .replace("{domain}", domain)
             .replace("{realm}", realm)

@@ -69,7 +69,7 @@ pub struct Framework {
 /// The controls of a framework.
 pub fn load_controls(kind: &str) -> Result<Framework, Failure> {
     let wrong = |why: String| {
-        Failure::new("MM-3002", Exit::Failure, "the list of controls is damaged").why(why)
+        Failure::new("MM-3002", Exit::Failure, "the list of controls is damaged").with_reason(why)
     };
     let file: ControlFile = toml::from_str(CONTROLS).map_err(|e| wrong(e.to_string()))?;
     let table = file.framework.get(kind);

@@ -93,7 +93,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
     let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
     let keys = keys_in_use(&cluster, &log.origin, &log.vkey);
     if context.output.is_machine_readable() {
-        return context.output.structured(&to_cyclonedx(
+        return context.output.print_structured(&to_cyclonedx(
             &keys,
             &cluster.status.trust_domain,
             context.now(),

@@ -40,7 +40,7 @@ pub struct Report {
     pub scope: String,
     /// Records of the log in that time that its maker may see.
     pub leaves: u64,
-    pub controls: Vec<ControlAnswer>,
+    pub controls: Vec<ControlAssessment>,
     /// Leaves that show something, each with its proof.
     pub samples: Vec<SampleLeaf>,
     /// The log's name and public key. Whoever checks the report has the key from elsewhere.
@@ -52,21 +52,21 @@ pub struct Report {
 
 /// What is said of one control.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ControlAnswer {
+pub struct ControlAssessment {
     pub control: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub before: String,
     pub title: String,
-    pub answer: Answer,
+    pub answer: ControlStatus,
     pub says: Vec<String>,
-    pub figures: Vec<Figure>,
+    pub figures: Vec<QueryResult>,
     pub gaps: Vec<String>,
     pub not_ours: Vec<String>,
 }
 
 /// The answer in a word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ControlStatus {
     /// The product shows it.
     #[serde(rename = "shown")]
     Shown,
@@ -78,7 +78,7 @@ pub enum Answer {
     NotOurs,
 }
 
-impl Answer {
+impl ControlStatus {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Shown => "shown",
@@ -90,7 +90,7 @@ impl Answer {
 
 /// What a query found.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Figure {
+pub struct QueryResult {
     pub query: String,
     pub says: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -142,7 +142,7 @@ impl Report {
         let trust_domain = prover.origin().split('/').next().unwrap_or_default();
         let shown: BTreeMap<u64, ()> = samples.iter().map(|one| (one.index, ())).collect();
         let controls = framework.controls.iter().map(|control| {
-            let mut answer = ControlAnswer::new(control, facts, counts, made_at);
+            let mut answer = ControlAssessment::new(control, facts, counts, made_at);
             for figure in &mut answer.figures {
                 figure.leaves.retain(|index| shown.contains_key(index));
             }
@@ -184,9 +184,9 @@ impl Report {
     }
 }
 
-impl ControlAnswer {
+impl ControlAssessment {
     fn new(control: &Control, facts: &ClusterFacts, counts: &LeafCounts, now: Timestamp) -> Self {
-        let (mut figures, mut gaps) = (Vec::<Figure>::new(), Vec::new());
+        let (mut figures, mut gaps) = (Vec::<QueryResult>::new(), Vec::new());
         let names = control.topics.iter().flat_map(|topic| &topic.shown_by);
         for name in names {
             if figures.iter().any(|figure| figure.query == *name) {
@@ -197,9 +197,9 @@ impl ControlAnswer {
             gaps.extend(gap);
         }
         let answer = match (control.topics.is_empty(), gaps.is_empty()) {
-            (true, _) => Answer::NotOurs,
-            (false, true) => Answer::Shown,
-            (false, false) => Answer::Gap,
+            (true, _) => ControlStatus::NotOurs,
+            (false, true) => ControlStatus::Shown,
+            (false, false) => ControlStatus::Gap,
         };
         let not_ours = control.topics.iter().map(|topic| &topic.not_ours);
         let not_ours = not_ours.chain([&control.not_ours]);
@@ -226,15 +226,15 @@ fn answer_query(
     facts: &ClusterFacts,
     counts: &LeafCounts,
     now: Timestamp,
-) -> (Figure, Option<String>) {
-    let figure = |says: String| Figure {
+) -> (QueryResult, Option<String>) {
+    let figure = |says: String| QueryResult {
         query: name.to_owned(),
         says,
         count: None,
         leaves: Vec::new(),
     };
     if let Some((what, found)) = counts.get(name) {
-        let counted = Figure {
+        let counted = QueryResult {
             count: Some(found.count),
             leaves: found.samples.iter().map(|leaf| leaf.index).collect(),
             ..figure(format!("{} {what}", found.count))
@@ -254,7 +254,7 @@ fn answer_query(
     }
 }
 
-impl TableRow for ControlAnswer {
+impl TableRow for ControlAssessment {
     fn titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["CONTROL", "TITLE", "ANSWER", "GAPS"];
         titles.extend(wide.then_some("FIGURES"));

@@ -18,7 +18,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::command::grant;
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::Consistency;
 use crate::failure::Failure;
 
@@ -85,7 +85,7 @@ impl ClusterWideFacts {
         // Whoever runs the others answers for their keys.
         authorities.retain(|one| !one.foreign);
         let mut roles =
-            GovernanceClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            GovernanceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let asked = roles.get_status(governance::GetStatusRequest {});
         let governance = send_request("read the status", asked).await?;
         let grants = grant::list_grants(&mut roles, Consistency::default()).await?;
@@ -98,7 +98,7 @@ impl ClusterWideFacts {
         let asked = sign_in.list_keys(signin::ListKeysRequest {});
         let api_keys = send_request("list the keys", asked).await?.keys;
         let mut incidents =
-            ComplianceClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            ComplianceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let asked = incidents.list_incidents(compliance::ListIncidentsRequest { number: 0 });
         let incidents = send_request("list incidents", asked).await?.incidents;
         Ok(Self {

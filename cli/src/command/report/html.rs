@@ -4,7 +4,7 @@
 
 use ca_server::status_page::html::HtmlWriter;
 
-use super::document::{Answer, ControlAnswer, Report, SampleLeaf};
+use super::document::{ControlAssessment, ControlStatus, Report, SampleLeaf};
 use crate::failure::Failure;
 
 const HEAD: &str = concat!(
@@ -49,12 +49,12 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
     Ok([HEAD, &html.finish(), DATA_START, &data, DATA_END, END].concat())
 }
 
-fn write_control(html: &mut HtmlWriter, control: &ControlAnswer) {
+fn write_control(html: &mut HtmlWriter, control: &ControlAssessment) {
     html.markup("<section class=\"")
         .markup(match control.answer {
-            Answer::Shown => "shown",
-            Answer::Gap => "gap",
-            Answer::NotOurs => "others",
+            ControlStatus::Shown => "shown",
+            ControlStatus::Gap => "gap",
+            ControlStatus::NotOurs => "others",
         });
     html.markup("\">\n<h2>").text(&control.control);
     html.markup(" ").text(&control.title);

@@ -13,16 +13,16 @@ const SAMPLES: usize = 3;
 pub struct LeafQuery {
     pub name: &'static str,
     /// What is counted, after the number.
-    pub what: &'static str,
+    pub description: &'static str,
     matches: fn(&Leaf) -> bool,
 }
 
 macro_rules! leaf_queries {
-    ($($name:literal, $what:literal, |$leaf:ident| $matches:expr;)*) => {
+    ($($name:literal, $description:literal, |$leaf:ident| $matches:expr;)*) => {
         /// All of them.
         pub const LEAF_QUERIES: &[LeafQuery] = &[$(LeafQuery {
             name: $name,
-            what: $what,
+            description: $description,
             matches: |$leaf| $matches,
         }),*];
     };
@@ -142,7 +142,7 @@ impl LeafCounts {
     pub fn get(&self, name: &str) -> Option<(&'static str, &LeafCount)> {
         let mut all = LEAF_QUERIES.iter().zip(&self.by_query);
         let (query, found) = all.find(|(query, _)| query.name == name)?;
-        Some((query.what, found))
+        Some((query.description, found))
     }
 
     /// The leaves that a report shows.

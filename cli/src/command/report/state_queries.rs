@@ -12,7 +12,7 @@ use super::facts::ClusterWideFacts;
 
 /// An answer: a sentence, and what is missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StateAnswer {
+pub struct StateFinding {
     pub says: String,
     pub gap: Option<String>,
 }
@@ -20,7 +20,7 @@ pub struct StateAnswer {
 /// One question about the state.
 pub struct StateQuery {
     pub name: &'static str,
-    pub answer: fn(&ClusterWideFacts, Timestamp) -> StateAnswer,
+    pub answer: fn(&ClusterWideFacts, Timestamp) -> StateFinding,
 }
 
 /// All of them.
@@ -70,14 +70,14 @@ pub const STATE_QUERIES: &[StateQuery] = &[
 /// A backup is old after this time, in seconds, as for the alert.
 const BACKUP_MAX_AGE_SECONDS: i64 = 8 * 86_400;
 
-fn answer(says: impl Into<String>, gap: Option<&str>) -> StateAnswer {
-    StateAnswer {
+fn answer(says: impl Into<String>, gap: Option<&str>) -> StateFinding {
+    StateFinding {
         says: says.into(),
         gap: gap.map(str::to_owned),
     }
 }
 
-fn roles(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
+fn roles(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let status = &cluster.governance;
     if status.governed_since_ms == 0 {
         let gap = "nobody has a role: begin with `mintmark governance enable`";
@@ -90,7 +90,7 @@ fn roles(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn admins(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
+fn admins(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let is_admin = |grant: &&Grant| grant.role == OperatorRole::Admin && grant.is_live(now);
     let admins: Vec<_> = cluster.grants.iter().filter(is_admin).collect();
     let endless = admins
@@ -105,7 +105,7 @@ fn admins(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn reviews(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
+fn reviews(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let live: Vec<_> = cluster
         .grants
         .iter()
@@ -124,7 +124,7 @@ fn reviews(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn approvals(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
+fn approvals(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     match &cluster.approval_rule {
         Some(rule) => answer(
             format!("Now, critical actions need {}.", describe_rule(rule)),
@@ -137,7 +137,7 @@ fn approvals(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     }
 }
 
-fn api_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
+fn api_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let unused = cluster
         .api_keys
         .iter()
@@ -153,7 +153,7 @@ fn api_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn signing_keys(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
+fn signing_keys(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let signs = |state| state == AuthorityState::Active;
     let active = cluster.authorities.iter().filter(|one| signs(one.state()));
     let (count, end) = active.fold((0_u32, i64::MAX), |(count, end), one| {
@@ -174,7 +174,7 @@ fn signing_keys(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
+fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let settings = cluster.status.settings.clone().unwrap_or_default();
     let kept = |seconds: u64| match seconds {
         0 => "for ever".to_owned(),
@@ -191,7 +191,7 @@ fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
+fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let witnesses = cluster.status.witnesses.clone().unwrap_or_default();
     let mode = witnesses.settings.unwrap_or_default().mode();
     if mode == WitnessMode::Off {
@@ -208,7 +208,7 @@ fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateAnswer {
     )
 }
 
-fn last_backup(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
+fn last_backup(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let made_at = cluster.status.backed_up_at_ms;
     if made_at == 0 {
         let gap = "there is no backup: make one with `mintmark backup create`";
@@ -222,7 +222,7 @@ fn last_backup(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
     )
 }
 
-fn deadlines(cluster: &ClusterWideFacts, now: Timestamp) -> StateAnswer {
+fn deadlines(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let is_open = |one: &&Incident| one.closed_at_ms == 0;
     let open: Vec<_> = cluster.incidents.iter().filter(is_open).collect();
     let duties = open

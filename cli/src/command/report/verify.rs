@@ -77,7 +77,7 @@ pub fn verify_report(
     let text = normalize_saved_text(&text);
     let verified = check(&text, verifier).map_err(|why| {
         tampered_log_error(format!("{name} is not a report as it was made"))
-            .why(why)
+            .with_reason(why)
             .next("get the file again from whoever made it, and the key from the operator of the cluster")
     })?;
     let fields = [
@@ -99,7 +99,7 @@ pub fn verify_report(
             format!("every character, and {} sample leaves", verified.samples),
         ),
     ];
-    context.output.item(&verified, &fields)?;
+    context.output.print_item(&verified, &fields)?;
     if !context.output.is_machine_readable() {
         print_note(
             "The log proves who recorded this report and when. Its figures can be counted again in a copy of the log.",

@@ -101,7 +101,7 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(&exported).map_err(|e| {
         Failure::new("MM-3002", Exit::Failure, "cannot write the request").with_cause(&e)
     })?;
-    context.output.raw(&(text + "\n"))
+    context.output.print_raw(&(text + "\n"))
 }
 
 /// Runs `request verify`.
@@ -109,7 +109,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     let text = context.read_text(file)?;
     let altered = |why: String| {
         let what = format!("{} is not an approval as it was exported", file.display());
-        Failure::new("MM-3705", Exit::Unhealthy, what).why(why)
+        Failure::new("MM-3705", Exit::Unhealthy, what).with_reason(why)
     };
     let exported: ExportedRequest =
         serde_json::from_str(&text).map_err(|error| altered(error.to_string()))?;
@@ -127,7 +127,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
         ("trust domain", exported.trust_domain.clone()),
         ("log", verified.log_key.clone()),
     ];
-    context.output.item(&verified, &fields)?;
+    context.output.print_item(&verified, &fields)?;
     if vkey.is_none() {
         print_note(
             "The file itself names the key of the log. Compare it with the one that the cluster's operators tell, or give that \

@@ -76,7 +76,7 @@ struct Login {
 
 /// What lies at a path.
 #[derive(Deserialize)]
-struct SecretAnswer {
+struct SecretResponse {
     #[serde(default)]
     lease_id: String,
     #[serde(default)]
@@ -86,7 +86,7 @@ struct SecretAnswer {
     data: Map<String, Value>,
 }
 
-impl SecretAnswer {
+impl SecretResponse {
     /// A field, also of the engine that keeps versions: that one puts what was stored into `data`, beside `metadata`.
     fn field(&self, name: &str) -> Option<SecretBytes> {
         let stored = match (self.data.get("data"), self.data.get("metadata")) {
@@ -118,7 +118,7 @@ pub struct OpenBaoSession {
     token: HeaderValue,
     leases: Vec<Lease>,
     /// By path. Credentials that are made for each request belong together.
-    read: BTreeMap<String, SecretAnswer>,
+    read: BTreeMap<String, SecretResponse>,
 }
 
 struct OpenBaoServer {
@@ -174,7 +174,7 @@ impl OpenBaoSession {
             let answer = answer
                 .await
                 .map_err(|failure| failure.why_not(&operation))?;
-            let answer: SecretAnswer = parse(&answer, &operation)?;
+            let answer: SecretResponse = parse(&answer, &operation)?;
             if answer.renewable && !answer.lease_id.is_empty() {
                 self.leases.push(Lease {
                     id: answer.lease_id.clone(),
@@ -274,7 +274,7 @@ impl RequestFailure {
             Exit::Denied => what,
             _ => format!("cannot {operation} in OpenBao"),
         };
-        Failure::new("MM-3752", self.exit, what).why(self.reason)
+        Failure::new("MM-3752", self.exit, what).with_reason(self.reason)
     }
 }
 
@@ -380,7 +380,8 @@ fn parse<T: for<'de> Deserialize<'de>>(
 
 fn unreadable(operation: &str) -> Failure {
     let what = format!("cannot {operation} in OpenBao");
-    Failure::new("MM-3752", Exit::Failure, what).why("its answer is not what OpenBao and Vault say")
+    Failure::new("MM-3752", Exit::Failure, what)
+        .with_reason("its answer is not what OpenBao and Vault say")
 }
 
 #[cfg(test)]
@@ -396,7 +397,7 @@ mod tests {
         let made = r#"{"lease_id": "l", "data": {"username": "u", "ttl": 7, "data": "d"}}"#;
         let stored = r#"{"data": {"data": {"username": "u"}, "metadata": {"version": 1}}}"#;
         let read = |text: &str, field: &str| {
-            let answer: SecretAnswer = parse(&answer(text), "read it").unwrap();
+            let answer: SecretResponse = parse(&answer(text), "read it").unwrap();
             let found = answer.field(field)?;
             Some(String::from_utf8(found.expose().to_vec()).unwrap())
         };
@@ -411,7 +412,7 @@ mod tests {
             assert_eq!(read(text, field).as_deref(), value, "{field}");
         }
         let wrong = r#"{"data": "hunter2"}"#;
-        let refused = parse::<SecretAnswer>(&answer(wrong), "read it")
+        let refused = parse::<SecretResponse>(&answer(wrong), "read it")
             .err()
             .unwrap();
         assert!(!refused.to_string().contains("hunter2"), "{refused}");

@@ -32,27 +32,29 @@ pub enum SecretSource {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SecretBindingError {
     #[error("write VARIABLE=SECRET, such as PGPASSWORD=db-password")]
-    Form,
+    InvalidSyntax,
     #[error("a variable has letters, digits and _, and does not begin with a digit")]
-    Variable,
+    InvalidVariableName,
     #[error("{0}")]
-    Name(#[from] SecretNameError),
+    InvalidSecretName(#[from] SecretNameError),
     #[error("write the path and the field, such as bao:database/creds/app#password")]
-    OpenBao,
+    InvalidOpenBaoReference,
 }
 
 impl FromStr for SecretBinding {
     type Err = SecretBindingError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (variable, secret) = text.split_once('=').ok_or(SecretBindingError::Form)?;
+        let (variable, secret) = text
+            .split_once('=')
+            .ok_or(SecretBindingError::InvalidSyntax)?;
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let begins = variable.starts_with(|first: char| !first.is_ascii_digit());
         if !begins || !variable.chars().all(is_allowed) {
-            return Err(SecretBindingError::Variable);
+            return Err(SecretBindingError::InvalidVariableName);
         }
         let source = match secret.strip_prefix(OPENBAO) {
-            Some(place) => parse_place(place).ok_or(SecretBindingError::OpenBao)?,
+            Some(place) => parse_place(place).ok_or(SecretBindingError::InvalidOpenBaoReference)?,
             None => SecretSource::Cluster(secret.parse()?),
         };
         Ok(Self {
@@ -91,17 +93,35 @@ mod tests {
         };
         assert_eq!(source("P=bao:database/creds/app#password"), Ok(dynamic));
         for (wrong, error) in [
-            ("db-password", SecretBindingError::Form),
-            ("=db", SecretBindingError::Variable),
-            ("9A=db", SecretBindingError::Variable),
-            ("A-B=db", SecretBindingError::Variable),
-            ("A=", SecretBindingError::Name(SecretNameError)),
-            ("A=a b", SecretBindingError::Name(SecretNameError)),
-            ("A=bao:database/creds/app", SecretBindingError::OpenBao),
-            ("A=bao:secret/../sys/seal#x", SecretBindingError::OpenBao),
-            ("A=bao:/secret#x", SecretBindingError::OpenBao),
-            ("A=bao:secret/a?b#x", SecretBindingError::OpenBao),
-            ("A=bao:secret/a#", SecretBindingError::OpenBao),
+            ("db-password", SecretBindingError::InvalidSyntax),
+            ("=db", SecretBindingError::InvalidVariableName),
+            ("9A=db", SecretBindingError::InvalidVariableName),
+            ("A-B=db", SecretBindingError::InvalidVariableName),
+            ("A=", SecretBindingError::InvalidSecretName(SecretNameError)),
+            (
+                "A=a b",
+                SecretBindingError::InvalidSecretName(SecretNameError),
+            ),
+            (
+                "A=bao:database/creds/app",
+                SecretBindingError::InvalidOpenBaoReference,
+            ),
+            (
+                "A=bao:secret/../sys/seal#x",
+                SecretBindingError::InvalidOpenBaoReference,
+            ),
+            (
+                "A=bao:/secret#x",
+                SecretBindingError::InvalidOpenBaoReference,
+            ),
+            (
+                "A=bao:secret/a?b#x",
+                SecretBindingError::InvalidOpenBaoReference,
+            ),
+            (
+                "A=bao:secret/a#",
+                SecretBindingError::InvalidOpenBaoReference,
+            ),
         ] {
             assert_eq!(source(wrong), Err(error), "{wrong}");
         }

@@ -64,11 +64,13 @@ impl PageAccess {
     }
 
     /// The cookie for who came with this key, if it is one of ours.
-    pub fn exchange_key_for_cookie(&self, shown: &str) -> Option<String> {
+    pub fn exchange_key_for_cookie(&self, presented_key: &str) -> Option<String> {
         let for_once = self.key_for_once.lock();
         let mut for_once = for_once.unwrap_or_else(PoisonError::into_inner);
-        let is_first = for_once.take_if(|key| is_same(key, shown)).is_some();
-        if !is_first && !is_same(&self.key, shown) {
+        let is_first = for_once
+            .take_if(|key| is_same(key, presented_key))
+            .is_some();
+        if !is_first && !is_same(&self.key, presented_key) {
             return None;
         }
         Some(format!(

@@ -11,7 +11,7 @@ pub struct Cell {
     /// Where it leads.
     pub address: Option<String>,
     /// Whether it deserves attention.
-    pub is_bad: bool,
+    pub needs_attention: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl From<String> for Cell {
         Self {
             content: CellContent::Text(text),
             address: None,
-            is_bad: false,
+            needs_attention: false,
         }
     }
 }
@@ -41,7 +41,7 @@ impl From<Timestamp> for Cell {
         Self {
             content: CellContent::Time(time),
             address: None,
-            is_bad: false,
+            needs_attention: false,
         }
     }
 }
@@ -52,8 +52,11 @@ impl Cell {
         Self { address, ..self }
     }
 
-    pub fn bad_if(self, is_bad: bool) -> Self {
-        Self { is_bad, ..self }
+    pub fn needs_attention_if(self, needs_attention: bool) -> Self {
+        Self {
+            needs_attention,
+            ..self
+        }
     }
 }
 
@@ -65,12 +68,12 @@ pub struct Table {
     pub columns: Vec<&'static str>,
     pub rows: Vec<Vec<Cell>>,
     /// What is said if there are no rows.
-    pub none: &'static str,
+    pub empty_message: &'static str,
 }
 
 /// An answer.
 #[derive(Debug, Default)]
-pub struct Answer {
+pub struct PageContent {
     /// The answer in one sentence, if it has one.
     pub sentence: String,
     pub tables: Vec<Table>,

@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::signin::v1::ListNamesRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use tonic::transport::Channel;
 
-use super::answer::{Answer, Cell, Table, address, short_id};
+use super::answer::{Cell, PageContent, Table, address, short_id};
 use super::operator::OperatorConnection;
 use crate::command::audit::{CHANGE_ACTIONS, audit_client, parse_serial, search_leaves};
 use crate::failure::Failure;
@@ -70,7 +70,7 @@ pub async fn list_changes(
     cluster: &OperatorConnection,
     channel: &Channel,
     query: &ChangesQuery,
-) -> Result<Answer, Failure> {
+) -> Result<PageContent, Failure> {
     let mut search = query.to_search();
     let mut leaves = find(cluster, channel, &search, query.before).await?;
     let serial = parse_serial(&query.about);
@@ -111,13 +111,13 @@ pub async fn list_changes(
         true => ("Without issued SVIDs", all("", "")),
         false => ("With issued SVIDs", all("yes", "")),
     });
-    Ok(Answer {
+    Ok(PageContent {
         sentence: String::new(),
         tables: vec![Table {
             heading: "",
             columns: vec!["What", "When", "By", "In the log"],
             rows,
-            none: "The audit log has nothing about this that you may see.",
+            empty_message: "The audit log has nothing about this that you may see.",
         }],
         links,
         command: cluster.command(&command(&search)),
@@ -178,7 +178,7 @@ fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
     if is_denied {
         what.push_str(&format!(" was refused: {}", leaf.reason));
     }
-    let what = Cell::from(what).bad_if(is_denied);
+    let what = Cell::from(what).needs_attention_if(is_denied);
     let what = match SpiffeId::parse(subject) {
         Ok(id) if !id.is_reserved() => what.with_link(address("identity", &[("id", id.as_str())])),
         _ => what,

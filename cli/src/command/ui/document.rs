@@ -7,70 +7,70 @@ use ca_server::status_page::html::HtmlWriter;
 use ca_server::status_page::relative_time::format_relative_time;
 use mintmark_identity::clock::Timestamp;
 
-use super::answer::{Answer, Cell, CellContent, Table};
+use super::answer::{Cell, CellContent, PageContent, Table};
 use super::operator::Operator;
 use crate::failure::Failure;
 
 /// A question that the page answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Question {
+pub struct PageDefinition {
     pub path: &'static str,
     /// In the menu.
-    pub short: &'static str,
+    pub menu_label: &'static str,
     pub title: &'static str,
-    pub field: Option<Field>,
+    pub field: Option<SearchField>,
 }
 
 /// What a question is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Field {
+pub struct SearchField {
     pub name: &'static str,
     pub label: &'static str,
 }
 
-pub const EXPIRING: Question = Question {
+pub const EXPIRING: PageDefinition = PageDefinition {
     path: "expiring",
-    short: "Expires next",
+    menu_label: "Expires next",
     title: "What expires next?",
     field: None,
 };
-pub const IDENTITIES: Question = Question {
+pub const IDENTITIES: PageDefinition = PageDefinition {
     path: "identities",
-    short: "Identities",
+    menu_label: "Identities",
     title: "Who has this identity?",
-    field: Some(Field {
+    field: Some(SearchField {
         name: "text",
         label: "Words in a SPIFFE ID, a selector, a DNS name or a hint",
     }),
 };
-pub const REASONS: Question = Question {
+pub const REASONS: PageDefinition = PageDefinition {
     path: "why",
-    short: "Why none?",
+    menu_label: "Why none?",
     title: "Why does this process or pod have no identity?",
-    field: Some(Field {
+    field: Some(SearchField {
         name: "subject",
         label: "Process ID, pod (namespace/name), selectors or SPIFFE ID",
     }),
 };
-pub const CHANGES: Question = Question {
+pub const CHANGES: PageDefinition = PageDefinition {
     path: "changes",
-    short: "Changes",
+    menu_label: "Changes",
     title: "Who changed it?",
-    field: Some(Field {
+    field: Some(SearchField {
         name: "about",
         label: "SPIFFE ID, ID of an entry or operator, or serial number; empty for everything",
     }),
 };
-const QUESTIONS: [Question; 4] = [EXPIRING, IDENTITIES, REASONS, CHANGES];
+const QUESTIONS: [PageDefinition; 4] = [EXPIRING, IDENTITIES, REASONS, CHANGES];
 
 /// What is shown.
 pub struct Page<'a> {
     /// None on the first page, which has all questions.
-    pub question: Option<Question>,
+    pub question: Option<PageDefinition>,
     /// What was asked about.
     pub text: &'a str,
     pub operator: &'a Operator,
-    pub answer: &'a Result<Answer, Failure>,
+    pub answer: &'a Result<PageContent, Failure>,
     pub now: Timestamp,
 }
 
@@ -136,14 +136,14 @@ impl Page<'_> {
             if self.question == Some(question) {
                 html.markup(" aria-current=\"page\"");
             }
-            html.markup(">").markup(question.short).markup("</a>");
+            html.markup(">").markup(question.menu_label).markup("</a>");
         }
         html.markup("</nav><p>")
             .text(&self.operator.describe())
             .markup("</p></header>");
     }
 
-    fn form(&self, html: &mut HtmlWriter, question: Question, id: &'static str) {
+    fn form(&self, html: &mut HtmlWriter, question: PageDefinition, id: &'static str) {
         let Some(field) = question.field else { return };
         html.markup("<form role=\"search\" action=\"")
             .markup(question.path);
@@ -161,7 +161,7 @@ impl Page<'_> {
             .markup("<button>Find</button></div></form>");
     }
 
-    fn answer(&self, html: &mut HtmlWriter, answer: &Answer) {
+    fn answer(&self, html: &mut HtmlWriter, answer: &PageContent) {
         if !answer.sentence.is_empty() {
             html.markup("<p class=\"sentence\">")
                 .untruncated_text(&answer.sentence)
@@ -194,7 +194,7 @@ impl Page<'_> {
         }
         if table.rows.is_empty() {
             html.markup("<p class=\"none\">")
-                .markup(table.none)
+                .markup(table.empty_message)
                 .markup("</p></section>");
             return;
         }
@@ -209,7 +209,7 @@ impl Page<'_> {
             html.markup("<tr>");
             for (&column, cell) in table.columns.iter().zip(row) {
                 html.markup("<td data-column=\"").markup(column);
-                html.markup(if cell.is_bad {
+                html.markup(if cell.needs_attention {
                     "\" class=\"bad\">"
                 } else {
                     "\">"
@@ -249,7 +249,7 @@ impl Page<'_> {
 
 fn render_failure(html: &mut HtmlWriter, failure: &Failure) {
     html.markup("<div class=\"trouble\" role=\"alert\"><p><strong>")
-        .long_text(failure.what())
+        .long_text(failure.message())
         .markup("</strong></p>");
     if !failure.reason().is_empty() {
         html.markup("<p>")
@@ -279,7 +279,7 @@ mod tests {
     use crate::command::ui::answer::address;
     use crate::failure::Exit;
 
-    fn render(text: &str, answer: Result<Answer, Failure>) -> String {
+    fn render(text: &str, answer: Result<PageContent, Failure>) -> String {
         let page = Page {
             question: Some(IDENTITIES),
             text,
@@ -294,19 +294,19 @@ mod tests {
     fn texts_of_others_are_never_markup() {
         let evil = "\"><script>alert(1)</script>'\u{202e}";
         let cell = Cell::from(evil).with_link(address("identity", &[("id", evil)]));
-        let answer = Answer {
+        let answer = PageContent {
             sentence: evil.to_owned(),
             tables: vec![Table {
                 heading: "",
                 columns: vec!["One"],
                 rows: vec![vec![cell]],
-                none: "",
+                empty_message: "",
             }],
             links: vec![("Next", address("identities", &[("text", evil)]))],
             command: evil.to_owned(),
         };
         let failure = Failure::new("MM-3021", Exit::Unavailable, evil)
-            .why(evil)
+            .with_reason(evil)
             .next(evil);
         for html in [render(evil, Ok(answer)), render(evil, Err(failure))] {
             assert_eq!(html.matches("<script").count(), 1, "only our own: {html}");
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_field_has_a_label_and_the_menu_says_where_one_is() {
-        let html = render("web", Ok(Answer::default()));
+        let html = render("web", Ok(PageContent::default()));
         assert!(html.contains(">Mintmark</a><nav") && !html.contains("You are"));
         assert!(html.contains("<label for=\"question\">") && html.contains("id=\"question\""));
         assert!(

@@ -2,16 +2,16 @@
 
 use tonic::transport::Channel;
 
-use super::answer::{Answer, Cell, Table};
+use super::answer::{Cell, PageContent, Table};
 use super::operator::OperatorConnection;
-use crate::command::expiring::{Expiring, ExpiringItems, list_expiring};
+use crate::command::expiring::{ExpiringItem, ExpiringItems, list_expiring};
 use crate::failure::Failure;
 
 /// Ends on the first page, and on the page about them.
 const HOME_EXPIRING_LIMIT: u32 = 5;
 const EXPIRING_PAGE_LIMIT: u32 = 200;
 
-pub async fn home(cluster: &OperatorConnection, channel: &Channel) -> Result<Answer, Failure> {
+pub async fn home(cluster: &OperatorConnection, channel: &Channel) -> Result<PageContent, Failure> {
     expiring(cluster, channel, HOME_EXPIRING_LIMIT).await
 }
 
@@ -19,7 +19,7 @@ pub async fn home(cluster: &OperatorConnection, channel: &Channel) -> Result<Ans
 pub async fn expiring_page(
     cluster: &OperatorConnection,
     channel: &Channel,
-) -> Result<Answer, Failure> {
+) -> Result<PageContent, Failure> {
     expiring(cluster, channel, EXPIRING_PAGE_LIMIT).await
 }
 
@@ -27,25 +27,25 @@ async fn expiring(
     cluster: &OperatorConnection,
     channel: &Channel,
     limit: u32,
-) -> Result<Answer, Failure> {
+) -> Result<PageContent, Failure> {
     let now = cluster.now();
     let found = list_expiring(channel, limit, cluster.consistency, now).await?;
     let limit = limit.to_string();
-    let row = |one: &Expiring| {
+    let row = |one: &ExpiringItem| {
         vec![
             Cell::from(one.name.clone()),
-            Cell::from(one.end).bad_if(one.end <= now),
+            Cell::from(one.end).needs_attention_if(one.end <= now),
             Cell::from(one.kind),
             Cell::from(one.then),
         ]
     };
-    Ok(Answer {
+    Ok(PageContent {
         sentence: sentence(&found),
         tables: vec![Table {
             heading: "",
             columns: vec!["Name", "Expires", "Kind", "Then"],
             rows: found.items.iter().map(row).collect(),
-            none: "Nothing that you would have to renew has an end.",
+            empty_message: "Nothing that you would have to renew has an end.",
         }],
         links: Vec::new(),
         command: cluster.command(&["expiring", "--limit", &limit]),

@@ -11,11 +11,11 @@ use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::Entry;
 use tonic::transport::Channel;
 
-use super::answer::{Answer, Cell, Table, address, short_id};
+use super::answer::{Cell, PageContent, Table, address, short_id};
 use super::operator::OperatorConnection;
 use crate::agent_sightings::{fetch_sightings, format_node_names};
 use crate::command::audit::{audit_client, search_leaves};
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::{Exit, Failure};
 
 /// Entries on a page.
@@ -31,9 +31,9 @@ pub async fn find_identities(
     channel: &Channel,
     text: &str,
     page_token: &str,
-) -> Result<Answer, Failure> {
+) -> Result<PageContent, Failure> {
     let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = wire::FindEntriesRequest {
         text: text.to_owned(),
         page_size: PAGE_SIZE,
@@ -59,13 +59,13 @@ pub async fn find_identities(
             address("identities", &[("text", text), ("page", token)]),
         )],
     };
-    Ok(Answer {
+    Ok(PageContent {
         sentence: String::new(),
         tables: vec![Table {
             heading: "",
             columns: vec!["SPIFFE ID", "Given to", "Below", "Expires"],
             rows: found.entries.iter().map(row).collect(),
-            none: "No registration entry that you may see has all these words.",
+            empty_message: "No registration entry that you may see has all these words.",
         }],
         links: next,
         command: match text.is_empty() {
@@ -86,7 +86,7 @@ pub async fn show_identity(
     cluster: &OperatorConnection,
     channel: &Channel,
     id: &str,
-) -> Result<Answer, Failure> {
+) -> Result<PageContent, Failure> {
     let id = SpiffeId::parse(id.trim()).map_err(|e| {
         let what = format!("{:?} is not a SPIFFE ID", id.trim());
         let next = "enter a part of it above, and choose one of those that are found";
@@ -95,7 +95,7 @@ pub async fn show_identity(
     })?;
     let id = id.as_str();
     let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = wire::ExplainEntriesRequest {
         spiffe_id: id.to_owned(),
         selectors: Vec::new(),
@@ -108,7 +108,7 @@ pub async fn show_identity(
     let machines = MachineNames::of(&registered, &held, channel).await;
     let now = cluster.now();
     let about = |page| address(page, &[("about", id)]);
-    Ok(Answer {
+    Ok(PageContent {
         sentence: sentence(id, registered.len(), held.len()),
         tables: vec![
             Table {
@@ -118,7 +118,7 @@ pub async fn show_identity(
                     .iter()
                     .map(|one| machines.entry_row(one))
                     .collect(),
-                none: "No registration entry that you may see gives this identity.",
+                empty_message: "No registration entry that you may see gives this identity.",
             },
             Table {
                 heading: "Who has it now",
@@ -127,7 +127,7 @@ pub async fn show_identity(
                     .iter()
                     .map(|leaf| machines.svid_row(leaf, now))
                     .collect(),
-                none: "No SVID for it is valid now.",
+                empty_message: "No SVID for it is valid now.",
             },
         ],
         links: vec![
@@ -225,7 +225,7 @@ impl MachineNames {
         vec![
             Cell::from(selectors(&entry)).with_link(changes),
             Cell::from(short_id(&entry.parent_id)),
-            Cell::from(machines.join(", ")).bad_if(found.agents.is_empty()),
+            Cell::from(machines.join(", ")).needs_attention_if(found.agents.is_empty()),
             end(&entry),
         ]
     }
@@ -236,7 +236,7 @@ impl MachineNames {
         let number = leaf.index.to_string();
         vec![
             Cell::from(self.name(&holder(leaf))),
-            Cell::from(until).bad_if(until <= now),
+            Cell::from(until).needs_attention_if(until <= now),
             Cell::from(issuance.kind),
             Cell::from(format!("leaf {number}")).with_link(address("leaf", &[("number", &number)])),
         ]

@@ -11,7 +11,7 @@ use mintmark_tlog::offline::OfflineProof;
 use serde_json::Value;
 use tonic::transport::Channel;
 
-use super::answer::{Answer, Cell, Table, address};
+use super::answer::{Cell, PageContent, Table, address};
 use super::operator::OperatorConnection;
 use crate::command::audit::{audit_client, leaf};
 use crate::connect::send_request;
@@ -22,7 +22,7 @@ pub async fn show_leaf(
     cluster: &OperatorConnection,
     channel: &Channel,
     number: u64,
-) -> Result<Answer, Failure> {
+) -> Result<PageContent, Failure> {
     let bytes = read_leaf(cluster, channel, number).await?;
     let document = LeafDocument::from(leaf::read_leaf_at(number, &bytes)?);
     let mut rows = Vec::new();
@@ -46,13 +46,13 @@ pub async fn show_leaf(
             (sentence, link.into_iter().collect())
         }
     };
-    Ok(Answer {
+    Ok(PageContent {
         sentence,
         tables: vec![Table {
             heading: "",
             columns: vec!["Field", "Value"],
             rows,
-            none: "",
+            empty_message: "",
         }],
         links,
         command: cluster.command(&[

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::connect::{ANSWER_BYTES_MAX, send_request};
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -86,7 +86,7 @@ impl Operator {
     pub async fn look_up(channel: &Channel) -> Result<Self, Failure> {
         let mut sign_in = SignInClient::new(channel.clone());
         let mut cluster =
-            ClusterClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+            ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let (who, status) = tokio::join!(
             send_request("find out who you are", sign_in.who_am_i(WhoAmIRequest {})),
             cluster.get_status(GetStatusRequest {}),

@@ -3,7 +3,7 @@
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
-use super::answer::{Answer, Cell, Table, address, short_id};
+use super::answer::{Cell, PageContent, Table, address, short_id};
 use super::operator::OperatorConnection;
 use crate::command::entry::selector_typos;
 use crate::command::explain::{Explanation, RegisteredEntry, Subject, explain};
@@ -12,15 +12,18 @@ use crate::failure::{Exit, Failure};
 /// Rows of each table.
 const ROWS_MAX: usize = 50;
 
-pub async fn explain_subject(cluster: &OperatorConnection, text: &str) -> Result<Answer, Failure> {
+pub async fn explain_subject(
+    cluster: &OperatorConnection,
+    text: &str,
+) -> Result<PageContent, Failure> {
     if text.trim().is_empty() {
-        return Ok(Answer::default());
+        return Ok(PageContent::default());
     }
     let subject = parse_subject(text)?;
     let found = explain(&subject, &cluster.context).await?;
     let words = command(&subject);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    Ok(Answer {
+    Ok(PageContent {
         sentence: found.verdict.clone(),
         tables: tables(&found),
         links: Vec::new(),
@@ -36,7 +39,7 @@ fn parse_subject(text: &str) -> Result<Subject, Failure> {
             text.trim()
         );
         Failure::new("MM-3015", Exit::Usage, what)
-            .why(why)
+            .with_reason(why)
             .next("write a process ID such as 4711, a pod as namespace/name, selectors such as k8s:ns:shop, or a SPIFFE ID")
     };
     let text = text.trim();
@@ -71,7 +74,7 @@ fn parse_subject(text: &str) -> Result<Subject, Failure> {
     }
     let selectors = words
         .into_iter()
-        .map(|word| match selector_typos::problem(word) {
+        .map(|word| match selector_typos::describe_problem(word) {
             Some(problem) => Err(wrong(format!("no process has `{word}`: {problem}"))),
             None => Selector::parse(word).map_err(|e| wrong(e.to_string())),
         });
@@ -109,10 +112,12 @@ fn tables(found: &Explanation) -> Vec<Table> {
         .map(|one| vec![Cell::from(one.as_str())]);
     let gets = found.matches.iter().map(|one| {
         let state = match (&one.withheld, one.problem.as_str(), &one.svid_not_after) {
-            (Some(why), _, _) => Cell::from(why.as_str()).bad_if(true),
+            (Some(why), _, _) => Cell::from(why.as_str()).needs_attention_if(true),
             (None, "", Some(until)) => Cell::from(format!("SVID until {until}")),
-            (None, "", None) => Cell::from("no SVID yet").bad_if(true),
-            (None, problem, _) => Cell::from(format!("no SVID: {problem}")).bad_if(true),
+            (None, "", None) => Cell::from("no SVID yet").needs_attention_if(true),
+            (None, problem, _) => {
+                Cell::from(format!("no SVID: {problem}")).needs_attention_if(true)
+            }
         };
         vec![identity(&one.spiffe_id), state]
     });
@@ -172,7 +177,7 @@ fn tables(found: &Explanation) -> Vec<Table> {
         heading,
         columns,
         rows,
-        none: "",
+        empty_message: "",
     };
     tables.map(table).collect()
 }

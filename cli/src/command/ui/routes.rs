@@ -15,9 +15,11 @@ use serde::Deserialize;
 use tonic::transport::Channel;
 
 use super::access::{PageAccess, is_for_loopback};
-use super::answer::Answer;
+use super::answer::PageContent;
 use super::changes::{ChangesQuery, list_changes};
-use super::document::{CHANGES, EXPIRING, IDENTITIES, Page, Question, REASONS, render_refusal};
+use super::document::{
+    CHANGES, EXPIRING, IDENTITIES, Page, PageDefinition, REASONS, render_refusal,
+};
 use super::home;
 use super::identities::{find_identities, show_identity};
 use super::leaf::{leaf_proof, show_leaf};
@@ -180,7 +182,7 @@ impl View {
         })
     }
 
-    fn question(&self) -> Option<Question> {
+    fn question(&self) -> Option<PageDefinition> {
         match self {
             Self::Home => None,
             Self::Expiring => Some(EXPIRING),
@@ -205,7 +207,7 @@ impl View {
         &self,
         cluster: &OperatorConnection,
         channel: &Channel,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<PageContent, Failure> {
         match self {
             Self::Home => home::home(cluster, channel).await,
             Self::Expiring => home::expiring_page(cluster, channel).await,

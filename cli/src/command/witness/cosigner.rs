@@ -51,13 +51,13 @@ struct WitnessedLog {
 
 /// What a client gets.
 #[derive(Debug, PartialEq, Eq)]
-struct CosignerAnswer {
+struct CosignerResponse {
     status: StatusCode,
     kind: &'static str,
     body: String,
 }
 
-impl CosignerAnswer {
+impl CosignerResponse {
     fn text(status: StatusCode, body: impl std::fmt::Display) -> Self {
         Self {
             status,
@@ -67,11 +67,11 @@ impl CosignerAnswer {
     }
 }
 
-impl From<CosignRefusal> for CosignerAnswer {
+impl From<CosignRefusal> for CosignerResponse {
     fn from(refusal: CosignRefusal) -> Self {
         let status = StatusCode::from_u16(refusal.status()).unwrap_or(StatusCode::BAD_REQUEST);
         match refusal {
-            CosignRefusal::OtherSize { size } => Self {
+            CosignRefusal::OldSizeMismatch { size } => Self {
                 status,
                 kind: SIZE_CONTENT_TYPE,
                 body: format!("{size}\n"),
@@ -81,7 +81,7 @@ impl From<CosignRefusal> for CosignerAnswer {
     }
 }
 
-impl IntoResponse for CosignerAnswer {
+impl IntoResponse for CosignerResponse {
     fn into_response(self) -> Response {
         let kind = [(header::CONTENT_TYPE, self.kind)];
         (self.status, kind, self.body).into_response()
@@ -131,10 +131,10 @@ impl CosignerService {
     }
 
     /// Cosigns a checkpoint, or says why not. Blocks until it is kept.
-    fn decide(&self, body: &str) -> CosignerAnswer {
+    fn decide(&self, body: &str) -> CosignerResponse {
         let request: AddCheckpoint = match body.parse() {
             Ok(request) => request,
-            Err(error) => return CosignerAnswer::text(StatusCode::BAD_REQUEST, error),
+            Err(error) => return CosignerResponse::text(StatusCode::BAD_REQUEST, error),
         };
         let Some(log) = self.logs.get(request.origin()) else {
             return CosignRefusal::UnknownLog.into();
@@ -156,18 +156,18 @@ impl CosignerService {
                     cosigned = note;
                 }
                 // The name of the log is too long for ML-DSA-44.
-                Err(NotCosignable::Key) => {}
-                Err(error) => return CosignerAnswer::text(StatusCode::BAD_REQUEST, error),
+                Err(NotCosignable::SigningFailed) => {}
+                Err(error) => return CosignerResponse::text(StatusCode::BAD_REQUEST, error),
             }
         }
         // What was kept already is as good as this.
         if last.as_ref() != Some(&checkpoint) {
             if let Err(error) = self.witness_store.save_cosigned(&checkpoint, &cosigned) {
-                if self.lines.may_log_repeated("", "not kept") {
+                if self.lines.may_log_deduplicated("", "not kept") {
                     tracing::error!(%error, "a checkpoint cannot be kept, so it is not cosigned");
                 }
                 let what = "this witness cannot write to its disk";
-                return CosignerAnswer::text(StatusCode::INTERNAL_SERVER_ERROR, what);
+                return CosignerResponse::text(StatusCode::INTERNAL_SERVER_ERROR, what);
             }
             tracing::debug!(
                 log = checkpoint.origin,
@@ -176,7 +176,7 @@ impl CosignerService {
             );
             *last = Some(checkpoint);
         }
-        CosignerAnswer::text(StatusCode::OK, lines.join("\n"))
+        CosignerResponse::text(StatusCode::OK, lines.join("\n"))
     }
 
     /// Keeps signs of two histories of a log. One fork proves it. With another size, it may be no more than a wrong proof,
@@ -191,7 +191,7 @@ impl CosignerService {
     ) {
         let kind = match refusal {
             CosignRefusal::Fork => SuspectRequest::Fork,
-            CosignRefusal::NotProved(_) => SuspectRequest::Unproved,
+            CosignRefusal::NotProved(_) => SuspectRequest::ConsistencyUnproven,
             _ => return,
         };
         // The checkpoint that is here already, with a proof that nobody asked for, is a sign of nothing.
@@ -201,20 +201,20 @@ impl CosignerService {
         };
         let log = request.origin();
         match self.witness_store.save_evidence(&shown, kind, body) {
-            Ok(EvidenceOutcome::Known) => {}
-            Ok(EvidenceOutcome::Full) if known.is_full.swap(true, Ordering::Relaxed) => {}
-            Ok(EvidenceOutcome::Full) => tracing::error!(
+            Ok(EvidenceOutcome::AlreadySaved) => {}
+            Ok(EvidenceOutcome::LimitReached) if known.is_full.swap(true, Ordering::Relaxed) => {}
+            Ok(EvidenceOutcome::LimitReached) => tracing::error!(
                 log,
                 request = body,
                 "another checkpoint came without a valid proof, and there is no room to keep more of them; ask the operator of \
                  the log about the files that end in .unproved, then move them elsewhere"
             ),
-            Ok(EvidenceOutcome::New(file)) if refusal == CosignRefusal::Fork => tracing::error!(
+            Ok(EvidenceOutcome::Saved(file)) if refusal == CosignRefusal::Fork => tracing::error!(
                 log,
                 file = %file.display(),
                 "the log has signed two histories: the file and the checkpoint beside it are the proof"
             ),
-            Ok(EvidenceOutcome::New(file)) => {
+            Ok(EvidenceOutcome::Saved(file)) => {
                 known.is_full.store(false, Ordering::Relaxed);
                 tracing::warn!(
                     log,
@@ -223,7 +223,7 @@ impl CosignerService {
                      histories; ask its operator"
                 );
             }
-            Err(error) if self.lines.may_log_repeated("", "refused and not kept") => {
+            Err(error) if self.lines.may_log_deduplicated("", "refused and not kept") => {
                 tracing::error!(log, %error, "a refused checkpoint cannot be kept");
             }
             Err(_) => {}
@@ -246,15 +246,15 @@ impl CosignerService {
     }
 }
 
-async fn add_checkpoint(State(desk): State<Arc<CosignerService>>, body: Bytes) -> CosignerAnswer {
+async fn add_checkpoint(State(desk): State<Arc<CosignerService>>, body: Bytes) -> CosignerResponse {
     let Ok(body) = String::from_utf8(body.into()) else {
-        return CosignerAnswer::text(StatusCode::BAD_REQUEST, "the request is not UTF-8");
+        return CosignerResponse::text(StatusCode::BAD_REQUEST, "the request is not UTF-8");
     };
     let disk = Arc::clone(&desk.host.disk);
     let decided = disk.run(move || desk.decide(&body)).await;
     decided.unwrap_or_else(|error| {
         tracing::error!(%error, "a checkpoint was not looked at");
-        CosignerAnswer::text(StatusCode::INTERNAL_SERVER_ERROR, "this witness failed")
+        CosignerResponse::text(StatusCode::INTERNAL_SERVER_ERROR, "this witness failed")
     })
 }
 
@@ -262,7 +262,7 @@ async fn add_checkpoint(State(desk): State<Arc<CosignerService>>, body: Bytes) -
 async fn last_checkpoint(
     State(desk): State<Arc<CosignerService>>,
     Path(hash): Path<String>,
-) -> CosignerAnswer {
+) -> CosignerResponse {
     let mut logs = desk.logs.keys();
     if let Some(log) = logs.find(|log| log_name_hash(log) == hash) {
         let (log, reader) = (log.clone(), Arc::clone(&desk));
@@ -271,18 +271,18 @@ async fn last_checkpoint(
             .disk
             .run(move || reader.witness_store.last_cosigned_note(&log));
         if let Ok(Ok(body)) = read.await.flatten().map(String::from_utf8) {
-            return CosignerAnswer {
+            return CosignerResponse {
                 status: StatusCode::OK,
                 kind: TEXT,
                 body,
             };
         }
     }
-    CosignerAnswer::text(StatusCode::NOT_FOUND, "nothing was cosigned of such a log")
+    CosignerResponse::text(StatusCode::NOT_FOUND, "nothing was cosigned of such a log")
 }
 
-async fn show(State(desk): State<Arc<CosignerService>>) -> CosignerAnswer {
-    CosignerAnswer::text(StatusCode::OK, desk.describe())
+async fn show(State(desk): State<Arc<CosignerService>>) -> CosignerResponse {
+    CosignerResponse::text(StatusCode::OK, desk.describe())
 }
 
 #[cfg(test)]

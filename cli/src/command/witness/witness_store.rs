@@ -34,18 +34,18 @@ pub enum SuspectRequest {
     /// It does: there are two checkpoints of one size.
     Fork,
     /// Its checkpoint does not follow from the last one, or its proof is wrong.
-    Unproved,
+    ConsistencyUnproven,
 }
 
 /// What became of a request that was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EvidenceOutcome {
     /// It is in this file.
-    New(PathBuf),
+    Saved(PathBuf),
     /// Its checkpoint was kept before.
-    Known,
+    AlreadySaved,
     /// There are enough of that kind.
-    Full,
+    LimitReached,
 }
 
 /// The key pairs of a witness.
@@ -66,7 +66,7 @@ pub fn log_name_hash(log: &str) -> String {
 
 fn damaged(path: &Path, why: impl Into<String>) -> Failure {
     let what = format!("{} is damaged", path.display());
-    Failure::new("MM-3562", Exit::Unhealthy, what).why(why)
+    Failure::new("MM-3562", Exit::Unhealthy, what).with_reason(why)
 }
 
 impl WitnessStore {
@@ -156,8 +156,9 @@ impl WitnessStore {
     }
 
     /// Where something about a log lies.
-    pub fn path_of(&self, log: &str, ending: &str) -> PathBuf {
-        self.folder.join(format!("{}{ending}", log_name_hash(log)))
+    pub fn path_of(&self, log: &str, extension: &str) -> PathBuf {
+        self.folder
+            .join(format!("{}{extension}", log_name_hash(log)))
     }
 
     /// The last checkpoint of a log that the witness with this key cosigned.
@@ -217,17 +218,17 @@ impl WitnessStore {
         let log = &checkpoint.origin;
         let path = match kind {
             SuspectRequest::Fork => self.path_of(log, FORK),
-            SuspectRequest::Unproved => self.unproved(checkpoint),
+            SuspectRequest::ConsistencyUnproven => self.unproved(checkpoint),
         };
         if self.disk.exists(&path)? {
-            return Ok(EvidenceOutcome::Known);
+            return Ok(EvidenceOutcome::AlreadySaved);
         }
-        if kind == SuspectRequest::Unproved && self.has_enough(log)? {
-            return Ok(EvidenceOutcome::Full);
+        if kind == SuspectRequest::ConsistencyUnproven && self.has_enough(log)? {
+            return Ok(EvidenceOutcome::LimitReached);
         }
         let content = request.as_bytes();
         self.disk.write_atomic(&path, content, MODE_SECRET)?;
-        Ok(EvidenceOutcome::New(path))
+        Ok(EvidenceOutcome::Saved(path))
     }
 
     fn has_enough(&self, log: &str) -> io::Result<bool> {

@@ -66,9 +66,9 @@ impl FetchArgs {
             (None, Some(hint)) => IdentityChoice::Hint(hint.clone()),
             (None, None) => return FileLayout::Numbered,
         };
-        FileLayout::One {
+        FileLayout::SingleIdentity {
             choice,
-            forms: FileOptions::default(),
+            file_options: FileOptions::default(),
         }
     }
 }
@@ -109,7 +109,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
     let mut documents = documents(&update, &layout, &[], context)?;
     if let Some(directory) = &args.write {
         let files = layout.files(&update, context)?;
-        let paths = file_set::replace_file_set(layout.place(directory), &files, context)?;
+        let paths = file_set::replace_file_set(layout.location_in(directory), &files, context)?;
         name_files(&mut documents, &paths);
     }
     print_certificates(&documents, FetchedDocument::fields, context)
@@ -235,7 +235,7 @@ fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedDocumen
             Exit::Unhealthy,
             "the agent's answer contradicts itself",
         )
-        .why(what)
+        .with_reason(what)
     };
     if svid.spiffe_id != identity.spiffe_id {
         return Err(disagree(

@@ -142,7 +142,7 @@ pub fn parse_certificates(
             Exit::Usage,
             format!("{} holds no certificate that can be read", file.display()),
         )
-        .why(why)
+        .with_reason(why)
         .next("give a PEM file, or one certificate in DER")
     };
     if bytes.first() == Some(&DER_SEQUENCE) {
@@ -164,7 +164,7 @@ pub fn trust_domain_of_chain(chain: &[CertificateDer<'_>]) -> Result<TrustDomain
             Exit::Unhealthy,
             "the certificate is not an X.509-SVID",
         )
-        .why(why)
+        .with_reason(why)
     };
     let leaf = chain
         .first()

@@ -37,7 +37,7 @@ pub async fn run(
     id: &str,
     dns_names: Vec<String>,
     ttl: Option<Seconds>,
-    write: Option<&Path>,
+    output_dir: Option<&Path>,
     context: &Context,
 ) -> Result<(), Failure> {
     // Parsed for its error message; the request carries the name in the CSR, as SPIRE's does.
@@ -83,14 +83,14 @@ pub async fn run(
         private_key_pem: pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8),
         bundle_pem: bundle::to_pem(&bundle),
     };
-    match write {
+    match output_dir {
         Some(directory) => write_files(directory, &minted, context),
         None => {
             if context.output.is_machine_readable() {
-                return context.output.structured(&minted);
+                return context.output.print_structured(&minted);
             }
             // Blocks that begin their lines, as other programs want them; they pass over the rest.
-            context.output.raw(&format!(
+            context.output.print_raw(&format!(
                 "spiffe id  {}\nuntil      {}\n\nsvid\n{}\nkey\n{}\nbundle\n{}",
                 minted.spiffe_id,
                 Timestamp::from_unix_secs(minted.expires_at),
@@ -141,7 +141,7 @@ fn write_files(
         ("spiffe id", minted.spiffe_id.clone()),
         ("written", files.join("\n")),
     ];
-    context.output.item(
+    context.output.print_item(
         &Written {
             spiffe_id: minted.spiffe_id.clone(),
             files,

@@ -98,10 +98,10 @@ pub fn run(
             Exit::Unhealthy,
             "the SVID has no post-quantum signature",
         )
-        .why("its authority is not hybrid"));
+        .with_reason("its authority is not hybrid"));
     }
     let document = VerifiedDocument::new(&svid, "");
-    context.output.item(&document, &document.fields())
+    context.output.print_item(&document, &document.fields())
 }
 
 /// A bundle of one trust domain.

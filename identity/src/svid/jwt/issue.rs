@@ -45,7 +45,7 @@ pub enum JwtIssueError {
     },
     /// In whole seconds, the token would be worthless when it is made.
     #[error("token would expire at {expires_at}, not after {issued_at} when it is made")]
-    Lifetime {
+    AlreadyExpired {
         /// When it is made.
         issued_at: Timestamp,
         /// When it would expire.
@@ -53,7 +53,7 @@ pub enum JwtIssueError {
     },
     /// The key id is empty or too long.
     #[error("key id is empty or longer than 1024 bytes")]
-    KeyId,
+    InvalidKeyId,
 }
 
 /// What an authority has to sign.
@@ -105,12 +105,12 @@ pub fn jwt_signing_input(
         });
     }
     if !(1..=KID_MAX).contains(&kid.len()) {
-        return Err(JwtIssueError::KeyId);
+        return Err(JwtIssueError::InvalidKeyId);
     }
     let (iat, exp) = (claims.issued_at.unix_secs(), claims.expires_at.unix_secs());
     if exp <= iat {
         let (issued_at, expires_at) = (claims.issued_at, claims.expires_at);
-        return Err(JwtIssueError::Lifetime {
+        return Err(JwtIssueError::AlreadyExpired {
             issued_at,
             expires_at,
         });
@@ -152,7 +152,7 @@ impl JwtSigningInput {
 
     /// The finished token; an ECDSA signature is `r || s`, as JWS wants it.
     #[must_use]
-    pub fn attach(self, raw_signature: &[u8]) -> String {
+    pub fn into_signed_token(self, raw_signature: &[u8]) -> String {
         jose::attach_signature(&self.0, raw_signature)
     }
 }

@@ -50,19 +50,19 @@ pub enum JwtSvidError {
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// `alg` is missing or not allowed.
     #[error("alg is missing or not one of RS, ES or PS with 256, 384 or 512")]
-    Algorithm,
+    UnsupportedAlgorithm,
     /// `typ` is present and neither `JWT` nor `JOSE`.
     #[error("typ is neither \"JWT\" nor \"JOSE\"")]
-    Type,
+    InvalidTypeHeader,
     /// The header has `crit`: it demands an extension, and there is none that we know.
     #[error("header demands an extension by crit")]
-    Critical,
+    UnsupportedCriticalHeader,
     /// `kid` is missing, empty or too long.
     #[error("kid is missing, empty or longer than 1024 bytes")]
-    KeyId,
+    InvalidKeyId,
     /// A claim that must be there is missing, or a claim is of the wrong type.
     #[error("claim {claim:?} is missing or malformed")]
-    Claim {
+    InvalidClaim {
         /// Name of the claim, such as `aud`.
         claim: &'static str,
     },
@@ -91,7 +91,7 @@ pub enum JwtSvidError {
     Signature(#[source] JwsError),
     /// None of the recipients is the verifier.
     #[error("token is for another audience")]
-    Audience,
+    AudienceMismatch,
     /// The token has expired.
     #[error("token expired at {at}")]
     Expired {
@@ -118,14 +118,14 @@ impl From<JsonError> for JwtSvidError {
     }
 }
 
-/// Verifies a token for `expected` recipients against `bundles`. Clocks may differ by `leeway`,
+/// Verifies a token for `expected_audience` recipients against `bundles`. Clocks may differ by `leeway`,
 /// of which no more than 60 s are granted.
 ///
 /// # Errors
 /// The first rule that the token breaks. All of them mean the same: the caller is not who it says.
 pub fn verify_jwt_svid(
     token: &str,
-    expected: &Audience,
+    expected_audience: &Audience,
     bundles: &BundleSet,
     now: Timestamp,
     leeway: Duration,
@@ -156,8 +156,11 @@ pub fn verify_jwt_svid(
         .map_err(JwtSvidError::Signature)?;
 
     let audience = audience(&payload)?;
-    if !audience.iter().any(|value| expected.contains(value)) {
-        return Err(JwtSvidError::Audience);
+    if !audience
+        .iter()
+        .any(|value| expected_audience.contains(value))
+    {
+        return Err(JwtSvidError::AudienceMismatch);
     }
     let expires_at = check_dates(&payload, now, leeway.min(JWT_LEEWAY_MAX))?;
     Ok(VerifiedJwtSvid {
@@ -197,7 +200,8 @@ impl UnverifiedJwtSvid {
             audience: audience(&payload)?.into_iter().map(str::to_owned).collect(),
             kid: header.kid,
             issued_at: date(&payload, "iat")?,
-            expires_at: date(&payload, "exp")?.ok_or(JwtSvidError::Claim { claim: "exp" })?,
+            expires_at: date(&payload, "exp")?
+                .ok_or(JwtSvidError::InvalidClaim { claim: "exp" })?,
         };
         payload.into_map()?;
         Ok(svid)
@@ -220,20 +224,20 @@ impl Header {
         let jws = CompactJws::parse(token)?;
         let header = jws.header()?;
         let algorithm = header.text("alg").and_then(JwsAlgorithm::from_name);
-        let algorithm = algorithm.ok_or(JwtSvidError::Algorithm)?;
+        let algorithm = algorithm.ok_or(JwtSvidError::UnsupportedAlgorithm)?;
         match header.get("typ") {
             None => {}
             Some(JsonNode::String(typ)) if typ == "JWT" || typ == "JOSE" => {}
-            Some(_) => return Err(JwtSvidError::Type),
+            Some(_) => return Err(JwtSvidError::InvalidTypeHeader),
         }
         // Unknown members are ignored, but none may demand to be understood (decision A-7).
         if header.get("crit").is_some() {
-            return Err(JwtSvidError::Critical);
+            return Err(JwtSvidError::UnsupportedCriticalHeader);
         }
         let kid = header
             .text("kid")
             .filter(|kid| (1..=KID_MAX).contains(&kid.len()));
-        let kid = kid.ok_or(JwtSvidError::KeyId)?.to_owned();
+        let kid = kid.ok_or(JwtSvidError::InvalidKeyId)?.to_owned();
         header.into_map()?;
         Ok((jws, Self { algorithm, kid }))
     }
@@ -242,7 +246,7 @@ impl Header {
 fn subject(payload: &JsonObject) -> Result<SpiffeId, JwtSvidError> {
     let subject = payload
         .text("sub")
-        .ok_or(JwtSvidError::Claim { claim: "sub" })?;
+        .ok_or(JwtSvidError::InvalidClaim { claim: "sub" })?;
     let id = SpiffeId::parse(subject).map_err(JwtSvidError::Subject)?;
     if id.has_path() {
         Ok(id)
@@ -253,7 +257,7 @@ fn subject(payload: &JsonObject) -> Result<SpiffeId, JwtSvidError> {
 
 /// One text or an array of texts (RFC 7519 section 4.1.3); decision A-8.
 fn audience(payload: &JsonObject) -> Result<Vec<&str>, JwtSvidError> {
-    let malformed = JwtSvidError::Claim { claim: "aud" };
+    let malformed = JwtSvidError::InvalidClaim { claim: "aud" };
     let values = match payload.get("aud") {
         Some(JsonNode::String(value)) => vec![value.as_str()],
         Some(JsonNode::Array(values)) => values
@@ -264,7 +268,7 @@ fn audience(payload: &JsonObject) -> Result<Vec<&str>, JwtSvidError> {
         _ => return Err(malformed),
     };
     if values.iter().all(|value| value.is_empty()) {
-        return Err(JwtSvidError::Claim { claim: "aud" });
+        return Err(JwtSvidError::InvalidClaim { claim: "aud" });
     }
     Ok(values)
 }
@@ -274,7 +278,7 @@ fn check_dates(
     now: Timestamp,
     leeway: Duration,
 ) -> Result<Timestamp, JwtSvidError> {
-    let expires_at = date(payload, "exp")?.ok_or(JwtSvidError::Claim { claim: "exp" })?;
+    let expires_at = date(payload, "exp")?.ok_or(JwtSvidError::InvalidClaim { claim: "exp" })?;
     if now >= expires_at.saturating_add(leeway) {
         return Err(JwtSvidError::Expired { at: expires_at });
     }
@@ -287,5 +291,5 @@ fn check_dates(
 }
 
 fn date(payload: &JsonObject, claim: &'static str) -> Result<Option<Timestamp>, JwtSvidError> {
-    jose::parse_numeric_date(payload, claim).map_err(|_| JwtSvidError::Claim { claim })
+    jose::parse_numeric_date(payload, claim).map_err(|_| JwtSvidError::InvalidClaim { claim })
 }

@@ -38,13 +38,13 @@ pub enum AnchorError {
     Certificate(#[from] CertificateError),
     /// The certificate is not a certificate authority's.
     #[error("certificate is not a signing certificate")]
-    NotSigning(#[from] SigningCertificateError),
+    NotSigningCertificate(#[from] SigningCertificateError),
     /// The public key is of a kind that neither JWK nor the verifier knows.
     #[error("public key cannot be used")]
     PublicKey(#[source] JwkError),
     /// The alternative key is malformed or of a kind that the verifier does not know.
     #[error("alternative public key cannot be used")]
-    Alternative(#[from] HybridError),
+    InvalidAlternativeKey(#[from] HybridError),
 }
 
 /// Checks that a certificate says of itself that it signs certificates. Absent keyUsage is

@@ -29,7 +29,7 @@ pub enum CaCertificateError {
     Certificate(#[from] CertificateError),
     /// The certificate may not sign certificates.
     #[error("certificate may not sign certificates")]
-    NotSigning(#[from] SigningCertificateError),
+    NotSigningCertificate(#[from] SigningCertificateError),
     /// There are several URI names.
     #[error("signing certificate has more than one URI name")]
     SeveralUris,
@@ -38,10 +38,10 @@ pub enum CaCertificateError {
     SpiffeId(#[source] SpiffeIdError),
     /// The SPIFFE ID has a path, which only a leaf's may (X509-SVID section 3.2).
     #[error("SPIFFE ID of the signing certificate has a path")]
-    Path,
+    SpiffeIdHasPath,
     /// The alternative key cannot be used.
     #[error("alternative key of the signing certificate cannot be used")]
-    Alternative(#[from] HybridError),
+    InvalidAlternativeKey(#[from] HybridError),
 }
 
 /// A signing certificate, read and checked.
@@ -72,7 +72,7 @@ impl CaCertificate {
             [uri] => {
                 let id = SpiffeId::parse(uri).map_err(CaCertificateError::SpiffeId)?;
                 if id.has_path() {
-                    return Err(CaCertificateError::Path);
+                    return Err(CaCertificateError::SpiffeIdHasPath);
                 }
                 Some(id.trust_domain().clone())
             }

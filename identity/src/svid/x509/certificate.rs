@@ -86,7 +86,7 @@ impl<'a> CertificateContent<'a> {
             .extension(SUBJECT_ALT_NAME)
             .map(|extension| SubjectAltNames::parse(extension.value))
             .transpose()
-            .map_err(|source| CertificateError::Extension {
+            .map_err(|source| CertificateError::MalformedExtension {
                 oid: SUBJECT_ALT_NAME,
                 source,
             })?;
@@ -125,7 +125,7 @@ pub struct SubjectAltNames<'a> {
     /// The DNS names in their order.
     pub dns_names: Vec<&'a str>,
     /// How many names of other kinds there are.
-    pub others: usize,
+    pub other_name_count: usize,
 }
 
 impl<'a> SubjectAltNames<'a> {
@@ -143,7 +143,7 @@ impl<'a> SubjectAltNames<'a> {
                 match der::Tagged::tag(&name) {
                     tag if tag == uri => names.uris.push(ia5(name.value())?),
                     tag if tag == dns_name => names.dns_names.push(ia5(name.value())?),
-                    _ => names.others = names.others.saturating_add(1),
+                    _ => names.other_name_count = names.other_name_count.saturating_add(1),
                 }
             }
             Err(der::Error::from(Tag::Sequence.length_error()))
@@ -169,7 +169,7 @@ where
     let value = T::from_der(extension.value);
     value
         .map(Some)
-        .map_err(|source| CertificateError::Extension { oid, source })
+        .map_err(|source| CertificateError::MalformedExtension { oid, source })
 }
 
 fn serial_hex(serial: &[u8]) -> der::Result<String> {

@@ -58,7 +58,7 @@ pub enum KeyNotAllowed {
     Malformed,
     /// The key is of another kind; Ed25519, for one, is refused because Envoy cannot use it.
     #[error("public key must be ECDSA P-256, ECDSA P-384 or RSA")]
-    Algorithm,
+    UnsupportedAlgorithm,
     /// An RSA key is too small or too large.
     #[error("RSA key has {bits} bits; 2048 to 4096 are allowed")]
     RsaSize {
@@ -105,7 +105,7 @@ impl AllowedKey {
         } else if is(alg_id::RSA_ENCRYPTION) {
             rsa(parts.key)
         } else {
-            Err(KeyNotAllowed::Algorithm)
+            Err(KeyNotAllowed::UnsupportedAlgorithm)
         }
     }
 }
@@ -185,7 +185,7 @@ pub struct RequestedNames {
     /// DNS names in their order.
     pub dns_names: Vec<String>,
     /// How many names of other kinds there are.
-    pub others: usize,
+    pub other_name_count: usize,
     /// Which extensions are asked for.
     pub extensions: Vec<ObjectIdentifier>,
 }
@@ -229,7 +229,7 @@ impl VerifiedCsr {
 
     /// The names that were asked for, to be compared and reported, never granted.
     #[must_use]
-    pub const fn requested(&self) -> &RequestedNames {
+    pub const fn requested_names(&self) -> &RequestedNames {
         &self.wishes
     }
 }
@@ -323,7 +323,9 @@ fn parse_extension_request(values: &[u8], wishes: &mut RequestedNames) -> Result
             wishes
                 .dns_names
                 .extend(names.dns_names.into_iter().map(str::to_owned));
-            wishes.others = wishes.others.saturating_add(names.others);
+            wishes.other_name_count = wishes
+                .other_name_count
+                .saturating_add(names.other_name_count);
         }
     }
     Ok(())

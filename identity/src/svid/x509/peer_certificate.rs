@@ -82,7 +82,9 @@ pub fn prepare_peer_certificate(
 ) -> Result<PreparedTbs, ProfileError> {
     let request = LeafRequest {
         // Trust domain and path are too short for any rule to be broken.
-        spiffe_id: name.spiffe_id().map_err(|_| ProfileError::RootPath)?,
+        spiffe_id: name
+            .spiffe_id()
+            .map_err(|_| ProfileError::SpiffeIdWithoutPath)?,
         public_key_spki: public_key_spki.to_vec(),
         serial,
         validity,

@@ -14,8 +14,8 @@ use sha2::{Digest as _, Sha256};
 use super::authority::CaCertificate;
 use super::csr::{AllowedKey, KeyNotAllowed};
 use super::profile::{
-    CertificateDraft, CertificateProfile, ProfileMismatch, alternative_signature, build_tbs,
-    check_profile, is_encodable, native_identifier,
+    CertificateDraft, CertificateProfile, ProfileMismatch, build_tbs, check_profile,
+    encode_alternative_signature_extension, is_encodable, native_algorithm_identifier,
 };
 use super::serial::Serial;
 use super::structure::{
@@ -75,19 +75,19 @@ pub struct IntermediateRequest {
 pub enum ProfileError {
     /// A leaf's SPIFFE ID needs a path (X509-SVID section 3.1).
     #[error("SPIFFE ID of a leaf has no path")]
-    RootPath,
+    SpiffeIdWithoutPath,
     /// The authority does not sign for this trust domain (X509-SVID section 3.2).
     #[error("authority does not sign for trust domain {0}")]
     ForeignTrustDomain(TrustDomain),
     /// The validity is empty, not in whole seconds, or beyond what X.509 can write.
     #[error("validity cannot be written in a certificate")]
-    Validity,
+    UnencodableValidity,
     /// The certificate would be valid when its authority is not.
     #[error("validity is not within that of the authority")]
     OutlivesAuthority,
     /// A DNS name cannot stand in a certificate.
     #[error("{0:?} is not a DNS name")]
-    DnsName(String),
+    InvalidDnsName(String),
     /// There are too many DNS names.
     #[error("more than {DNS_NAMES_MAX} DNS names")]
     TooManyDnsNames,
@@ -99,7 +99,7 @@ pub enum ProfileError {
     PublicKey(#[from] KeyNotAllowed),
     /// The public key is the authority's own.
     #[error("public key is that of the authority")]
-    AuthorityKey,
+    ReusesAuthorityKey,
     /// An authority below a hybrid one has no alternative key, so nothing below it would verify.
     #[error("authority below a hybrid one needs an alternative key")]
     NoAlternativeKey,
@@ -108,7 +108,7 @@ pub enum ProfileError {
     UnknownAuthorityKey,
     /// What was built breaks our own profile.
     #[error("prepared certificate breaks its profile")]
-    Lint(#[from] ProfileMismatch),
+    ProfileMismatch(#[from] ProfileMismatch),
     /// The encoder refused.
     #[error("certificate cannot be encoded")]
     Encoding(#[from] der::Error),
@@ -132,10 +132,10 @@ pub enum SignError {
     TbsMismatch,
     /// The native signature does not verify: a fault of key, library or memory.
     #[error("native signature does not verify")]
-    Native(#[from] SignatureError),
+    InvalidNativeSignature(#[from] SignatureError),
     /// The alternative signature does not verify: a fault of key, library or memory.
     #[error("alternative signature does not verify")]
-    Alternative(#[from] HybridError),
+    InvalidAlternativeSignature(#[from] HybridError),
     /// The encoder refused.
     #[error("certificate cannot be encoded")]
     Encoding(#[from] der::Error),
@@ -150,13 +150,13 @@ pub fn prepare_leaf(
     authority: &CaCertificate,
 ) -> Result<PreparedTbs, ProfileError> {
     if !request.spiffe_id.has_path() {
-        return Err(ProfileError::RootPath);
+        return Err(ProfileError::SpiffeIdWithoutPath);
     }
     if request.dns_names.len() > DNS_NAMES_MAX {
         return Err(ProfileError::TooManyDnsNames);
     }
     if let Some(name) = request.dns_names.iter().find(|name| !is_dns_name(name)) {
-        return Err(ProfileError::DnsName(name.clone()));
+        return Err(ProfileError::InvalidDnsName(name.clone()));
     }
     AllowedKey::parse(&request.public_key_spki)?;
     let subject = request.subject.to_der()?;
@@ -230,7 +230,7 @@ impl IssuerAndKey<'_> {
             return Err(ProfileError::OutlivesAuthority);
         }
         if self.spki == authority.spki() {
-            return Err(ProfileError::AuthorityKey);
+            return Err(ProfileError::ReusesAuthorityKey);
         }
         let draft = CertificateDraft {
             profile,
@@ -267,7 +267,7 @@ impl PreparedTbs {
         issuer_alternative_spki: Option<&[u8]>,
     ) -> Result<Self, ProfileError> {
         if !is_encodable(draft.validity) {
-            return Err(ProfileError::Validity);
+            return Err(ProfileError::UnencodableValidity);
         }
         let tbs = build_tbs(draft)?;
         // Found out only when it is signed, it would have been agreed on in vain.
@@ -354,11 +354,12 @@ impl PreparedTbs {
             None => self.tbs.clone(),
             Some(alternative) => {
                 let signature = alternative.sign(&pre_tbs(&parts)?)?;
-                with_extension(&parts, &alternative_signature(&signature)?)?
+                with_extension(&parts, &encode_alternative_signature_extension(&signature)?)?
             }
         };
         let signature = BitString::from_bytes(&native.sign(&tbs)?)?.to_der()?;
-        let certificate = encode_sequence(&[&tbs, &native_identifier(self.native)?, &signature])?;
+        let certificate =
+            encode_sequence(&[&tbs, &native_algorithm_identifier(self.native)?, &signature])?;
         Ok((certificate, self))
     }
 
@@ -423,9 +424,13 @@ mod tests {
     /// What `prepared` becomes when `key` signs it, checked by nobody.
     fn sign_unchecked(prepared: &PreparedTbs, key: &AuthorityKey, alternative: &[u8]) -> Vec<u8> {
         let parts = TbsParts::parse(&prepared.tbs).unwrap();
-        let tbs = with_extension(&parts, &alternative_signature(alternative).unwrap()).unwrap();
+        let tbs = with_extension(
+            &parts,
+            &encode_alternative_signature_extension(alternative).unwrap(),
+        )
+        .unwrap();
         let signature = BitString::from_bytes(&key.native().sign(&tbs).unwrap()).unwrap();
-        let algorithm = native_identifier(prepared.native).unwrap();
+        let algorithm = native_algorithm_identifier(prepared.native).unwrap();
         encode_sequence(&[&tbs, &algorithm, &signature.to_der().unwrap()]).unwrap()
     }
 
@@ -441,12 +446,12 @@ mod tests {
         let mut faulty = alternative.clone();
         faulty[100] ^= 1;
         let faulty = sign_unchecked(&prepared, &key, &faulty);
-        let error = SignError::Alternative(HybridError::Mismatch);
+        let error = SignError::InvalidAlternativeSignature(HybridError::SignatureMismatch);
         assert_eq!(prepared.check(&faulty), Err(error));
 
         let other = AuthorityKey::generate(true).unwrap();
         let faulty = sign_unchecked(&prepared, &other, &alternative);
-        let error = SignError::Native(SignatureError::Mismatch);
+        let error = SignError::InvalidNativeSignature(SignatureError::Mismatch);
         assert_eq!(prepared.check(&faulty), Err(error));
     }
 

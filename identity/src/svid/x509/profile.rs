@@ -75,7 +75,7 @@ pub enum ProfileMismatch {
     Unreadable(#[from] CertificateError),
     /// What was built says something else than what was asked for.
     #[error("certificate breaks its profile: {0}")]
-    Rule(&'static str),
+    RuleViolated(&'static str),
 }
 
 /// The name of a key: the first 160 bits of the SHA-256 hash of its bits.
@@ -109,7 +109,7 @@ pub(crate) fn build_tbs(draft: &CertificateDraft<'_>) -> der::Result<Vec<u8>> {
     encode_sequence(&[
         VERSION_3,
         &draft.serial.to_der()?,
-        &native_identifier(draft.native)?,
+        &native_algorithm_identifier(draft.native)?,
         draft.issuer,
         &validity,
         draft.subject,
@@ -122,8 +122,8 @@ pub(crate) fn build_tbs(draft: &CertificateDraft<'_>) -> der::Result<Vec<u8>> {
 }
 
 /// The AlgorithmIdentifier of native signatures by a key of this kind.
-pub(crate) fn native_identifier(native: KeyAlgorithm) -> der::Result<Vec<u8>> {
-    encode_sequence(&[native.verification().signature_alg_id().as_ref()])
+pub(crate) fn native_algorithm_identifier(native: KeyAlgorithm) -> der::Result<Vec<u8>> {
+    encode_sequence(&[native.verification_algorithm().signature_alg_id().as_ref()])
 }
 
 fn time(at: Timestamp) -> der::Result<Time> {
@@ -194,7 +194,7 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
 }
 
 /// Extension 74 with an alternative signature.
-pub(crate) fn alternative_signature(signature: &[u8]) -> der::Result<Vec<u8>> {
+pub(crate) fn encode_alternative_signature_extension(signature: &[u8]) -> der::Result<Vec<u8>> {
     non_critical_extension(
         ALT_SIGNATURE_VALUE,
         &BitString::from_bytes(signature)?.to_der()?,
@@ -254,7 +254,7 @@ fn rule(holds: bool, text: &'static str) -> Result<(), ProfileMismatch> {
     if holds {
         Ok(())
     } else {
-        Err(ProfileMismatch::Rule(text))
+        Err(ProfileMismatch::RuleViolated(text))
     }
 }
 
@@ -342,7 +342,7 @@ fn lint_names(
         "exactly one URI name, the SPIFFE ID",
     )?;
     rule(
-        names.others == 0 && names.dns_names == dns_names,
+        names.other_name_count == 0 && names.dns_names == dns_names,
         "DNS names",
     )?;
     let critical = parts
@@ -475,7 +475,7 @@ mod tests {
         ] {
             assert!(matches!(
                 check_profile(&tbs, &other),
-                Err(ProfileMismatch::Rule(_))
+                Err(ProfileMismatch::RuleViolated(_))
             ));
         }
         assert!(matches!(

@@ -39,7 +39,7 @@ pub enum CertificateError {
     NotVersion3,
     /// The certificate names different signature algorithms inside and outside of its signature.
     #[error("signature algorithms inside and outside of the signature differ")]
-    SignatureAlgorithm,
+    SignatureAlgorithmMismatch,
     /// An extension occurs twice (RFC 5280 section 4.2).
     #[error("extension {oid} occurs twice")]
     DuplicateExtension {
@@ -51,7 +51,7 @@ pub enum CertificateError {
     TooManyExtensions,
     /// An extension that matters does not hold what it should.
     #[error("extension {oid} is malformed")]
-    Extension {
+    MalformedExtension {
         /// Which one.
         oid: ObjectIdentifier,
         /// What is wrong with it.
@@ -94,7 +94,7 @@ impl<'a> CertificateParts<'a> {
         let tbs = TbsParts::parse(tbs)?;
         // RFC 5280 section 4.1.1.2; else one of them would be unsigned and could be swapped.
         if tbs.signature_algorithm != signature_algorithm {
-            return Err(CertificateError::SignatureAlgorithm);
+            return Err(CertificateError::SignatureAlgorithmMismatch);
         }
         let signature = bit_string_bytes(BitStringRef::from_der(signature)?)?;
         Ok(Self {

@@ -1,6 +1,6 @@
 //! Deciding whether a certificate chain is a valid X.509-SVID.
 //!
-//! Responsible for: [`verify_x509_svid_with`], the one function that every verifier calls: path
+//! Responsible for: [`verify_x509_svid_with_policy`], the one function that every verifier calls: path
 //! building by `webpki`, and all the rules that it leaves to its caller. Always holds: the trust
 //! domain of the leaf's SPIFFE ID picks the anchors, no other bundle is looked at; limits come
 //! before cryptography; time comes in as an argument; what is returned was verified, all of it. Not
@@ -102,10 +102,10 @@ pub enum X509SvidError {
     SpiffeId(#[source] SpiffeIdError),
     /// The leaf's SPIFFE ID is that of a whole trust domain (X509-SVID section 5.2).
     #[error("SPIFFE ID of the certificate has no path")]
-    NoPath,
+    SpiffeIdWithoutPath,
     /// A signing certificate presents itself as a leaf (X509-SVID section 5.2).
     #[error("certificate is a signing certificate, which never authenticates anybody")]
-    SigningCertificate,
+    LeafIsCa,
     /// The leaf does not say what its key may be used for (X509-SVID section 4.3).
     #[error("certificate has no keyUsage")]
     NoKeyUsage,
@@ -114,10 +114,10 @@ pub enum X509SvidError {
     NoDigitalSignature,
     /// The leaf's key may sign certificates or revocation lists (X509-SVID section 5.2).
     #[error("keyUsage of the certificate includes keyCertSign or cRLSign")]
-    SigningKeyUsage,
+    LeafHasCaKeyUsage,
     /// The leaf, or an intermediate, may not be used in this role.
     #[error("extendedKeyUsage does not allow this role")]
-    Purpose,
+    WrongExtendedKeyUsage,
     /// There is no bundle for the leaf's trust domain.
     #[error("there is no bundle for trust domain {0}")]
     NoBundle(TrustDomain),
@@ -144,13 +144,13 @@ pub enum X509SvidError {
     },
     /// An intermediate may not sign certificates (RFC 5280 section 6.1.4).
     #[error("intermediate certificate lacks keyCertSign")]
-    IntermediateKeyUsage,
+    IntermediateLacksKeyCertSign,
     /// An intermediate is another trust domain's: it signs for nobody else's identities.
     #[error("intermediate certificate is of another trust domain")]
     ForeignIntermediate,
     /// More intermediates have one name than a path could need.
     #[error("too many intermediate certificates of one name")]
-    SameNames,
+    TooManyIntermediatesWithSameName,
     /// The anchor is outside its validity.
     #[error("authority {id} is outside its validity")]
     AnchorExpired {
@@ -180,7 +180,7 @@ pub enum X509SvidError {
     },
     /// Another rule of RFC 5280 is broken.
     #[error("certificate path is invalid: {0}")]
-    Path(String),
+    InvalidCertificatePath(String),
 }
 
 /// Verifies a chain, leaf first, with the default policy.
@@ -193,14 +193,14 @@ pub fn verify_x509_svid(
     now: Timestamp,
     usage: Usage,
 ) -> Result<VerifiedX509Svid, X509SvidError> {
-    verify_x509_svid_with(chain, bundles, now, usage, &VerificationPolicy::default())
+    verify_x509_svid_with_policy(chain, bundles, now, usage, &VerificationPolicy::default())
 }
 
 /// Verifies a chain, leaf first, at `now`.
 ///
 /// # Errors
 /// Why it is nobody's X.509-SVID.
-pub fn verify_x509_svid_with(
+pub fn verify_x509_svid_with_policy(
     chain: &[CertificateDer<'_>],
     bundles: &BundleSet,
     now: Timestamp,
@@ -305,17 +305,17 @@ fn leaf_spiffe_id(leaf: &CertificateContent<'_>) -> Result<SpiffeId, X509SvidErr
     if spiffe_id.has_path() {
         Ok(spiffe_id)
     } else {
-        Err(X509SvidError::NoPath)
+        Err(X509SvidError::SpiffeIdWithoutPath)
     }
 }
 
 fn check_leaf_usage(leaf: &CertificateContent<'_>) -> Result<(), X509SvidError> {
     if leaf.is_ca() {
-        return Err(X509SvidError::SigningCertificate);
+        return Err(X509SvidError::LeafIsCa);
     }
     let usage = leaf.key_usage.ok_or(X509SvidError::NoKeyUsage)?;
     if usage.key_cert_sign() || usage.crl_sign() {
-        return Err(X509SvidError::SigningKeyUsage);
+        return Err(X509SvidError::LeafHasCaKeyUsage);
     }
     if !usage.digital_signature() {
         return Err(X509SvidError::NoDigitalSignature);

@@ -78,7 +78,7 @@ fn bra_12_16_a_process_id_is_positive_and_nothing_beside_it_counts() {
     let largest = process(i32::MAX).unwrap();
     assert_eq!(largest.to_string(), "process 2147483647");
     for pid in [0, -1, i32::MIN] {
-        assert_eq!(process(pid), Err(ReferenceError::ProcessId(pid)));
+        assert_eq!(process(pid), Err(ReferenceError::InvalidProcessId(pid)));
     }
     // Field 2, which the message does not have: `unix:uid:0`.
     let mut more = to_any(&WorkloadPidReference { pid: 7 });
@@ -106,7 +106,10 @@ fn bra_19_20_a_pod_is_in_a_namespace_and_what_is_not_has_no_identity_here() {
         assert_eq!(pod(key, UID), Err(ReferenceError::IncompleteKey), "{key:?}");
     }
     let node = object(("nodes", "core"), ("", "node-1"), "");
-    assert!(matches!(node, Err(ReferenceError::OtherObject { .. })));
+    assert!(matches!(
+        node,
+        Err(ReferenceError::UnsupportedObjectType { .. })
+    ));
 }
 
 #[test]
@@ -118,11 +121,11 @@ fn bra_21_81_a_pod_is_named_by_its_key_or_by_a_uuid_or_both() {
         names(pod(("shop", "web-1"), UID)),
         format!("pod shop/web-1 {UID}")
     );
-    assert_eq!(pod(("", ""), ""), Err(ReferenceError::NoPod));
+    assert_eq!(pod(("", ""), ""), Err(ReferenceError::MissingKeyAndUid));
     for uid in ["not-a-uuid", "7", &UID.replace('-', "")] {
         assert_eq!(
             pod(("shop", "web-1"), uid),
-            Err(ReferenceError::Uid),
+            Err(ReferenceError::InvalidUid),
             "{uid}"
         );
     }

@@ -22,7 +22,7 @@ fn says(plan: &RotationPlan) -> Vec<String> {
         RotationAction::Issue { entry } => format!("issue {entry}"),
         RotationAction::Renew { entry, why } => format!("renew {entry} {why:?}"),
         RotationAction::Drop { entry, why } => format!("drop {entry} {why:?}"),
-        RotationAction::Notify => "notify".to_owned(),
+        RotationAction::NotifyStreams => "notify".to_owned(),
     };
     plan.actions.iter().map(say).collect()
 }
@@ -30,7 +30,7 @@ fn says(plan: &RotationPlan) -> Vec<String> {
 #[derive(Debug)]
 struct Scene {
     state: AgentState,
-    wanted: BTreeSet<EntryId>,
+    wanted_entries: BTreeSet<EntryId>,
     progress: IssueProgress,
     limit: usize,
 }
@@ -39,7 +39,7 @@ impl Scene {
     fn new(state: AgentState) -> Self {
         Self {
             state,
-            wanted: BTreeSet::new(),
+            wanted_entries: BTreeSet::new(),
             progress: IssueProgress::default(),
             limit: 100,
         }
@@ -48,7 +48,7 @@ impl Scene {
     fn plan(&self, now: Timestamp) -> RotationPlan {
         plan_rotation(&PlanInputs {
             state: &self.state,
-            wanted: &self.wanted,
+            wanted_entries: &self.wanted_entries,
             progress: &self.progress,
             cache_limit: self.limit,
             now,
@@ -62,7 +62,7 @@ impl Scene {
                 RotationAction::Drop { entry, .. } => {
                     self.state.drop_svid(entry);
                 }
-                RotationAction::Notify => self.state.expiry_notified_until = now,
+                RotationAction::NotifyStreams => self.state.expiry_notified_until = now,
                 RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
                     self.progress.in_flight.insert(entry.clone());
                 }
@@ -71,7 +71,7 @@ impl Scene {
     }
 
     fn wanting(mut self, ids: &[&str]) -> Self {
-        self.wanted = ids.iter().map(|id| EntryId::parse(*id).unwrap()).collect();
+        self.wanted_entries = ids.iter().map(|id| EntryId::parse(*id).unwrap()).collect();
         self
     }
 }
@@ -124,7 +124,7 @@ fn failed_renewal(scene: &Scene, noted: i64, next: i64) -> IssueAttempt {
         retry_at: at_second(next),
         problem: String::new(),
         is_temporary: true,
-        arrival: scene.state.entries.get(&id).unwrap().arrival,
+        arrival_number: scene.state.entries.get(&id).unwrap().arrival_number,
     }
 }
 
@@ -138,7 +138,7 @@ fn a_failed_attempt_bars_the_next_until_its_time_and_only_for_the_same_arrival()
     assert_eq!(scene.plan(at_second(699)).wake_at, Some(at_second(700)));
     assert_eq!(says(&scene.plan(at_second(700))), ["renew a Due"]);
     let other = IssueAttempt {
-        arrival: attempt.arrival + 1,
+        arrival_number: attempt.arrival_number + 1,
         ..attempt
     };
     scene.progress.attempts.insert(id, other);
@@ -415,7 +415,7 @@ prop_compose! {
     fn scenes()(
         entries in prop::collection::btree_map(0_u8..12, (any::<bool>(), any::<bool>(), prop::option::of(0_i64..400)), 0..12),
         svids in prop::collection::btree_map(0_u8..12, (0_i64..300, 0_i64..300, any::<bool>()), 0..12),
-        wanted in prop::collection::btree_set(0_u8..12, 0..6),
+        wanted_entries in prop::collection::btree_set(0_u8..12, 0..6),
         in_flight in prop::collection::btree_set(0_u8..12, 0..4),
         failed in prop::collection::btree_map(0_u8..12, 0_i64..400, 0..4),
         limit in 0_usize..14,
@@ -442,17 +442,17 @@ prop_compose! {
         }
         state.tainted = Arc::new(taint.map(|since| ("authority".to_owned(), at_second(since))).into_iter().collect());
         let id = |number: u8| EntryId::parse(format!("e{number}")).unwrap();
-        let arrival = |id: &EntryId| state.entries.get(id).map_or(0, |held| held.arrival);
+        let arrival_number = |id: &EntryId| state.entries.get(id).map_or(0, |held| held.arrival_number);
         let attempts = failed.into_iter().map(|(number, next)| {
             let id = id(number);
-            let arrival = arrival(&id);
+            let arrival_number = arrival_number(&id);
             let attempt = IssueAttempt {
-                failures: 1, is_renewal: number % 2 == 0, failed_at: at_second(0), retry_at: at_second(next), problem: String::new(), is_temporary: true, arrival,
+                failures: 1, is_renewal: number % 2 == 0, failed_at: at_second(0), retry_at: at_second(next), problem: String::new(), is_temporary: true, arrival_number,
             };
             (id, attempt)
         }).collect();
         let progress = IssueProgress { in_flight: in_flight.into_iter().map(id).collect(), attempts };
-        Scene { state, wanted: wanted.into_iter().map(id).collect(), progress, limit }
+        Scene { state, wanted_entries: wanted_entries.into_iter().map(id).collect(), progress, limit }
     }
 }
 
@@ -483,10 +483,10 @@ proptest! {
                     let served = scene.state.entries.get(entry).is_some_and(|held| held.is_served(now));
                     if svid.validity.not_after >= now && served {
                         prop_assert_eq!(*why, DropReason::Unused);
-                        prop_assert!(!scene.wanted.contains(entry), "nothing valid is taken from a stream");
+                        prop_assert!(!scene.wanted_entries.contains(entry), "nothing valid is taken from a stream");
                     }
                 }
-                RotationAction::Notify => {}
+                RotationAction::NotifyStreams => {}
             }
         }
         for id in &asked {
@@ -498,7 +498,7 @@ proptest! {
                 prop_assert!(attempt.retry_at <= now || is_over);
             }
         }
-        let unwanted = asked.iter().filter(|id| !scene.wanted.contains(*id)).count();
+        let unwanted = asked.iter().filter(|id| !scene.wanted_entries.contains(*id)).count();
         prop_assert!(unwanted <= scene.limit);
         if let Some(wake) = plan.wake_at {
             prop_assert!(wake > now, "a plan that must be looked at now has been");

@@ -29,7 +29,7 @@ fn the_first_update_must_be_complete_and_bring_the_own_bundle() {
     let mut state = AgentState::new(test_trust_domain());
     assert_eq!(
         state.apply(update(1), at_second(1)),
-        Err(UpdateError::NotComplete)
+        Err(UpdateError::FirstUpdateIncomplete)
     );
     let without = ServerUpdate {
         complete: true,
@@ -57,7 +57,7 @@ fn an_older_update_changes_nothing_and_positions_compare_epoch_first() {
     };
     assert!(matches!(
         state.apply(old, at_second(3)),
-        Err(UpdateError::Older { .. })
+        Err(UpdateError::Stale { .. })
     ));
     assert_eq!(
         (state.entries.len(), state.last_update),
@@ -80,7 +80,7 @@ fn a_complete_update_replaces_everything_and_keeps_what_is_equal() {
     );
     let mut state = state(vec![a.clone(), b]);
     put_svid(&mut state, cached_svid(&a, 100, 200, 300));
-    let arrival = state.entries.get(&id("a")).unwrap().arrival;
+    let arrival_number = state.entries.get(&id("a")).unwrap().arrival_number;
     let next = ServerUpdate {
         position: ServerPosition { epoch: 1, index: 9 },
         ..first_update(vec![a])
@@ -88,7 +88,10 @@ fn a_complete_update_replaces_everything_and_keeps_what_is_equal() {
     state.apply(next, at_second(150)).unwrap();
     assert_eq!(state.entries.len(), 1);
     let held = state.entries.get(&id("a")).unwrap();
-    assert_eq!((held.arrival, held.received_at), (arrival, at_second(100)));
+    assert_eq!(
+        (held.arrival_number, held.received_at),
+        (arrival_number, at_second(100))
+    );
     assert!(state.svids.contains_key(&id("a")));
 }
 
@@ -201,7 +204,7 @@ fn tokens_of_a_key_that_left_the_bundle_are_over_and_those_of_an_unknown_one_are
 fn an_answer_for_an_entry_that_was_replaced_or_to_a_denied_agent_is_dropped() {
     let a = entry("a", "/a", &["unix:uid:1"]);
     let mut state = state(vec![a.clone()]);
-    let asked_at = state.entries.get(&id("a")).unwrap().arrival;
+    let asked_at = state.entries.get(&id("a")).unwrap().arrival_number;
     state
         .apply(
             ServerUpdate {
@@ -225,7 +228,7 @@ fn an_answer_for_an_entry_that_was_replaced_or_to_a_denied_agent_is_dropped() {
         !state.put_svid(Arc::clone(&late), asked_at),
         "the same id, but another arrival"
     );
-    let now_at = state.entries.get(&id("a")).unwrap().arrival;
+    let now_at = state.entries.get(&id("a")).unwrap().arrival_number;
     assert!(state.put_svid(Arc::clone(&late), now_at));
     state.deny(AgentDenial::Banned);
     assert!(!state.put_svid(late, now_at));

@@ -24,7 +24,7 @@ impl WorkloadAttestor for RecreatedPodAttestor {
         _pid: u32,
         _slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
-        Err(AttestError::Gone)
+        Err(AttestError::ProcessExited)
     }
 
     async fn attest_pod(

@@ -87,10 +87,10 @@ impl Log {
             }
         };
         let classify_failure = |_: &Address, status: &Status| match status.code() {
-            Code::Unavailable => CallFailure::Server,
-            Code::PermissionDenied => CallFailure::Denial,
+            Code::Unavailable => CallFailure::ServerUnavailable,
+            Code::PermissionDenied => CallFailure::NeedsConfirmation,
             Code::Unauthenticated => CallFailure::UnverifiedServer,
-            _ => CallFailure::Request,
+            _ => CallFailure::RequestRejected,
         };
         let observe = |server: &Address, seen| lock(&self.seen).push((name(server), seen));
         let waits = ResponseTimes::default().delays(Arc::new(SeededEntropy::new(7)));

@@ -199,7 +199,7 @@ async fn a_socket_that_nobody_answers_is_a_problem_with_a_remedy() {
     let proc = Arc::new(OsProcessInfo::new(Arc::clone(&host.disk)));
     let attestor = DockerAttestor::new(&host, proc, SOCKET.into());
     let problem = attestor.check_dependency().await.unwrap().problem.unwrap();
-    assert!(problem.what.contains(SOCKET), "{problem:?}");
+    assert!(problem.description.contains(SOCKET), "{problem:?}");
     assert!(problem.advice.contains("workload.docker.socket"));
 }
 

@@ -43,7 +43,7 @@ pub struct KubeletClient {
 #[derive(Clone)]
 struct PendingRequest {
     since: Instant,
-    answer: Shared<BoxFuture<'static, KubeletAnswer>>,
+    answer: Shared<BoxFuture<'static, PodListOutcome>>,
 }
 
 /// The last answer that was one, and when requests began to fail.
@@ -55,7 +55,7 @@ struct LastAnswer {
 
 /// What comes of a request.
 #[derive(Clone)]
-pub enum KubeletAnswer {
+pub enum PodListOutcome {
     /// The pods of this node.
     Pods(Arc<Pods>),
     /// The kubelet did not answer.
@@ -64,7 +64,7 @@ pub enum KubeletAnswer {
         /// Whether it may pass without anybody doing something.
         is_transient: bool,
         /// The last list before.
-        before: Option<Arc<Pods>>,
+        last_known_pods: Option<Arc<Pods>>,
     },
 }
 
@@ -91,7 +91,7 @@ impl KubeletClient {
     }
 
     /// Its pods as of a moment ago, and when there can be a newer answer.
-    pub async fn pods(&self) -> (Instant, KubeletAnswer) {
+    pub async fn pods(&self) -> (Instant, PodListOutcome) {
         let asked = self.asked(POD_LIST_CACHE_TTL);
         let next = asked
             .since
@@ -101,7 +101,7 @@ impl KubeletClient {
     }
 
     /// Its pods as of at most `age_max` ago, or a moment ago if that is longer.
-    pub async fn pods_no_older_than(&self, age_max: Duration) -> KubeletAnswer {
+    pub async fn pods_no_older_than(&self, age_max: Duration) -> PodListOutcome {
         self.asked(age_max.max(POD_LIST_CACHE_TTL)).answer.await
     }
 
@@ -126,7 +126,7 @@ impl KubeletClient {
         asked.insert(new).clone()
     }
 
-    fn ask(&self) -> impl Future<Output = KubeletAnswer> + Send + 'static {
+    fn ask(&self) -> impl Future<Output = PodListOutcome> + Send + 'static {
         let (api, name, last) = (self.api.clone(), self.name.clone(), Arc::clone(&self.last));
         async move {
             let answer = api.get::<Pods>("/pods").await;
@@ -138,7 +138,7 @@ impl KubeletClient {
                     }
                     let pods = Arc::new(pods);
                     last.pods = Some(Arc::clone(&pods));
-                    KubeletAnswer::Pods(pods)
+                    PodListOutcome::Pods(pods)
                 }
                 Err(error) => {
                     let problem = problem(&name, &error);
@@ -149,10 +149,10 @@ impl KubeletClient {
                     let since = last.fails_since.get_or_insert_with(Instant::now);
                     let is_transient =
                         is_transient(&error) && since.elapsed() < CONTAINER_WAIT_TIMEOUT;
-                    KubeletAnswer::NoAnswer {
+                    PodListOutcome::NoAnswer {
                         problem,
                         is_transient,
-                        before: last.pods.clone(),
+                        last_known_pods: last.pods.clone(),
                     }
                 }
             }
@@ -180,13 +180,15 @@ fn is_transient(error: &KubernetesError) -> bool {
 }
 
 fn problem(name: &str, error: &KubernetesError) -> DependencyProblem {
-    let what = match error {
+    let description = match error {
         // It begins with the address.
         KubernetesError::Http(error) => format!("the kubelet at {}", describe_with_causes(error)),
         KubernetesError::Status { status, message } => {
             format!("{name} answers {status}: {message}")
         }
-        KubernetesError::Answer(why) => format!("{name} does not answer with its pods: {why}"),
+        KubernetesError::UnexpectedResponse(why) => {
+            format!("{name} does not answer with its pods: {why}")
+        }
         error => describe_with_causes(error),
     };
     let advice = match error {
@@ -200,13 +202,13 @@ fn problem(name: &str, error: &KubernetesError) -> DependencyProblem {
         KubernetesError::Status { status, .. } if *status == StatusCode::UNAUTHORIZED => {
             "check that workload.k8s.token_path names a token of this cluster, and that the kubelet reaches the API server"
         }
-        KubernetesError::NoPod(_) | KubernetesError::File { .. } => {
+        KubernetesError::NotInCluster(_) | KubernetesError::File { .. } => {
             "outside a pod, set workload.k8s.token_path and workload.k8s.kubelet_ca"
         }
         _ => "check that the kubelet runs, and that workload.k8s.kubelet is its address",
     };
     DependencyProblem {
-        what,
+        description,
         advice: advice.to_owned(),
     }
 }

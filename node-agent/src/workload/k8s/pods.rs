@@ -105,7 +105,7 @@ pub enum ContainerLookupError {
     OtherPod(String),
     /// It was put into a pod that runs already.
     #[error("container {0} is an ephemeral one, for debugging: these have no k8s selectors")]
-    Ephemeral(String),
+    EphemeralContainer(String),
 }
 
 impl Pods {
@@ -115,9 +115,9 @@ impl Pods {
     /// [`ContainerLookupError`].
     pub fn find(
         &self,
-        place: &PodContainer,
+        pod_container: &PodContainer,
     ) -> Result<Option<SelectorValues>, ContainerLookupError> {
-        let (id, pods) = (&place.container, self.items.iter().flatten());
+        let (id, pods) = (&pod_container.container, self.items.iter().flatten());
         let all = pods.flat_map(|pod| pod.status.containers().map(move |one| (pod, one)));
         let mut found = all.filter(|(_, (container, _))| container.has_id(id));
         let Some((pod, (container, is_ephemeral))) = found.next() else {
@@ -127,11 +127,11 @@ impl Pods {
             return Err(ContainerLookupError::InSeveralPods(id.clone()));
         }
         let uid = strip_uid_separators(&pod.metadata.uid);
-        if place.pod.as_ref().is_some_and(|pod| *pod != uid) {
+        if pod_container.pod.as_ref().is_some_and(|pod| *pod != uid) {
             return Err(ContainerLookupError::OtherPod(id.clone()));
         }
         if is_ephemeral {
-            return Err(ContainerLookupError::Ephemeral(id.clone()));
+            return Err(ContainerLookupError::EphemeralContainer(id.clone()));
         }
         Ok(Some(pod.selectors(Some(container))))
     }

@@ -303,7 +303,7 @@ async fn a_kubelet_that_refuses_is_named_at_once_and_takes_no_identity_away() {
     }
     assert!(begun.elapsed() < Duration::from_secs(1));
     let source = node.attestor.check_dependency().await.unwrap();
-    assert!(source.problem.unwrap().what.contains("403"));
+    assert!(source.problem.unwrap().description.contains("403"));
 }
 
 #[tokio::test(start_paused = true)]

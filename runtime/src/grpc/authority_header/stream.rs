@@ -24,14 +24,17 @@ pub(in crate::grpc) fn filter_authority(stream: BoxStream, header_list_size_max:
 
 /// A stream whose reading side goes through `filter`.
 pub(super) fn filter_stream(stream: BoxStream, filter: AuthorityFilter) -> BoxStream {
-    let reading = AuthorityReadFilter {
+    let read_filter = AuthorityReadFilter {
         filter,
         chunk: Box::new([0; CHUNK]),
         out: Vec::new(),
         taken: 0,
         error: None,
     };
-    Box::new(FilteredStream { stream, reading })
+    Box::new(FilteredStream {
+        stream,
+        read_filter,
+    })
 }
 
 struct AuthorityReadFilter {

@@ -318,30 +318,30 @@ fn a_block_interrupted_misplaced_or_endless_ends_the_connection() {
     for (frames, error) in [
         (
             vec![open.clone(), frame(DATA, 0, 1, b"x")],
-            AuthorityFilterError::Interrupted,
+            AuthorityFilterError::HeaderBlockInterrupted,
         ),
         (
             vec![open.clone(), headers(0, 3, &good)],
-            AuthorityFilterError::Interrupted,
+            AuthorityFilterError::HeaderBlockInterrupted,
         ),
         (
             vec![open.clone(), frame(SETTINGS, 0, 0, &[])],
-            AuthorityFilterError::Interrupted,
+            AuthorityFilterError::HeaderBlockInterrupted,
         ),
         (
             vec![open.clone(), frame(kind::CONTINUATION, 0, 3, &good)],
-            AuthorityFilterError::Interrupted,
+            AuthorityFilterError::HeaderBlockInterrupted,
         ),
         (
             vec![frame(kind::CONTINUATION, flag::END_HEADERS, 1, &good)],
-            AuthorityFilterError::Continuation,
+            AuthorityFilterError::UnexpectedContinuation,
         ),
         (
             vec![
                 headers(0, 1, &good),
                 frame(kind::CONTINUATION, flag::END_HEADERS, 1, &good),
             ],
-            AuthorityFilterError::Continuation,
+            AuthorityFilterError::UnexpectedContinuation,
         ),
         (
             vec![frame(
@@ -372,15 +372,15 @@ fn a_frame_that_holds_no_header_block_ends_the_connection() {
         ),
         (
             vec![headers(flag::PADDED, 1, &[])],
-            AuthorityFilterError::Padding,
+            AuthorityFilterError::InvalidPadding,
         ),
         (
             vec![headers(flag::PADDED, 1, &[2, 0x82])],
-            AuthorityFilterError::Padding,
+            AuthorityFilterError::InvalidPadding,
         ),
         (
             vec![headers(flag::PRIORITY, 1, &[0; 4])],
-            AuthorityFilterError::Padding,
+            AuthorityFilterError::InvalidPadding,
         ),
         (
             vec![headers(
@@ -388,11 +388,11 @@ fn a_frame_that_holds_no_header_block_ends_the_connection() {
                 1,
                 &[1, 0, 0, 0, 0, 0],
             )],
-            AuthorityFilterError::Padding,
+            AuthorityFilterError::InvalidPadding,
         ),
         (
             vec![headers(0, 1, &[0xbe])],
-            AuthorityFilterError::Hpack(HpackError::Index),
+            AuthorityFilterError::Hpack(HpackError::InvalidIndex),
         ),
         (
             vec![headers(0, 1, &good[..good.len() - 1])],
@@ -420,7 +420,7 @@ fn what_came_before_an_offending_frame_comes_out() {
     let first = headers(END_STREAM, 1, &block(b"%2Fa", PLAIN));
     let bytes = connection(&[first.clone(), frame(kind::CONTINUATION, 0, 1, &[])]);
     let (out, end) = filter_in_pieces(&bytes, 3);
-    assert_eq!(end, Err(AuthorityFilterError::Continuation));
+    assert_eq!(end, Err(AuthorityFilterError::UnexpectedContinuation));
     assert_eq!(out, filter(&connection(&[first])).unwrap());
 }
 

@@ -108,12 +108,12 @@ fn symbol_at(window: u64) -> Option<(u16, usize)> {
     Some((*SYMBOLS_BY_CODE.get(level.offset + place)?, length))
 }
 
-/// Appends the decoded text to `into`.
+/// Appends the decoded text to `output`.
 ///
 /// # Errors
-/// [`HpackError::Huffman`] for padding that is longer than seven bits or not all ones, and for
+/// [`HpackError::InvalidHuffmanCode`] for padding that is longer than seven bits or not all ones, and for
 /// the end-of-string symbol.
-pub(super) fn decode(text: &[u8], into: &mut Vec<u8>) -> Result<(), HpackError> {
+pub(super) fn decode(text: &[u8], output: &mut Vec<u8>) -> Result<(), HpackError> {
     let mut octets = text.iter();
     // The bits not decoded yet, from the top; zeros follow.
     let (mut bits, mut count) = (0_u64, 0_usize);
@@ -124,17 +124,17 @@ pub(super) fn decode(text: &[u8], into: &mut Vec<u8>) -> Result<(), HpackError> 
             bits |= u64::from(*octet) << (56 - count);
             count += 8;
         }
-        let (symbol, length) = symbol_at(bits >> 32).ok_or(HpackError::Huffman)?;
+        let (symbol, length) = symbol_at(bits >> 32).ok_or(HpackError::InvalidHuffmanCode)?;
         if length > count {
             // Of the text only padding is left: the first bits of the end-of-string symbol.
             let padding_is_ones = bits.leading_ones() as usize == count;
             return if count < 8 && padding_is_ones {
                 Ok(())
             } else {
-                Err(HpackError::Huffman)
+                Err(HpackError::InvalidHuffmanCode)
             };
         }
-        into.push(u8::try_from(symbol).map_err(|_| HpackError::Huffman)?);
+        output.push(u8::try_from(symbol).map_err(|_| HpackError::InvalidHuffmanCode)?);
         bits <<= length;
         count -= length;
     }

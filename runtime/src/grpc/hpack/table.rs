@@ -50,12 +50,12 @@ impl HeaderTable {
 
     /// Name and value at an index, which counts from 1.
     pub(super) fn get(&self, index: usize) -> Result<(&[u8], &[u8]), HpackError> {
-        let index = index.checked_sub(1).ok_or(HpackError::Index)?;
+        let index = index.checked_sub(1).ok_or(HpackError::InvalidIndex)?;
         if let Some((name, value)) = STATIC.get(index) {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
         let entry = self.entries.get(index - STATIC.len());
-        let entry = entry.ok_or(HpackError::Index)?;
+        let entry = entry.ok_or(HpackError::InvalidIndex)?;
         Ok((&entry.name, &entry.value))
     }
 
@@ -76,7 +76,7 @@ impl HeaderTable {
     /// A dynamic table size update, RFC 7541 section 6.3.
     pub(super) fn resize(&mut self, size_max: usize) -> Result<(), HpackError> {
         if size_max > self.size_allowed {
-            return Err(HpackError::Resize);
+            return Err(HpackError::InvalidTableSizeUpdate);
         }
         self.size_max = size_max;
         self.shrink_to(size_max);

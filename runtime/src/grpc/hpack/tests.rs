@@ -276,7 +276,7 @@ fn strings_that_are_not_huffman_code_are_refused() {
         let expected = if wrong == [0x07] {
             Ok(())
         } else {
-            Err(HpackError::Huffman)
+            Err(HpackError::InvalidHuffmanCode)
         };
         assert_eq!(read, expected, "{wrong:x?}");
     }
@@ -285,21 +285,24 @@ fn strings_that_are_not_huffman_code_are_refused() {
 #[test]
 fn malformed_blocks_are_refused() {
     for (block, error) in [
-        (&[0x80][..], HpackError::Index),
-        (&[0xbe], HpackError::Index),
-        (&[0x7e, 0x00], HpackError::Index),
-        (&[0x0f, 0x2f, 0x00], HpackError::Index),
-        (&[0xff, 0xff, 0xff, 0xff, 0x7f], HpackError::Index),
-        (&[0xff, 0xff, 0xff, 0xff, 0xff, 0x01], HpackError::Integer),
+        (&[0x80][..], HpackError::InvalidIndex),
+        (&[0xbe], HpackError::InvalidIndex),
+        (&[0x7e, 0x00], HpackError::InvalidIndex),
+        (&[0x0f, 0x2f, 0x00], HpackError::InvalidIndex),
+        (&[0xff, 0xff, 0xff, 0xff, 0x7f], HpackError::InvalidIndex),
+        (
+            &[0xff, 0xff, 0xff, 0xff, 0xff, 0x01],
+            HpackError::IntegerOverflow,
+        ),
         (&[0xff], HpackError::Truncated),
         (&[0xff, 0x80], HpackError::Truncated),
         (&[0x40], HpackError::Truncated),
         (&[0x00, 0x01], HpackError::Truncated),
         (&[0x00, 0x01, b'a'], HpackError::Truncated),
         (&[0x00, 0x01, b'a', 0x02, b'b'], HpackError::Truncated),
-        (&[0x00, 0x81, 0xff, 0x00], HpackError::Huffman),
-        (&[0x82, 0x20], HpackError::Resize),
-        (&[0x3f, 0xe2, 0x1f], HpackError::Resize),
+        (&[0x00, 0x81, 0xff, 0x00], HpackError::InvalidHuffmanCode),
+        (&[0x82, 0x20], HpackError::InvalidTableSizeUpdate),
+        (&[0x3f, 0xe2, 0x1f], HpackError::InvalidTableSizeUpdate),
         (&[0x3f], HpackError::Truncated),
     ] {
         assert_eq!(fails(block), error, "{block:x?}");
@@ -315,7 +318,7 @@ fn the_table_is_resized_between_blocks_and_never_beyond_what_was_allowed() {
     // Down to nothing, and up to 4096 again: the entry is gone.
     assert_eq!(decode(&mut decoder, &[0x20, 0x3f, 0xe1, 0x1f]), Ok(vec![]));
     assert_eq!(decoder.table.size(), 0);
-    assert_eq!(decode(&mut decoder, &[0xbe]), Err(HpackError::Index));
+    assert_eq!(decode(&mut decoder, &[0xbe]), Err(HpackError::InvalidIndex));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use hyper::client::conn::http1;
 use super::{HttpClient, HttpConnection, HttpError};
 
 /// An answer that has begun. Dropping it closes the connection.
-pub struct StreamedAnswer {
+pub struct StreamedResponse {
     status: StatusCode,
     body: Incoming,
     /// `None` once it has ended.
@@ -21,7 +21,7 @@ pub struct StreamedAnswer {
     _sender: http1::SendRequest<Full<Bytes>>,
 }
 
-impl fmt::Debug for StreamedAnswer {
+impl fmt::Debug for StreamedResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StreamedAnswer")
             .field("status", &self.status)
@@ -38,7 +38,7 @@ impl HttpClient {
     pub async fn send_streamed(
         &self,
         request: Request<Bytes>,
-    ) -> Result<StreamedAnswer, HttpError> {
+    ) -> Result<StreamedResponse, HttpError> {
         match tokio::time::timeout(self.timeout, self.begin(request)).await {
             Ok(begun) => begun,
             Err(_) => Err(HttpError::TimedOut {
@@ -48,14 +48,14 @@ impl HttpClient {
         }
     }
 
-    async fn begin(&self, request: Request<Bytes>) -> Result<StreamedAnswer, HttpError> {
+    async fn begin(&self, request: Request<Bytes>) -> Result<StreamedResponse, HttpError> {
         let (mut sender, connection) = self.connect().await?;
         let mut connection = Some(connection);
         let request = self.with_host(request);
         let answer = sender.send_request(request.map(Full::new));
         let answer = drive(&mut connection, answer).await;
         let (head, body) = answer.map_err(|source| self.broken(source))?.into_parts();
-        Ok(StreamedAnswer {
+        Ok(StreamedResponse {
             status: head.status,
             body,
             connection,
@@ -65,7 +65,7 @@ impl HttpClient {
     }
 }
 
-impl StreamedAnswer {
+impl StreamedResponse {
     /// The status that it began with.
     #[must_use]
     pub fn status(&self) -> StatusCode {
@@ -76,7 +76,7 @@ impl StreamedAnswer {
     ///
     /// # Errors
     /// [`HttpError`] when the connection breaks.
-    pub async fn next_part(&mut self) -> Result<Option<Bytes>, HttpError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         loop {
             let frame = drive(&mut self.connection, self.body.frame()).await;
             match frame {

@@ -193,7 +193,7 @@ impl TestReceivers {
             tokio::time::sleep(SLOW).await;
         }
         let leaves = match kind {
-            ReceiverKind::Otlp => crate::sink::otlp::indexes(&heard),
+            ReceiverKind::Otlp => crate::sink::otlp::decode_leaf_indexes(&heard),
             _ => documents(&heard),
         };
         self.0

@@ -288,7 +288,7 @@ async fn a_cursor_of_another_log_or_format_is_refused() {
     );
     let refused = next(&disk).await;
     assert!(
-        matches!(&refused, Err(SinkError::OtherLog { found, .. }) if found.starts_with("other"))
+        matches!(&refused, Err(SinkError::LogOriginMismatch { found, .. }) if found.starts_with("other"))
     );
     put(
         &disk,
@@ -448,7 +448,7 @@ async fn after_a_restore_the_old_copy_is_put_aside_and_a_new_one_begins() {
     for other in ["example.com/audit/2-bb", "example.org/audit/1-bb"] {
         let refused = sink().resume(other).await;
         assert!(
-            matches!(refused, Err(SinkError::OtherLog { .. })),
+            matches!(refused, Err(SinkError::LogOriginMismatch { .. })),
             "{other}"
         );
     }

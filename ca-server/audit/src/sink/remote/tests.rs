@@ -38,8 +38,8 @@ struct Taste {
 
 #[async_trait]
 impl RecordReceiver for Picky {
-    async fn deliver(&self, log: &str, records: &[SinkRecord]) -> Result<(), DeliveryError> {
-        assert_eq!(log, ORIGIN);
+    async fn deliver(&self, log_origin: &str, records: &[SinkRecord]) -> Result<(), DeliveryError> {
+        assert_eq!(log_origin, ORIGIN);
         let mut taste = self.0.lock().unwrap();
         taste.asked += 1;
         let is_placeholder = |record: &SinkRecord| record.json.contains("omitted");
@@ -51,9 +51,9 @@ impl RecordReceiver for Picky {
         let is_at_bad = |(all, bad): (usize, usize)| taste.asked % all < bad;
         let refuses_all = taste.refuses_all || taste.back_ends.is_some_and(is_at_bad);
         if refuses_all || records.iter().any(is_bad) {
-            let (what, source) = ("it".to_owned(), "400".into());
+            let (resource, source) = ("it".to_owned(), "400".into());
             return Err(DeliveryError::RejectedRecords(SinkError::Failed {
-                what,
+                resource,
                 source,
             }));
         }
@@ -337,5 +337,5 @@ async fn the_cursor_belongs_to_the_log_and_tells_where_it_may_have_parted() {
         assert_eq!(resumption, expected);
     }
     let other = sink.resume("example.com/audit/2-bb").await;
-    assert!(matches!(other, Err(SinkError::OtherLog { .. })));
+    assert!(matches!(other, Err(SinkError::LogOriginMismatch { .. })));
 }

@@ -231,7 +231,9 @@ fn hidden_names_are_nowhere_and_alike_everywhere() {
 fn names_stay_inside_while_the_key_is_not_there() {
     let view = SinkView {
         actions: ActionFilter::default(),
-        commitment_secret: Some(CommitmentSecret::new(|| Err(KeyringError::NotAdmitted))),
+        commitment_secret: Some(CommitmentSecret::new(|| {
+            Err(KeyringError::NoWrappedDataKey)
+        })),
     };
     let leaf = full_of_names();
     let document = LeafDocument::decode(0, &leaf.encode_to_vec()).unwrap();

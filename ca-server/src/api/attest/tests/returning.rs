@@ -61,7 +61,7 @@ impl Machine {
         };
         let resumed = service.resume_agent(&caller, permit, Some(SESSION), &request);
         let resumed = resumed.await.map(drop);
-        resumed.map_err(|error| error.codes().0.to_string())
+        resumed.map_err(|error| error.error_and_grpc_codes().0.to_string())
     }
 }
 

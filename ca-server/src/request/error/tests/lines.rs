@@ -59,5 +59,8 @@ async fn a_known_caller_finds_its_requests_by_name_and_does_not_fill_the_log() {
 #[tokio::test(start_paused = true)]
 async fn what_a_server_cannot_do_for_anybody_is_told_once_a_second() {
     let stranger = connection(&anonymous_request(()));
-    assert_eq!(lines(&stranger, 1_000, || ApiError::Stale).await.len(), 1);
+    assert_eq!(
+        lines(&stranger, 1_000, || ApiError::StaleState).await.len(),
+        1
+    );
 }

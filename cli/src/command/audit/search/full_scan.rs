@@ -19,10 +19,10 @@ pub async fn scan_leaves(
     client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
-    take: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     print_note("this server has no search index yet, so all its leaves are read");
-    read_leaves(client, query, consistency, take).await
+    read_leaves(client, query, consistency, on_leaf).await
 }
 
 /// Hands over each leaf that fits.
@@ -30,7 +30,7 @@ pub async fn read_leaves(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
-    mut take: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let (limit, from_end) = (query.limit, query.from_end);
     let query = LeafQuery::from(query);
@@ -38,7 +38,7 @@ pub async fn read_leaves(
     let info = consistency
         .send_request("read the log", asked, |asked| client.get_log_info(asked))
         .await?;
-    let start = match query.since() {
+    let start = match query.since_ms() {
         i64::MIN => 0,
         since => first_since(&mut client, since, info.size).await?,
     };
@@ -52,8 +52,8 @@ pub async fn read_leaves(
     while let Some(message) = next(&mut stream).await? {
         for (index, bytes) in (message.first_index..).zip(&message.leaves) {
             let leaf = leaf::read_leaf_at(index, bytes)?;
-            if leaf.time_ms >= query.until() || left == 0 {
-                return hand_over(last, take);
+            if leaf.time_ms >= query.until_ms() || left == 0 {
+                return hand_over(last, on_leaf);
             }
             if !query.matches(&leaf) {
                 continue;
@@ -63,18 +63,18 @@ pub async fn read_leaves(
                 last.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
             } else {
                 left = left.saturating_sub(1);
-                take(leaf)?;
+                on_leaf(leaf)?;
             }
         }
     }
-    hand_over(last, take)
+    hand_over(last, on_leaf)
 }
 
 fn hand_over(
     last: VecDeque<wire::Leaf>,
-    take: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    last.into_iter().try_for_each(take)
+    last.into_iter().try_for_each(on_leaf)
 }
 
 fn range(start: u64, limit: u64) -> wire::TailRequest {

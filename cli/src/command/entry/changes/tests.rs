@@ -19,13 +19,13 @@ fn entry(id: &str, name: &str, uid: u32) -> EntryDocument {
 }
 
 fn described(entries: Vec<EntryDocument>) -> Vec<DesiredEntry> {
-    let place = |entry: EntryDocument| DesiredEntry {
-        place: "f".to_owned(),
+    let source_file = |entry: EntryDocument| DesiredEntry {
+        source_file: "f".to_owned(),
         origin: EntryOrigin::from_path(Path::new("f")),
         revision: entry.revision,
         entry,
     };
-    entries.into_iter().map(place).collect()
+    entries.into_iter().map(source_file).collect()
 }
 
 /// The id of an entry that was created from this file.
@@ -223,7 +223,7 @@ fn pruning_stays_in_its_scope_and_counts_what_it_could_delete() {
     let wanted = described(vec![entry("", "acme/web", 1)]);
     let changes = EntryChanges::between(wanted, there, Some(&scope), NOW);
     assert_eq!(ids(&changes.delete), ["2"]);
-    assert_eq!(changes.prunable, 2);
+    assert_eq!(changes.prunable_count, 2);
 }
 
 #[test]

@@ -106,7 +106,7 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
         }
         let what = format!("{name} holds no entries that can be read");
         Failure::new("MM-3201", Exit::Usage, what)
-            .why(why)
+            .with_reason(why)
             .next("see the example in `mintmark entry create --help`")
     };
     // YAML contains JSON, but a JSON parser gives better errors for JSON.

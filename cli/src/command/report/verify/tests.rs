@@ -6,7 +6,7 @@ use mintmark_tlog::note::NoteSigner;
 use mintmark_tlog::{Checkpoint, Frontier};
 use prost::Message as _;
 
-use super::super::document::{Answer, ControlAnswer, Figure};
+use super::super::document::{ControlAssessment, ControlStatus, QueryResult};
 use super::super::{html, seal};
 use super::*;
 
@@ -56,13 +56,13 @@ fn sealed(is_page: bool, subject: &str) -> String {
     let sample = leaf(0, "operator.suspend", subject);
     let proof = prove(std::slice::from_ref(&sample));
     let decoded = read_leaf_at(0, &sample).unwrap();
-    let control = ControlAnswer {
+    let control = ControlAssessment {
         control: "CC6.1".into(),
         before: String::new(),
         title: "Access".into(),
-        answer: Answer::Shown,
+        answer: ControlStatus::Shown,
         says: vec!["a".into()],
-        figures: vec![Figure {
+        figures: vec![QueryResult {
             query: "q".into(),
             says: "1 a".into(),
             count: Some(1),

@@ -80,12 +80,12 @@ async fn what_was_cosigned_is_remembered_by_the_next_process() {
     assert_eq!((answer.status, answer.kind), (StatusCode::OK, TEXT));
     let mut note = checkpoint(&[1]);
     assert!(
-        key.add_cosignature_from_answer(&mut note, &answer.body)
+        key.add_cosignature_from_response(&mut note, &answer.body)
             .is_ok()
     );
     assert!(
         post_quantum
-            .add_cosignature_from_answer(&mut note, &answer.body)
+            .add_cosignature_from_response(&mut note, &answer.body)
             .is_ok()
     );
     drop(desk);

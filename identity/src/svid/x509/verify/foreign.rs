@@ -40,7 +40,7 @@ pub enum ForeignCertificateError {
     Unreadable(#[from] CertificateError),
     /// It does not say that its key signs anything but certificates.
     #[error("the certificate is not for digital signatures")]
-    Usage,
+    NoDigitalSignature,
     /// No path leads to a listed authority.
     #[error("none of the listed authorities vouches for the certificate")]
     UnknownIssuer,
@@ -55,7 +55,7 @@ pub enum ForeignCertificateError {
     Issuer(#[from] X509SvidError),
     /// Another rule of RFC 5280 is broken.
     #[error("the certificate path is invalid: {0}")]
-    Path(String),
+    InvalidCertificatePath(String),
 }
 
 /// The certificates of machines are for many purposes.
@@ -87,7 +87,7 @@ pub fn verify_foreign_certificate<'a>(
     let certificate = Certificate::parse(leaf)?;
     let usage = certificate.content.key_usage;
     if certificate.content.is_ca() || !usage.is_some_and(|usage| usage.digital_signature()) {
-        return Err(ForeignCertificateError::Usage);
+        return Err(ForeignCertificateError::NoDigitalSignature);
     }
     let anchors: Vec<_> = authorities
         .iter()
@@ -144,7 +144,8 @@ fn path_issuers(
     for intermediate in path.intermediate_certificates() {
         let der = intermediate.der();
         let content = Certificate::parse(&der)?.content;
-        check_signing_certificate(&content).map_err(|_| X509SvidError::IntermediateKeyUsage)?;
+        check_signing_certificate(&content)
+            .map_err(|_| X509SvidError::IntermediateLacksKeyCertSign)?;
         issuers.push(der.to_vec());
     }
     let requirements = PathRequirements {
@@ -171,7 +172,7 @@ fn from_webpki(error: webpki::Error) -> ForeignCertificateError {
         webpki::Error::CertNotValidYet { not_before, .. } => {
             ForeignCertificateError::NotYetValid(from_unix_time(not_before))
         }
-        other => ForeignCertificateError::Path(other.to_string()),
+        other => ForeignCertificateError::InvalidCertificatePath(other.to_string()),
     }
 }
 

@@ -97,7 +97,7 @@ impl<'a> PathAnchor<'a> {
 
     pub(super) fn check(
         &self,
-        intermediates: usize,
+        intermediate_count: usize,
         requirements: &PathRequirements<'_>,
     ) -> Result<(), X509SvidError> {
         let content = &self.certificate.content;
@@ -111,7 +111,7 @@ impl<'a> PathAnchor<'a> {
             .basic_constraints
             .as_ref()
             .and_then(|c| c.path_len_constraint);
-        if limit.is_some_and(|limit| intermediates > usize::from(limit)) {
+        if limit.is_some_and(|limit| intermediate_count > usize::from(limit)) {
             return Err(X509SvidError::PathTooLong { id: self.id() });
         }
         Ok(())
@@ -159,7 +159,7 @@ pub(super) fn candidate_intermediates<'a>(
         }
         let name = parts.tbs.subject;
         if kept.iter().filter(|one| one.tbs.subject == name).count() >= SAME_NAME_MAX {
-            return Err(X509SvidError::SameNames);
+            return Err(X509SvidError::TooManyIntermediatesWithSameName);
         }
         kept.push(parts);
     }
@@ -183,7 +183,7 @@ pub(crate) fn verify_chain(
         .iter()
         .any(|anchor| anchor.certificate.parts.der == leaf.parts.der)
     {
-        return Err(X509SvidError::SigningCertificate);
+        return Err(X509SvidError::LeafIsCa);
     }
     let trust_domain = spiffe_id.trust_domain();
     let intermediates = candidate_intermediates(intermediates, anchors)?;
@@ -231,7 +231,7 @@ pub(crate) fn verify_chain(
     }
     let found = found
         .take()
-        .ok_or_else(|| X509SvidError::Path("no path".to_owned()))?;
+        .ok_or_else(|| X509SvidError::InvalidCertificatePath("no path".to_owned()))?;
     Ok(VerifiedX509Svid {
         serial: leaf.content.serial.clone(),
         validity: leaf.content.validity,
@@ -253,7 +253,8 @@ fn check_path(
     trust_domain: &TrustDomain,
     requirements: &PathRequirements<'_>,
 ) -> Result<PathToAnchor, X509SvidError> {
-    let anchor = anchor.ok_or_else(|| X509SvidError::Path("anchor is unknown".to_owned()))?;
+    let anchor = anchor
+        .ok_or_else(|| X509SvidError::InvalidCertificatePath("anchor is unknown".to_owned()))?;
     let ders: Vec<_> = path
         .intermediate_certificates()
         .map(|cert| cert.der())
@@ -266,7 +267,7 @@ fn check_path(
             .key_usage
             .is_some_and(|usage| usage.key_cert_sign())
         {
-            return Err(X509SvidError::IntermediateKeyUsage);
+            return Err(X509SvidError::IntermediateLacksKeyCertSign);
         }
         // Trust domains may have an authority above them in common. Only the name is compared: other oddities
         // of an intermediate's ID break no chain.
@@ -360,9 +361,9 @@ fn from_webpki(error: webpki::Error, trust_domain: &TrustDomain) -> X509SvidErro
             not_before: from_unix_time(not_before),
         },
         webpki::Error::RequiredEkuNotFound | webpki::Error::RequiredEkuNotFoundContext(_) => {
-            X509SvidError::Purpose
+            X509SvidError::WrongExtendedKeyUsage
         }
-        webpki::Error::CaUsedAsEndEntity => X509SvidError::SigningCertificate,
-        other => X509SvidError::Path(other.to_string()),
+        webpki::Error::CaUsedAsEndEntity => X509SvidError::LeafIsCa,
+        other => X509SvidError::InvalidCertificatePath(other.to_string()),
     }
 }
