@@ -1,8 +1,8 @@
 //! The binary of a release, to run beside the present one.
 //!
 //! Always holds: it is what that commit gives. A folder `shared/releases` beside the checkout may have it
-//! ready; otherwise it is built from the history of the checkout, which takes some minutes once, and therefore only with
-//! the feature `full`.
+//! ready; otherwise it is built from the history of the checkout, which takes some minutes once, and therefore only if
+//! `BUILD_OLD_RELEASES` is set.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -120,7 +120,6 @@ impl DatabaseTest {
         // The key that signs now is of the kind that OpenBao knows within seconds.
         wait::wait_until("OpenBao accepts a token", PATIENCE, || {
             let output = test.run("database/creds/app", "true");
-            eprintln!("{}", String::from_utf8_lossy(&output.stderr));
             output.status.success().then_some(())
         });
         test

@@ -32,7 +32,7 @@ pub enum SecretSource {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SecretBindingError {
     #[error("write VARIABLE=SECRET, such as PGPASSWORD=db-password")]
-    InvalidSyntax,
+    MissingEqualsSign,
     #[error("a variable has letters, digits and _, and does not begin with a digit")]
     InvalidVariableName,
     #[error("{0}")]
@@ -47,7 +47,7 @@ impl FromStr for SecretBinding {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (variable, secret) = text
             .split_once('=')
-            .ok_or(SecretBindingError::InvalidSyntax)?;
+            .ok_or(SecretBindingError::MissingEqualsSign)?;
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let begins = variable.starts_with(|first: char| !first.is_ascii_digit());
         if !begins || !variable.chars().all(is_allowed) {
@@ -93,7 +93,7 @@ mod tests {
         };
         assert_eq!(source("P=bao:database/creds/app#password"), Ok(dynamic));
         for (wrong, error) in [
-            ("db-password", SecretBindingError::InvalidSyntax),
+            ("db-password", SecretBindingError::MissingEqualsSign),
             ("=db", SecretBindingError::InvalidVariableName),
             ("9A=db", SecretBindingError::InvalidVariableName),
             ("A-B=db", SecretBindingError::InvalidVariableName),
