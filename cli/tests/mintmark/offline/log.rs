@@ -106,7 +106,7 @@ impl Log {
             std::fs::write(path, content).unwrap();
         };
         for id in tiles_added(0, frontier.size()) {
-            let (level, first, width) = id.nodes();
+            let (level, first, width) = id.node_range();
             let range = first..first + u64::from(width);
             let content = if id.level == TileLevel::Entries {
                 let range = range.start as usize..range.end as usize;
