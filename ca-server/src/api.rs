@@ -10,8 +10,6 @@ pub mod approval;
 pub mod attest;
 pub mod audit;
 pub mod bundle;
-#[cfg(test)]
-pub(crate) mod captured_log;
 pub mod cluster;
 pub mod compliance;
 pub mod debug;

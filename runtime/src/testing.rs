@@ -6,6 +6,7 @@
 //! suite looks; nothing of this is in a build without the feature `testing`. Not here: faults of the network, which the
 //! simulator brings.
 
+mod captured_log;
 pub mod disk;
 mod disk_suite;
 mod kubernetes;
@@ -15,6 +16,7 @@ mod network_suite;
 mod openid;
 mod socket_network;
 
+pub use self::captured_log::CapturedLog;
 pub use self::disk_suite::disk_conformance;
 pub use self::kubernetes::{FakeKubernetesApi, FakeKubernetesObjects};
 pub use self::memory_host::{ElapsedClock, MemoryHost};

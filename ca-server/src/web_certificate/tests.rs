@@ -1,10 +1,10 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use mintmark_runtime::testing::CapturedLog;
 use mintmark_runtime::testing::MemoryHost;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
 use super::*;
-use crate::api::captured_log::CapturedLog;
 use crate::api::fixture::{START_TIME, TestServer};
 
 const CERTIFICATE: &str = "/web.pem";

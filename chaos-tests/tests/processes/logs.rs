@@ -12,10 +12,9 @@
     reason = "tests"
 )]
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use chaos_tests::real_processes::{binary, wait};
 use mintmark_identity::clock::{Clock, SystemClock, Timestamp};
 use mintmark_runtime::Host;
 use mintmark_runtime::drain::{DrainTrigger, drain};
+use mintmark_runtime::testing::CapturedLog;
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -95,20 +95,6 @@ const FAILURES: [(&str, &str, &[&str]); 10] = [
     ("disk full", ALONE, &["MM-1013", "`df`"]),
 ];
 
-/// Lines that code of this process logs.
-#[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<u8>>>);
-
-impl io::Write for Lines {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[derive(Debug)]
 struct Ahead;
 
@@ -120,23 +106,18 @@ impl Clock for Ahead {
 
 /// A server in a thread of this process, with a wrong clock.
 struct WrongServer {
-    lines: Lines,
+    lines: CapturedLog,
     drain: DrainTrigger,
     thread: JoinHandle<()>,
 }
 
 impl WrongServer {
     fn start(config: PathBuf) -> Self {
-        let lines = Lines::default();
+        let lines = CapturedLog::default();
         let writer = lines.clone();
         let (trigger, watch) = drain();
         let thread = std::thread::spawn(move || {
-            let subscriber = tracing_subscriber::fmt()
-                .json()
-                .flatten_event(true)
-                .with_writer(move || writer.clone())
-                .finish();
-            let _guard = tracing::subscriber::set_default(subscriber);
+            let _guard = writer.capture_json();
             let host = Host {
                 clock: Arc::new(Ahead),
                 ..Host::os()
@@ -158,12 +139,8 @@ impl WrongServer {
     fn stop(self) -> String {
         self.drain.start(Duration::from_secs(5));
         self.thread.join().unwrap();
-        text(&self.lines)
+        self.lines.text()
     }
-}
-
-fn text(lines: &Lines) -> String {
-    String::from_utf8(lines.0.lock().unwrap().clone()).unwrap()
 }
 
 /// The lines for operators that have all of these words.
@@ -323,7 +300,7 @@ fn ten_failures_are_told_in_one_line_each_with_the_next_command_and_without_secr
     told(&cluster, "server-1", "peer that cannot be reached");
     wait::wait_until("the wrong server tries to rotate", PATIENCE, || {
         let words = words_of("authority that could not rotate");
-        (!lines(&text(&wrong.lines), words).is_empty()).then_some(())
+        (!lines(&wrong.lines.text(), words).is_empty()).then_some(())
     });
     let wrong = wrong.stop();
     told(&cluster, "server-1", "no quorum");

@@ -1,9 +1,6 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use futures_util::StreamExt;
@@ -400,33 +397,16 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
     assert_eq!(grpc_status::stable_code(&end).unwrap(), "MM-2014");
 }
 
-/// What is logged on this thread.
-#[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
-
-impl std::io::Write for Log {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_process_that_cannot_be_attested_does_not_fill_the_log() {
     let scene = Scene::new();
     let peer = UnixPeer::new(Some(1), 7, 7, Arc::new(scene.process.clone()));
     scene.process.dead.store(true, Ordering::SeqCst);
-    let log = Log::default();
-    let writer = log.clone();
-    let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone());
-    let _guard = tracing::subscriber::set_default(subscriber.finish());
+    let (log, _guard) = mintmark_runtime::testing::CapturedLog::start();
     for _ in 0..1_000 {
         scene.surface.attest(&peer).await.unwrap_err();
     }
-    let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let text = log.text();
     assert_eq!(text.lines().count(), 1, "{text}");
     assert_eq!(scene.surface.metrics.attestations_failed.get(), 1_000);
 }

@@ -17,13 +17,13 @@ use mintmark_proto::spiffe::{
     },
     workload::{JwtBundlesResponse, Jwtsvid, X509BundlesResponse, X509svidResponse},
 };
+use mintmark_runtime::testing::CapturedLog;
 use node_agent::grpc_status::stable_code;
 use tonic::{Code, Status, Streaming};
 
 use crate::{
     broker::{self, BrokerClient, client, parsed, process, reason, workload, x509},
     harness::{Bed, entry, ids, next, serial, silent, wait_state, within},
-    told::Log,
     workload_api::foreign,
 };
 
@@ -172,7 +172,7 @@ async fn bra_26_n2_a_broker_gets_no_identity_outside_its_paths_and_none_with_rig
 async fn the_log_names_the_tokens_that_a_broker_got_and_the_requests_that_were_refused() {
     const ALLOWED: &str = "a broker's request is allowed";
     let bed = broker::bed().await;
-    let log = Log::new();
+    let (log, _guard) = CapturedLog::start();
     let agent = bed.start().await;
     let workload = workload(&bed, "one").await;
     bed.world

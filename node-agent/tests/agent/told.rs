@@ -1,79 +1,33 @@
 //! What whoever runs an agent is told: codes of `docs/errors.md` in errors and in the log.
 
-use std::{
-    io::Write,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::time::Duration;
 
 use mintmark_proto::mintmark::agent::v1 as pb;
-use mintmark_runtime::{Host, disk::MODE_SECRET};
+use mintmark_runtime::{Host, disk::MODE_SECRET, testing::CapturedLog};
 use node_agent::{Agent, RunError, config::AttestationEvidence};
-use tracing::subscriber::DefaultGuard;
 
 use crate::fake_server::FakeServer;
 use crate::harness::{Bed, entry, wait_state, within};
 use crate::lifecycle::key_is_learned;
 use crate::sds::{Envoy, request};
 
-/// What is logged on this thread, which is where everything of a test runs.
-pub struct Log {
-    text: Text,
-    _guard: DefaultGuard,
-}
-
-#[derive(Clone, Default)]
-struct Text(Arc<Mutex<Vec<u8>>>);
-
-impl Write for Text {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Log {
-    pub fn new() -> Self {
-        let text = Text::default();
-        let writer = text.clone();
-        let subscriber = tracing_subscriber::fmt()
-            .with_ansi(false)
-            .with_writer(move || writer.clone())
-            .finish();
-        Self {
-            text,
-            _guard: tracing::subscriber::set_default(subscriber),
+/// Waits until a line has these texts.
+async fn wait_for_line(log: &CapturedLog, texts: &[&str]) {
+    let waiting = async {
+        while log.count(texts) == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-    }
-
-    /// How many lines have these texts.
-    pub fn count(&self, texts: &[&str]) -> usize {
-        let log = String::from_utf8(self.text.0.lock().unwrap().clone()).unwrap();
-        let is_it = |line: &&str| texts.iter().all(|text| line.contains(text));
-        log.lines().filter(is_it).count()
-    }
-
-    /// Waits until a line has these texts.
-    async fn has(&self, texts: &[&str]) {
-        let waiting = async {
-            while self.count(texts) == 0 {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        within(waiting).await;
-    }
+    };
+    within(waiting).await;
 }
 
 #[tokio::test]
 async fn an_agent_without_servers_says_so_after_some_attempts() {
     let mut bed = Bed::new().await;
-    let log = Log::new();
+    let (log, _guard) = CapturedLog::start();
     let _agent = bed.start().await;
     bed.stop_server().await;
-    log.has(&["WARN", "MM-2024", "no server answers"]).await;
+    wait_for_line(&log, &["WARN", "MM-2024", "no server answers"]).await;
 }
 
 #[tokio::test]
@@ -92,18 +46,18 @@ async fn when_a_server_tells_of_the_bundle_that_the_agent_has_the_next_one_is_as
     let other = FakeServer::start(&bed.world).await;
     bed.config.server_addresses.push(other.address.clone());
     bed.config.evidence = AttestationEvidence::None;
-    let log = Log::new();
+    let (log, _guard) = CapturedLog::start();
     let agent = bed.launch().await;
     bed.world.put_entry(entry("a", "/a"));
     wait_state(&agent, |state| !state.svids.is_empty()).await;
-    log.has(&["its statement says nothing new"]).await;
+    wait_for_line(&log, &["its statement says nothing new"]).await;
     assert_eq!(log.count(&["the agent's SVID: trying again"]), 1);
 }
 
 #[tokio::test]
 async fn an_entry_that_means_nothing_is_told_and_not_served() {
     let bed = Bed::new().await;
-    let log = Log::new();
+    let (log, _guard) = CapturedLog::start();
     let agent = bed.start().await;
     let malformed = mintmark_proto::mintmark::state::v1::Entry {
         id: "bad".into(),
@@ -113,7 +67,7 @@ async fn an_entry_that_means_nothing_is_told_and_not_served() {
         entries: vec![malformed],
         ..pb::Update::default()
     });
-    log.has(&["ERROR", "MM-2030", "bad"]).await;
+    wait_for_line(&log, &["ERROR", "MM-2030", "bad"]).await;
     bed.world.put_entry(entry("good", "/good"));
     let state = wait_state(&agent, |state| state.svids.len() == 1).await;
     assert_eq!(state.svids.len(), 1);
@@ -131,9 +85,9 @@ async fn a_sealed_cache_that_was_altered_is_discarded_and_told() {
     let mut bytes = disk.read(&file).unwrap();
     bytes[80] ^= 1;
     disk.write_atomic(&file, &bytes, MODE_SECRET).unwrap();
-    let log = Log::new();
+    let (log, _guard) = CapturedLog::start();
     let again = bed.start().await;
-    log.has(&["MM-2028", "cache.sealed"]).await;
+    wait_for_line(&log, &["MM-2028", "cache.sealed"]).await;
     // Nothing is lost but time: the server gives another SVID.
     wait_state(&again, |state| state.svids.len() == 1).await;
 }
@@ -167,7 +121,7 @@ async fn an_agent_that_nobody_invited_says_what_to_give_it() {
 async fn an_envoy_that_refuses_without_end_does_not_fill_the_log() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));
-    let log = Log::new();
+    let (log, _guard) = CapturedLog::start();
     let _agent = bed.start().await;
     let mut envoy = Envoy::open(&bed, request(&["default"])).await;
     let first = envoy.next().await.unwrap();

@@ -6,10 +6,10 @@ use axum::extract::Request;
 use axum::middleware::from_fn_with_state;
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::request_log::{RequestLog, with_request_log};
+use mintmark_runtime::testing::CapturedLog;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::api::captured_log::CapturedLog;
 use crate::api::fixture::{anonymous_request, request_with_chain};
 
 /// The lines that so many requests cause which are refused with this error and name themselves.
