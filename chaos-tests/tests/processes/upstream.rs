@@ -247,10 +247,11 @@ fn svids_lead_to_the_upstream_root_and_follow_when_it_changes() {
     cluster.start("agent");
     cluster.start_workload();
     leads_to(&cluster, "first");
+    let below_first = authorities(&cluster, "active");
     files("second");
     leads_to(&cluster, "second");
     withdraw_old_root(&cluster);
-    assert_eq!(authorities(&cluster, "old"), [""; 0]);
+    assert_eq!(authorities(&cluster, "revoked"), below_first);
     leads_to(&cluster, "second");
 
     // A key that is of no use is found before it is needed.
