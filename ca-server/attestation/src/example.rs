@@ -19,7 +19,7 @@ const METHOD: &str = "known_key";
 pub struct KnownKeyAttestor {
     /// The public key of each node, by its name.
     pub keys: BTreeMap<String, Vec<u8>>,
-    /// The agents' paths, such as `/known_key_attestor/{{ .Name }}`.
+    /// The agents' paths, such as `/known_key/{{ .Name }}`.
     pub path: AgentPathTemplate,
     /// Draws the challenges.
     pub entropy: Arc<dyn Entropy>,
