@@ -196,7 +196,14 @@ impl StartError {
     /// The exit code of a process that fails with this, as `docs/errors.md` has it.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
-        exit_code(self.code())
+        // A full disk has an error code of its own, but scripts expect the exit code of the step that failed.
+        exit_code(match (self, self.code()) {
+            (Self::Directory { .. } | Self::Consensus(OpenError::Folder { .. }), _) => {
+                code::DIRECTORY
+            }
+            (Self::Vault(_), code::STORE_FAILED) => code::VAULT_UNUSABLE,
+            (_, code) => code,
+        })
     }
 }
 
@@ -301,7 +308,7 @@ mod tests {
         };
         let full = directory(io::ErrorKind::StorageFull);
         assert!(full.to_string().starts_with("MM-1013: "), "{full}");
-        assert_eq!(full.exit_code(), 74);
+        assert_eq!(full.exit_code(), 73);
         let other = directory(io::ErrorKind::PermissionDenied);
         assert!(other.to_string().starts_with("MM-1002: "), "{other}");
     }
