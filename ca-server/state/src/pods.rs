@@ -94,9 +94,17 @@ impl State {
     }
 
     /// From when on `next_authority` may sign in the place of the active authority, as far as the files of pods are concerned.
-    pub(super) fn trusted_by_pods_from(&self, next_authority: &Authority) -> Option<Timestamp> {
+    pub(super) fn trusted_by_pods_from(
+        &self,
+        next_authority: &Authority,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
         let active = self.authorities.active(next_authority.kind())?;
-        if active.tainted || active.last_pod_svid_not_after_ms == 0 {
+        // Pods may still have certificates of an earlier authority, if the active one has not signed for long.
+        let mut authorities = self.authorities(next_authority.kind());
+        let has_pods = active.last_pod_svid_not_after_ms != 0
+            || authorities.any(|one| now.unix_millis() < one.last_pod_svid_not_after_ms);
+        if active.tainted || !has_pods {
             return None;
         }
         let published = Timestamp::from_unix_millis(next_authority.published_at_ms);

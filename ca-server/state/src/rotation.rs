@@ -287,7 +287,7 @@ fn plan_published(
     }
     // So have pods whose files Kubernetes writes.
     if state
-        .trusted_by_pods_from(next)
+        .trusted_by_pods_from(next, now)
         .is_some_and(|end| now < end)
     {
         return None;

@@ -141,32 +141,48 @@ fn pods_on_the_node_of_a_banned_agent_get_nothing() {
     assert!(cluster.state.entry_for_pod(&pod(AGENT), now).is_none());
 }
 
-#[test]
-fn an_authority_is_replaced_no_sooner_than_the_files_of_pods_can_be() {
-    let mut cluster = cluster();
-    assert_eq!(issue(&mut cluster, |_| {}).refusal(), Refusal::Unspecified);
+fn due(cluster: &TestCluster) -> Vec<RotationStep> {
+    due_steps(&cluster.state, 1, cluster.timestamp())
+}
+
+/// Replaces the active authority by this one, and checks that it waits for the files of pods first.
+fn replace_after_waiting(cluster: &mut TestCluster, id: &str, key: usize, keep_old: bool) {
     let kinds = vec![AuthorityKind::X509.into()];
-    let replace = ReplaceAuthorities {
-        kinds,
-        keep_old: false,
-    };
+    let replace = ReplaceAuthorities { kinds, keep_old };
     cluster.accept(local_actor(), Body::ReplaceAuthorities(replace));
-    let prepare = cluster.prepare("x1", AuthorityKind::X509, 2);
+    let prepare = cluster.prepare(id, AuthorityKind::X509, key);
     cluster.accept(server_actor(1), prepare);
-    cluster.accept(server_actor(1), prove_authority("x1", 1));
-    cluster.accept(server_actor(1), publish_authority("x1"));
+    cluster.accept(server_actor(1), prove_authority(id, 1));
+    cluster.accept(server_actor(1), publish_authority(id));
     let sequence = cluster.state.bundle_sequence();
     cluster.accept(
         server_actor(1),
         acknowledge("/spire/agent/test/a", sequence),
     );
-    let due = |cluster: &TestCluster| due_steps(&cluster.state, 1, cluster.timestamp());
-    assert_eq!(due(&cluster), [], "pods do not know it yet");
+    assert_eq!(due(cluster), [], "pods do not know it yet");
     cluster.sleep(3 * MINUTE);
     let ground = Ground::Acknowledged;
-    let id = "x1".to_owned();
-    assert_eq!(due(&cluster), [RotationStep::Activate { id, ground }]);
-    cluster.accept(server_actor(1), activate("x1", ground));
+    let step = RotationStep::Activate {
+        id: id.to_owned(),
+        ground,
+    };
+    assert_eq!(due(cluster), [step]);
+    cluster.accept(server_actor(1), activate(id, ground));
+}
+
+#[test]
+fn a_second_replacement_waits_for_pods_that_have_certificates_of_the_first_authority() {
+    let mut cluster = cluster();
+    assert_eq!(issue(&mut cluster, |_| {}).refusal(), Refusal::Unspecified);
+    replace_after_waiting(&mut cluster, "x1", 2, true);
+    replace_after_waiting(&mut cluster, "x2", 3, true);
+}
+
+#[test]
+fn an_authority_is_replaced_no_sooner_than_the_files_of_pods_can_be() {
+    let mut cluster = cluster();
+    assert_eq!(issue(&mut cluster, |_| {}).refusal(), Refusal::Unspecified);
+    replace_after_waiting(&mut cluster, "x1", 2, false);
 
     let taint = due(&cluster);
     let [RotationStep::Taint { id, .. }] = taint.as_slice() else {
