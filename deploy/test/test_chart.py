@@ -55,6 +55,20 @@ class Chart(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "podCertificates.signerName is missing"):
             helm("template", "m", CHART, *BASE, "--set", "trustDomain=example,podCertificates.enabled=true")
 
+    def test_servers_restart_when_their_configuration_changes_but_not_when_their_number_does(self):
+        def pod(*values):
+            rendered = helm("template", "m", CHART, *PRODUCTION, *values, "--show-only", "templates/servers.yaml")
+            return rendered.split("\n  template:\n")[1]
+
+        before = pod()
+        for change in ("backupRecipients[0]=age1y", "servers.config=sign_in.callback_port = 8400", "agents=false",
+                       "customResources.allowRoles=true", f"trustDomainKey={'6a' * 32}"):
+            with self.subTest(change):
+                self.assertNotEqual(pod("--set", change), before)
+        for count in (1, 5):
+            with self.subTest(count):
+                self.assertEqual(pod("--set", f"servers.count={count}"), before)
+
     def test_servers_sign_for_pods_where_kubelets_ask_them(self):
         api = ["--api-versions", "certificates.k8s.io/v1/PodCertificateRequest"]
         signer = 'kubernetes.signer_name = "example.org/spiffe"'

@@ -58,6 +58,37 @@ would get a second one.
 {{- end }}
 {{- end }}
 
+{{- /* The configuration file of a server: the release, and the server's number. */ -}}
+{{- define "mintmark.serverConfig" -}}
+{{- $release := index . 0 }}
+{{- $i := index . 1 }}
+{{- $service := printf "%s.%s.svc" (include "mintmark.server" $release) $release.Release.Namespace }}
+{{- $name := printf "%s-%d" (include "mintmark.server" $release) $i -}}
+trust_domain = "{{ $release.Values.trustDomain }}"
+name = "{{ $name }}"
+data_dir = "/var/lib/mintmark/data"
+{{- if $release.Values.servers.kekSecret }}
+kek.credential = "kek"
+{{- end }}
+listen.advertise_api = "{{ $name }}.{{ $service }}:8081"
+listen.advertise_peer = "{{ $name }}.{{ $service }}:8082"
+listen.http = "0.0.0.0:8080"
+bundle.config_map.name = "{{ include "mintmark.bundle" $release }}"
+{{- if $release.Values.agents }}
+attestation.k8s_psat.clusters.kubernetes.service_accounts = ["{{ $release.Release.Namespace }}:{{ include "mintmark.agent" $release }}"]
+{{- end }}
+{{- if and $i $release.Values.trustDomainKey }}
+join.address = "{{ include "mintmark.server" $release }}-0.{{ $service }}:8081"
+join.token_file = "/run/secrets/mintmark/{{ $name }}"
+join.pin = "{{ $release.Values.trustDomainKey }}"
+{{- end }}
+{{- with include "mintmark.serverVolumesConfig" $release }}{{ trim . | nindent 0 }}{{ end }}
+{{- include "mintmark.serverKubernetes" $release | nindent 0 }}
+{{- with $release.Values.servers.config }}
+{{- . | nindent 0 }}
+{{- end }}
+{{- end }}
+
 {{- define "mintmark.agentConfig" -}}
 trust_domain = "{{ .Values.trustDomain }}"
 server_addresses = ["{{ .Release.Name }}.{{ .Release.Namespace }}.svc:8081"]

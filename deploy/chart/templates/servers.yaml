@@ -53,10 +53,10 @@ spec:
     metadata:
       labels: {{- include "mintmark.labels" . | nindent 8 }}
         app.kubernetes.io/component: server
-      # Servers that do not know yet how agents attest start again, one after the other.
+      # When their configuration changes, servers restart one after the other. The second server's file stands for all: it has
+      # every line, and does not depend on the number of servers.
       annotations:
-        agents: {{ .Values.agents | quote }}
-        kubernetes: {{ include "mintmark.serverKubernetes" . | sha256sum }}
+        config: {{ include "mintmark.serverConfig" (list . 1) | sha256sum }}
     spec:
       serviceAccountName: {{ include "mintmark.server" . }}
       enableServiceLinks: false
