@@ -14,6 +14,8 @@ use crate::failure::{Exit, Failure};
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 /// Below this folder of a node lies the socket that pods share.
 const SHARED_SOCKET_DIR: &str = "/run/mintmark/agent";
+/// What pods call the volume with their socket, unless the agent says otherwise.
+const DEFAULT_CSI_DRIVER: &str = "csi.spiffe.io";
 
 /// Which container.
 #[derive(Debug, Args)]
@@ -90,13 +92,61 @@ pub async fn run(
     explain::print(&explanation, context)
 }
 
-/// What keeps a container from asking for its identity, whatever it is entitled to.
+/// Whether a volume contains a socket of the agent with this CSI driver.
+fn gives_socket(volume: &Volume, csi_driver: Option<&str>) -> bool {
+    let csi = volume.csi.as_ref().map(|csi| csi.driver.as_str());
+    let shared = volume.host_path.as_ref();
+    (csi.is_some() && csi == csi_driver)
+        || shared.is_some_and(|shared| shared.path.starts_with(SHARED_SOCKET_DIR))
+}
+
+/// Where the certificate comes from, if the kubelet writes it and the container has no socket.
+fn explain_certificate_file(
+    pod: &Pod,
+    container: &Container,
+    agent: Option<&DaemonPod>,
+) -> Option<String> {
+    let csi_driver = match agent {
+        Some(agent) => agent.csi_driver.as_deref(),
+        None => Some(DEFAULT_CSI_DRIVER),
+    };
+    let volumes = &pod.spec.volumes;
+    let mut mounted = volumes.iter().filter(|volume| container.mounts(volume));
+    if mounted.any(|volume| gives_socket(volume, csi_driver)) {
+        return None;
+    }
+    let (volume, signer) = volumes
+        .iter()
+        .filter_map(|volume| volume.certificate_signer().map(|signer| (volume, signer)))
+        // Of several, one that the container mounts.
+        .min_by_key(|(volume, _)| !container.mounts(volume))?;
+    let written = format!(
+        "the kubelet writes the pod's certificate from {signer} into the volume {}",
+        volume.name
+    );
+    if !container.mounts(volume) {
+        return Some(format!(
+            "{written}, but the container {} does not mount it",
+            container.name
+        ));
+    }
+    let (name, namespace) = (&pod.metadata.name, &pod.metadata.namespace);
+    Some(format!(
+        "{written}. If it is missing, the pod's events say why: `kubectl -n {namespace} describe pod {name}`"
+    ))
+}
+
+/// What keeps a container from asking an agent for its identity, whatever it is entitled to.
 fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) -> Option<String> {
     let (name, namespace) = (&pod.metadata.name, &pod.metadata.namespace);
     if pod.spec.node_name.is_empty() {
         return Some(format!(
             "the pod is on no node yet: `kubectl -n {namespace} describe pod {name}` says why"
         ));
+    }
+    // Such a pod needs neither an agent nor a socket.
+    if let Some(verdict) = explain_certificate_file(pod, container, agent) {
+        return Some(verdict);
     }
     let node = &pod.spec.node_name;
     let Some(agent) = agent else {
@@ -110,20 +160,14 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
             "the agent on the pod's node is not ready: `kubectl -n {namespace} logs {name}` says why"
         ));
     }
-    let gives_socket = |volume: &&Volume| {
-        let csi = volume.csi.as_ref().map(|csi| &csi.driver);
-        let shared = volume.host_path.as_ref();
-        (csi.is_some() && csi == agent.csi_driver.as_ref())
-            || shared.is_some_and(|shared| shared.path.starts_with(SHARED_SOCKET_DIR))
-    };
-    let Some(volume) = pod.spec.volumes.iter().find(gives_socket) else {
-        let driver = agent.csi_driver.as_deref().unwrap_or("csi.spiffe.io");
+    let has_socket = |volume: &&Volume| gives_socket(volume, agent.csi_driver.as_deref());
+    let Some(volume) = pod.spec.volumes.iter().find(has_socket) else {
+        let driver = agent.csi_driver.as_deref().unwrap_or(DEFAULT_CSI_DRIVER);
         return Some(format!(
             "the pod has no socket: add the volume `csi: {{driver: {driver}, readOnly: true}}`, and mount it"
         ));
     };
-    let mut mounts = container.volume_mounts.iter();
-    if !mounts.any(|mount| mount.name == volume.name) {
+    if !container.mounts(volume) {
         return Some(format!(
             "the container {} has no socket: it does not mount the volume {}",
             container.name, volume.name
@@ -157,6 +201,33 @@ mod tests {
         let pod = json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": spec, "status": {"phase": phase}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
         find_obstacle(&pod, &pod.spec.containers[0], agent)
+    }
+
+    #[test]
+    fn a_pod_whose_kubelet_writes_its_certificate_needs_no_agent_and_no_socket() {
+        let certificate = json!({"podCertificate": {"signerName": "example.org/spiffe"}});
+        let volumes = json!([
+            {"name": "empty", "projected": {"sources": null}},
+            {"name": "token", "projected": {"sources": [{"serviceAccountToken": {}}]}},
+            {"name": "files", "projected": {"sources": [certificate]}},
+            {"name": "socket", "csi": {"driver": "csi.spiffe.io"}},
+        ]);
+        let mounting = |mounts: Value| {
+            let containers = json!([{"name": "web", "volumeMounts": mounts}]);
+            json!({"nodeName": "node", "containers": containers, "volumes": volumes.clone()})
+        };
+        for agent in [None, Some(agent())] {
+            let files = mounting(json!([{"name": "files"}]));
+            let found = obstacle(files, "Running", agent.as_ref()).unwrap();
+            assert!(found.starts_with("the kubelet writes"), "{found}");
+            assert!(found.contains("example.org/spiffe"), "{found}");
+            assert!(found.contains("-n shop describe pod web"), "{found}");
+        }
+        let token = mounting(json!([{"name": "token"}]));
+        let found = obstacle(token, "Running", None).unwrap();
+        assert!(found.contains("files, but the container web"), "{found}");
+        let both = mounting(json!([{"name": "files"}, {"name": "socket"}]));
+        assert_eq!(obstacle(both, "Running", Some(&agent())), None);
     }
 
     #[test]

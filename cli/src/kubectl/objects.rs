@@ -55,6 +55,26 @@ pub struct Volume {
     pub name: String,
     pub csi: Option<CsiVolume>,
     pub host_path: Option<HostPath>,
+    pub projected: Option<ProjectedVolume>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct ProjectedVolume {
+    /// Kubernetes writes `null` if there are none.
+    pub sources: Option<Vec<ProjectedSource>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ProjectedSource {
+    pub pod_certificate: Option<PodCertificateSource>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodCertificateSource {
+    pub signer_name: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -81,6 +101,22 @@ pub struct PodStatus {
 pub struct Condition {
     pub r#type: String,
     pub status: String,
+}
+
+impl Volume {
+    /// The signer whose certificate the kubelet writes into this volume, if it writes one.
+    pub fn certificate_signer(&self) -> Option<&str> {
+        let mut sources = self.projected.as_ref()?.sources.as_ref()?.iter();
+        let source = sources.find_map(|source| source.pod_certificate.as_ref())?;
+        Some(source.signer_name.as_str())
+    }
+}
+
+impl Container {
+    pub fn mounts(&self, volume: &Volume) -> bool {
+        let mut mounts = self.volume_mounts.iter();
+        mounts.any(|mount| mount.name == volume.name)
+    }
 }
 
 impl Pod {
