@@ -63,6 +63,18 @@ pub enum IssueError {
         /// What the entry gives.
         ttl: Duration,
     },
+    /// The entry gives enough time for Kubernetes, but the authority does not.
+    #[error(
+        "the authority that signs is valid from {not_before} until {not_after}, which leaves too little time: Kubernetes \
+         accepts no certificate that lives for less than {}. The pod waits for the next authority",
+        DurationText(POD_SVID_TTL_MIN)
+    )]
+    PodAuthorityEndsSoon {
+        /// Of the authority.
+        not_before: Timestamp,
+        /// Of the authority.
+        not_after: Timestamp,
+    },
     /// What a token was exchanged for is gone.
     #[error("the entry for this token was deleted or changed a moment ago: get a new token")]
     ExchangeEntryGone,

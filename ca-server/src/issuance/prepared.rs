@@ -19,7 +19,7 @@ use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::{Intent, intent};
 
 use super::IssueError;
-use super::subject::ResolvedSubject;
+use super::subject::{POD_SVID_TTL_MIN, ResolvedSubject};
 
 /// Version of the certificate and token profiles, recorded with every SVID.
 pub const PROFILE_VERSION: u32 = 1;
@@ -63,7 +63,7 @@ impl PreparedX509 {
     /// Builds the certificate for `resolved` and the key that `csr` proved.
     ///
     /// # Errors
-    /// When the profile does not allow it.
+    /// When the profile does not allow it, or the authority leaves a pod too little time.
     pub(super) fn build(
         resolved: &ResolvedSubject,
         csr: &VerifiedCsr,
@@ -73,6 +73,14 @@ impl PreparedX509 {
     ) -> Result<Self, IssueError> {
         // A clock that is a little behind may be older than an authority that had to be replaced at once.
         let validity = resolved.validity.intersection(authority.validity());
+        // Otherwise it would be logged and signed at every retry, and Kubernetes would refuse it each time.
+        let is_for_pod = matches!(resolved.subject, intent::Subject::Pod(_));
+        if is_for_pod && validity.lifetime() < POD_SVID_TTL_MIN {
+            return Err(IssueError::PodAuthorityEndsSoon {
+                not_before: authority.validity().not_before,
+                not_after: authority.validity().not_after,
+            });
+        }
         let request = LeafRequest {
             spiffe_id: resolved.spiffe_id.clone(),
             public_key_spki: csr.public_key_spki().to_vec(),

@@ -497,7 +497,9 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
         IssueError::NotReady => (code::NOT_READY, GrpcCode::Unavailable),
         IssueError::ClusterTimeAhead(_) => (code::CLUSTER_TIME_AHEAD, GrpcCode::Unavailable),
         IssueError::ClockSkew(_) => (code::CLOCK_SKEW, GrpcCode::Unavailable),
-        IssueError::NoAuthority(_) => (code::NO_AUTHORITY, GrpcCode::Unavailable),
+        IssueError::NoAuthority(_) | IssueError::PodAuthorityEndsSoon { .. } => {
+            (code::NO_AUTHORITY, GrpcCode::Unavailable)
+        }
         IssueError::Keyring(error) => keyring_codes(error),
         IssueError::Authority(_) => (code::INTERNAL, GrpcCode::Internal),
         IssueError::Profile(_) | IssueError::Claims(_) => {

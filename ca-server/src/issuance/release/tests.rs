@@ -301,6 +301,16 @@ fn agreed(entropy: &SeededEntropy) -> (PreparedX509, BundleSet) {
 
 /// The same by a clock that may differ from the one that made the authority, at [`START_TIME`].
 fn agreed_at(now: Timestamp, entropy: &SeededEntropy) -> (PreparedX509, BundleSet) {
+    let subject = intent::Subject::AdminMint(intent::AdminMint {});
+    prepare_for(subject, now, entropy).unwrap()
+}
+
+/// A certificate for an hour from `now`, by an authority that lives for a day from [`START_TIME`].
+fn prepare_for(
+    subject: intent::Subject,
+    now: Timestamp,
+    entropy: &SeededEntropy,
+) -> Result<(PreparedX509, BundleSet), IssueError> {
     let domain = TrustDomain::parse("example.org").unwrap();
     let key = AuthorityKey::generate(false).unwrap();
     let validity = Validity::issued_at(START_TIME, Duration::from_secs(86_400));
@@ -315,7 +325,7 @@ fn agreed_at(now: Timestamp, entropy: &SeededEntropy) -> (PreparedX509, BundleSe
         spiffe_id: SpiffeId::parse(WEB).unwrap(),
         validity: Validity::issued_at(now, Duration::from_secs(3_600)),
         dns_names: Vec::new(),
-        subject: intent::Subject::AdminMint(intent::AdminMint {}),
+        subject,
         requesting_agent: String::new(),
         on_behalf_of: None,
         include_jti: false,
@@ -328,12 +338,34 @@ fn agreed_at(now: Timestamp, entropy: &SeededEntropy) -> (PreparedX509, BundleSe
     };
     let csr = VerifiedCsr::verify(csr.der()).unwrap();
     let serial = Serial::draw(entropy);
-    let prepared = PreparedX509::build(&resolved, &csr, issuing, &authority, serial).unwrap();
+    let prepared = PreparedX509::build(&resolved, &csr, issuing, &authority, serial)?;
     let mut bundle = Bundle::empty(domain);
     bundle
         .x509
         .push(BundleCertificate::parse(&certificate).unwrap());
-    (prepared, [bundle].into_iter().collect())
+    Ok((prepared, [bundle].into_iter().collect()))
+}
+
+#[test]
+fn a_pod_gets_no_certificate_that_the_end_of_the_authority_cuts_below_an_hour() {
+    let entropy = SeededEntropy::new(5);
+    let pod = || intent::Subject::Pod(intent::PodSubject::default());
+    // With the backdate, exactly an hour is left.
+    let last = START_TIME.saturating_add(Duration::from_secs(86_400 - 3_590));
+    let (prepared, _) = prepare_for(pod(), last, &entropy).unwrap();
+    assert_eq!(prepared.validity.lifetime(), Duration::from_hours(1));
+
+    let late = last.saturating_add(Duration::from_secs(1));
+    let Err(error) = prepare_for(pod(), late, &entropy) else {
+        panic!("a certificate was prepared");
+    };
+    assert!(
+        error.to_string().contains("until 2026-11-25T11:00:00"),
+        "{error}"
+    );
+    // Others take what is left.
+    let (prepared, _) = agreed_at(late, &entropy);
+    assert_eq!(prepared.validity.lifetime(), Duration::from_secs(3_599));
 }
 
 #[tokio::test(start_paused = true)]
