@@ -50,6 +50,9 @@ pub enum PodCertificateError {
     PodGone,
     #[error("{advice}")]
     NoEntry { pod: Box<PodOnNode>, advice: String },
+    /// With the SPIFFE ID of the agent.
+    #[error("the agent of the pod's node is banned, so no pod there gets a certificate: {0}")]
+    AgentBanned(String),
     /// A kubelet from before Kubernetes 1.36.
     #[error(
         "the kubelet's request has no signing request: upgrade the node to Kubernetes 1.37, or let the pod use the Workload API"
@@ -75,7 +78,7 @@ impl PodCertificateError {
         match self {
             Self::PodGone | Self::Api(_) => true,
             Self::Issue(error) => !matches!(error, IssueError::PodTtlTooShort { .. }),
-            Self::NoEntry { .. } | Self::OldKubelet => false,
+            Self::NoEntry { .. } | Self::AgentBanned(_) | Self::OldKubelet => false,
         }
     }
 }
@@ -149,6 +152,13 @@ impl PodCertificateSigner {
         consensus.read(|state| state.entry_for_pod(pod, now).is_some())
     }
 
+    fn is_agent_banned(&self, pod: &PodOnNode) -> bool {
+        self.context.consensus.read(|state| {
+            let record = state.agent_record(&pod.agent_id);
+            record.is_some_and(|record| record.banned)
+        })
+    }
+
     async fn answer(&self, request: &CertificateRequest) -> Result<(), PodCertificateError> {
         let csr = match VerifiedCsr::verify(&request.csr()?) {
             Ok(csr) => csr,
@@ -172,6 +182,10 @@ impl PodCertificateSigner {
         let metrics = &self.context.metrics;
         let signed = match issued {
             Ok(signed) => signed,
+            // No entry would help.
+            Err(IssueError::NoPodEntry) if self.is_agent_banned(&pod) => {
+                return Err(PodCertificateError::AgentBanned(pod.agent_id.to_string()));
+            }
             Err(IssueError::NoPodEntry) => {
                 let advice = self
                     .context

@@ -6,6 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::pem;
+use mintmark_proto::mintmark::raft::v1::{AttestNode, BanAgent, actor, command};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
 use serde_json::{Value, json};
 
@@ -113,6 +114,41 @@ async fn a_pod_without_an_entry_is_told_and_gets_its_identity_later() {
     let status = answer(&cluster).await;
     assert_eq!(status["conditions"][0]["type"], "Issued", "{status}");
     assert_eq!(cluster.objects.list("/api/v1/events").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:sa:web"])
+        .await;
+    let agent = "spiffe://example.org/spire/agent/k8s_psat/prod/node-uid";
+    let attest = command::Body::AttestNode(AttestNode {
+        agent_id: agent.to_owned(),
+        attestation_type: "k8s_psat".to_owned(),
+        csr_spki_sha256: vec![1; 32],
+        can_reattest: true,
+        evidence_sha256: vec![2; 32],
+        ..AttestNode::default()
+    });
+    let attested = cluster.server.propose(actor::Kind::Nobody, attest).await;
+    assert!(attested.node.is_some(), "{}", attested.detail);
+    let agent_id = agent.to_owned();
+    let ban = command::Body::BanAgent(BanAgent { agent_id });
+    cluster.server.apply(ban).await;
+
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+    let event = cluster
+        .objects
+        .wait_for("/api/v1/events", |event| Some(event.clone()))
+        .await;
+    assert_eq!(event["reason"], "NoPodCertificate");
+    let message = event["message"].as_str().unwrap();
+    assert!(message.contains("is banned"), "{message}");
+    assert!(message.contains(agent), "{message}");
 }
 
 #[tokio::test(start_paused = true)]
