@@ -126,6 +126,19 @@ class Chart(unittest.TestCase):
         self.assertIn("spiffe://{{ .TrustDomain }}/ns/{{ .PodMeta.Namespace }}/sa/{{ .PodSpec.ServiceAccountName }}", rendered)
         self.assertIn("csi: {driver: csi.spiffe.io, readOnly: true}", rendered)
 
+    def test_pods_get_identities_without_agents_where_kubelets_write_their_certificates(self):
+        api = ["--api-versions", "spire.spiffe.io/v1alpha1/ClusterSPIFFEID"]
+        alone, files = [*BASE, "--set", "agents=false"], ["--set", "podCertificates.enabled=true"]
+        self.assertNotIn("ClusterSPIFFEID", helm("template", "m", CHART, *alone, *api))
+        rendered = helm("template", "m", CHART, *alone, *api, *files)
+        self.assertIn("kind: ClusterSPIFFEID", rendered)
+        # It would wait for a socket, and `helm install` with it.
+        self.assertNotIn("m-check", rendered)
+        self.assertIn("m-check", helm("template", "m", CHART, *BASE, *api, *files))
+        notes = helm("install", "m", CHART, "--dry-run=client", *alone, *files).split("NOTES:")[1]
+        self.assertIn("podCertificate: {signerName: example.org/spiffe,", notes)
+        self.assertNotIn("agents=true", notes)
+
     def test_a_server_of_the_chart_takes_an_authority_above_it_and_makes_backups(self):
         text = configurations(*PRODUCTION)["m-server-0.toml"]
         rendered = helm("template", "m", CHART, *PRODUCTION, "--show-only", "templates/servers.yaml")

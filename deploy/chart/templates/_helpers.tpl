@@ -53,7 +53,8 @@ would get a second one.
 */ -}}
 {{- define "mintmark.podIdentities" -}}
 {{- $api := "spire.spiffe.io/v1alpha1" }}
-{{- if and .Values.agents .Values.podIdentities (.Values.customResources).enabled (.Capabilities.APIVersions.Has (printf "%s/ClusterSPIFFEID" $api)) }}
+{{- $served := or .Values.agents (include "mintmark.signerName" .) }}
+{{- if and $served .Values.podIdentities (.Values.customResources).enabled (.Capabilities.APIVersions.Has (printf "%s/ClusterSPIFFEID" $api)) }}
 {{- if or .Release.IsInstall (lookup $api "ClusterSPIFFEID" "" (include "mintmark.clusterName" .)) }}true{{ end }}
 {{- end }}
 {{- end }}

@@ -11,6 +11,7 @@ spec:
   className: {{ . }}
   {{- end }}
   spiffeIDTemplate: {{ "spiffe://{{ .TrustDomain }}/ns/{{ .PodMeta.Namespace }}/sa/{{ .PodSpec.ServiceAccountName }}" | quote }}
+{{- if .Values.agents }}
 ---
 # `helm install` ends when this pod has got its identity. `helm test` starts it again.
 apiVersion: v1
@@ -35,4 +36,5 @@ spec:
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
   volumes:
     - {{ include "mintmark.socketVolume" . }}
+{{- end }}
 {{- end }}
