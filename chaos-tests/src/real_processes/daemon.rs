@@ -1,6 +1,6 @@
 //! One daemon of a development cluster's directory, started by itself, to stop and start in any order.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ pub struct Daemon {
     /// Its name, which is also the name of its files.
     pub name: String,
     child: Child,
+    log: PathBuf,
 }
 
 impl Daemon {
@@ -28,10 +29,11 @@ impl Daemon {
         } else {
             "server"
         };
+        let log_path = directory.join("log").join(format!("{name}.log"));
         let log = std::fs::OpenOptions::new()
             .append(true)
             .create(true)
-            .open(directory.join("log").join(format!("{name}.log")))
+            .open(&log_path)
             .unwrap();
         let child = program
             .args([role, "run", "--config"])
@@ -44,6 +46,7 @@ impl Daemon {
         Self {
             name: name.to_owned(),
             child,
+            log: log_path,
         }
     }
 
@@ -80,7 +83,20 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
+        // The log goes with the test's directory, and a daemon that ended by itself is the likely cause of a failure.
+        if std::thread::panicking() && matches!(self.child.try_wait(), Ok(Some(_))) {
+            print_end_of_log(&self.log);
+        }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Shows whoever reads why a test failed what a process said last.
+pub(super) fn print_end_of_log(path: &Path) {
+    const SHOWN_LINES: usize = 40;
+    let log = std::fs::read_to_string(path).unwrap_or_default();
+    let lines: Vec<_> = log.lines().collect();
+    let first = lines.len().saturating_sub(SHOWN_LINES);
+    eprintln!("--- {}:\n{}", path.display(), lines[first..].join("\n"));
 }

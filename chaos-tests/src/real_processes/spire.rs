@@ -11,14 +11,12 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::binary::target_directory;
+use super::daemon::print_end_of_log;
 use super::dev::send_signal;
 use super::{free_address, wait};
 
 /// Far more than it takes to start, also on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
-
-/// How much of a log a failed test shows.
-const SHOWN_LINES: usize = 40;
 
 /// Path of `spire-server` or `spire-agent`. The first build takes a quarter of an hour.
 fn spire_binary(name: &str) -> PathBuf {
@@ -107,10 +105,7 @@ impl Drop for SpireProcess {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            let last = lines.len().saturating_sub(SHOWN_LINES);
-            eprintln!("--- {}:\n{}", self.log.display(), lines[last..].join("\n"));
+            print_end_of_log(&self.log);
         }
     }
 }
