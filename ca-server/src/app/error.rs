@@ -198,7 +198,7 @@ impl StartError {
     pub fn exit_code(&self) -> u8 {
         // A full disk has an error code of its own, but scripts expect the exit code of the step that failed.
         exit_code(match (self, self.code()) {
-            (Self::Directory { .. } | Self::Consensus(OpenError::Folder { .. }), _) => {
+            (Self::Directory { .. } | Self::Consensus(OpenError::FolderUnusable { .. }), _) => {
                 code::DIRECTORY
             }
             (Self::Vault(_), code::STORE_FAILED) => code::VAULT_UNUSABLE,
