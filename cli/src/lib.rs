@@ -30,12 +30,12 @@ mod invitation;
 mod join_token;
 mod kubectl;
 mod output;
-mod publish;
 mod remote;
 mod service;
 mod shell;
 mod short_ids;
 mod stopped_server;
+mod svid_files;
 mod upgrade;
 mod workload_api;
 

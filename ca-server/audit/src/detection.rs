@@ -43,7 +43,7 @@ pub struct Finding {
 
 /// Rules that look at a log.
 #[derive(Debug, Clone)]
-pub struct Detector(Vec<RuleState>);
+pub struct SuspiciousActivityDetector(Vec<RuleState>);
 
 #[derive(Debug, Clone)]
 struct RuleState {
@@ -58,7 +58,7 @@ struct RuleState {
 #[derive(Debug, Clone, Default)]
 struct SeenEvents(VecDeque<(Timestamp, String)>);
 
-impl Detector {
+impl SuspiciousActivityDetector {
     /// Nothing seen yet.
     #[must_use]
     pub fn new(rules: Vec<DetectionRule>) -> Self {

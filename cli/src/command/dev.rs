@@ -26,12 +26,12 @@ pub mod cluster_options;
 mod config;
 pub mod endpoints;
 pub mod exec;
-mod flags;
 pub mod interrupts;
 pub mod layout;
 mod ports;
 pub mod presence;
 mod relocation;
+mod requested_cluster;
 pub mod running;
 mod setup;
 
@@ -95,7 +95,7 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     let layout = DevDirectory::new(root)?;
     // Looked at once more when the directory is ours; here nothing is touched yet.
     let disk = &*context.host.disk;
-    let is_new = flags::load_earlier_spec(&args, &layout, disk)?.is_none();
+    let is_new = requested_cluster::load_earlier_spec(&args, &layout, disk)?.is_none();
     if is_new
         && disk
             .list(layout.root())
@@ -341,7 +341,7 @@ async fn plan(
     layout: &DevDirectory,
     host: &Host,
 ) -> Result<DevClusterSpec, Failure> {
-    if let Some(plan) = flags::load_earlier_spec(args, layout, &*host.disk)? {
+    if let Some(plan) = requested_cluster::load_earlier_spec(args, layout, &*host.disk)? {
         return Ok(plan);
     }
     let trust_domain = match &args.trust_domain {
@@ -351,7 +351,7 @@ async fn plan(
             hex::encode(draw_bytes::<3>(&*host.entropy))
         ),
     };
-    let count = flags::server_count(args);
+    let count = requested_cluster::server_count(args);
     let mut ports = ports::pick_free_ports(host, count.saturating_mul(4))
         .await?
         .into_iter();
@@ -369,7 +369,7 @@ async fn plan(
         version: 1,
         trust_domain,
         servers,
-        shape: Some(flags::cluster_options(args)),
+        shape: Some(requested_cluster::cluster_options(args)),
     };
     layout.write_spec(&*host.disk, &plan)?;
     Ok(plan)

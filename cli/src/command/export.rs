@@ -3,7 +3,7 @@
 //! One service keeps the files of many programs: each has a directory, and a way to be told. Flags describe one, a
 //! configuration file as many as there are, under the same names.
 //!
-//! Not here: how files are replaced and programs are told (`publish`).
+//! Not here: how files are replaced and programs are told (`svid_files`).
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
@@ -25,11 +25,11 @@ use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
-use crate::publish::file_layout::{FileLayout, FileOptions};
-use crate::publish::pkcs12::JAVA_DEFAULT_PASSWORD;
-use crate::publish::reload::ReloadAction;
-use crate::publish::svid_file_updater::{ExportTarget, SvidFileUpdater};
 use crate::shell::quote_path;
+use crate::svid_files::file_layout::{FileLayout, FileOptions};
+use crate::svid_files::pkcs12::JAVA_DEFAULT_PASSWORD;
+use crate::svid_files::reload::ReloadAction;
+use crate::svid_files::svid_file_updater::{ExportTarget, SvidFileUpdater};
 use crate::workload_api::IdentityChoice;
 
 /// How long `--once` waits for an identity.

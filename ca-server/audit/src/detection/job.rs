@@ -28,7 +28,7 @@ use prost::Message as _;
 use thiserror::Error;
 
 use super::rule::DetectionRule;
-use super::{Detector, Finding};
+use super::{Finding, SuspiciousActivityDetector};
 use crate::document::{DocumentError, LeafDocument};
 use crate::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
@@ -94,7 +94,7 @@ pub struct DetectionJob {
 
 /// What the rules have seen since this server leads.
 struct DetectionState {
-    detector: Detector,
+    detector: SuspiciousActivityDetector,
     next: u64,
 }
 
@@ -141,7 +141,7 @@ impl DetectionJob {
 
     /// Shows the rules what they may still count, without asking what they find in it: that is recorded already.
     async fn catch_up(&self, recorded: u64) -> Result<DetectionState, DetectionError> {
-        let mut detector = Detector::new(self.rules.clone());
+        let mut detector = SuspiciousActivityDetector::new(self.rules.clone());
         let memory = detector.longest_lookback();
         let oldest = recorded.saturating_sub(LOOK_BACK_MAX);
         let mut start = recorded;

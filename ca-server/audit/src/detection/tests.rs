@@ -27,7 +27,7 @@ fn story(name: &str) -> Vec<Value> {
 }
 
 fn found(rules: Vec<DetectionRule>, events: &[Value]) -> Vec<Finding> {
-    let mut detector = Detector::new(rules);
+    let mut detector = SuspiciousActivityDetector::new(rules);
     let found = events.iter().flat_map(|event| detector.observe(event));
     found.collect()
 }

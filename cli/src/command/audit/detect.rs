@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use ca_server::app::detection::read_rules;
 use clap::Args;
 use mintmark_audit::detection::rule::{DetectionRule, parse_rules};
-use mintmark_audit::detection::{Detector, Finding};
+use mintmark_audit::detection::{Finding, SuspiciousActivityDetector};
 use mintmark_audit::document::LeafDocument;
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ pub struct DetectArgs {
 /// Runs `audit detect`.
 pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
     let rules = chosen_rules(args.rules.as_deref(), context)?;
-    let mut detector = Detector::new(rules);
+    let mut detector = SuspiciousActivityDetector::new(rules);
     let mut found = Vec::new();
     match &args.file {
         Some(file) => observe_file(file, context, |event| found.extend(detector.observe(event)))?,

@@ -3,7 +3,7 @@
 //! Always: only this user can read the key and the tokens; certificate and key change together; what was made for one
 //! command goes when it ends.
 //!
-//! Not here: how files are replaced (`publish::file_set`).
+//! Not here: how files are replaced (`svid_files::file_set`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,9 +19,9 @@ use tokio::process::Command;
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure, write_error};
-use crate::publish::file_layout::{FileLayout, FileOptions};
-use crate::publish::file_set;
 use crate::remote::session::SessionKey;
+use crate::svid_files::file_layout::{FileLayout, FileOptions};
+use crate::svid_files::file_set;
 use crate::workload_api::IdentityChoice;
 
 /// The file with the first token. Others have numbers from 2 on.

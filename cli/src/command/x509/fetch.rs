@@ -20,10 +20,10 @@ use crate::connect::{REQUEST_TIMEOUT, with_waiting_notice};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{RetryWarnings, print_note, wait_until_output_closed};
-use crate::publish::file_layout::{FileLayout, FileOptions};
-use crate::publish::file_set;
-use crate::publish::reload::ReloadAction;
-use crate::publish::svid_file_updater::{ExportTarget, FETCH_OPERATION, SvidFileUpdater};
+use crate::svid_files::file_layout::{FileLayout, FileOptions};
+use crate::svid_files::file_set;
+use crate::svid_files::reload::ReloadAction;
+use crate::svid_files::svid_file_updater::{ExportTarget, FETCH_OPERATION, SvidFileUpdater};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
 /// A fetched SVID, as it is printed.
