@@ -310,7 +310,7 @@ fn id_in(subject: &str) -> &str {
     subject.split_once('/').map_or(subject, |(_, id)| id)
 }
 
-fn has_entry(state: &State, id: &str) -> bool {
+pub(crate) fn has_entry(state: &State, id: &str) -> bool {
     EntryId::parse(id).is_ok_and(|id| state.entry(&id).is_some())
 }
 

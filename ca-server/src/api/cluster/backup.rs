@@ -20,7 +20,9 @@ use crate::backup::age::AgeRecipient;
 use crate::backup::create::{BackupSource, CreateBackupError};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::restore::denials::{DenialKind, DenialReplayStep, LostDenial, PendingDenials};
+use crate::restore::denials::{
+    DenialKind, DenialReplayStep, LostDenial, PendingDenials, has_entry,
+};
 use crate::state::State;
 
 /// Denials that one request repeats.
@@ -148,6 +150,7 @@ async fn repeat(
     denied: &mut PendingDenials,
 ) -> Result<(u64, Vec<wire::LostDenial>), ApiError> {
     let (mut applied, mut by_hand) = (0_u64, Vec::new());
+    let mut deletions = Vec::new();
     for one in lost {
         let denial = LostDenial::from(one.clone());
         let now = guard.host.clock.now();
@@ -156,6 +159,10 @@ async fn repeat(
             .read(|state| denied.repeat(&denial, state, now));
         let outcome = match step {
             DenialReplayStep::Command(body) => propose_denial(guard, actor, body).await?,
+            DenialReplayStep::Deferred if denial.kind() == Some(DenialKind::EntryDeletions) => {
+                deletions.push(one);
+                continue;
+            }
             DenialReplayStep::Deferred => DenialOutcome::Applied,
             DenialReplayStep::NothingToReplay => DenialOutcome::NotNeeded,
             DenialReplayStep::NeedsOperator(body) => {
@@ -173,6 +180,15 @@ async fn repeat(
     }
     for body in denied.entry_deletion_commands() {
         propose_denial(guard, actor, body).await?;
+    }
+    // A batch can be refused as a whole or entry by entry, and an entry that the actor cannot see is refused as if it
+    // did not exist. So only the state tells which deletions are still needed.
+    for one in deletions {
+        if guard.consensus.read(|state| has_entry(state, &one.subject)) {
+            by_hand.push(one.clone());
+        } else {
+            applied = applied.saturating_add(1);
+        }
     }
     Ok((applied, by_hand))
 }
@@ -237,4 +253,39 @@ pub fn create_next_log_key(
     };
     let (key, record) = generate_log_key(&guard.host, &trust_domain, epoch, seal)?;
     Ok((key, record, epoch))
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat};
+
+    use super::*;
+    use crate::api::fixture::TestServer;
+    use crate::state::FORMAT_NEWEST;
+    use crate::state::testing::{entry, local_actor, role_actor};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_deletion_is_left_to_the_operator() {
+        let server = Box::pin(TestServer::issuing(false)).await;
+        let format = FORMAT_NEWEST;
+        let raise = command::Body::RaiseFormat(RaiseFormat { format });
+        server.apply(raise).await;
+        let entries = vec![entry("web", "/nodes", "/web", &["unix:uid:1"])];
+        let create = command::Body::CreateEntries(CreateEntries { entries });
+        server.apply(create).await;
+        let lost = vec![wire::LostDenial {
+            action: "entry.delete".to_owned(),
+            subject: "web".to_owned(),
+            ..wire::LostDenial::default()
+        }];
+        let guard = &server.context.guard;
+        for (actor, expected) in [
+            (role_actor("/without-a-role"), (0, lost.clone())),
+            (local_actor(), (1, Vec::new())),
+        ] {
+            let mut denied = PendingDenials::default();
+            let outcome = Box::pin(repeat(guard, &actor, &lost, &mut denied)).await;
+            assert_eq!(outcome.unwrap(), expected);
+        }
+    }
 }
