@@ -63,7 +63,7 @@ pub struct RequestGuard {
     pub acknowledgements: AcknowledgementQueue,
     pub metrics: Metrics,
     /// Evaluates the site's policy.
-    pub policy_evaluator: PolicyEvaluator,
+    policy_evaluator: PolicyEvaluator,
     denials: DenialRecorder,
     /// Attestations, resumes and joins, by address (of IPv6 by /64), and there by token or agent.
     attempts: Arc<RateLimiter>,
@@ -81,13 +81,14 @@ impl RequestGuard {
         acknowledgements: AcknowledgementQueue,
         denials: DenialRecorder,
         metrics: Metrics,
+        policy_evaluator: PolicyEvaluator,
     ) -> Self {
         Self {
             host,
             consensus,
             acknowledgements,
             metrics,
-            policy_evaluator: PolicyEvaluator::default(),
+            policy_evaluator,
             denials,
             attempts: Arc::new(RateLimiter::new(ATTEST_RATE)),
             reports: Arc::new(RateLimiter::new(REPORT_RATE)),

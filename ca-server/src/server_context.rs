@@ -36,6 +36,7 @@ use crate::metrics::Metrics;
 use crate::own_svid::OwnSvid;
 use crate::request::RequestGuard;
 use crate::request::denials::DenialRecorder;
+use crate::site_policy::PolicyEvaluator;
 use crate::state::State;
 
 /// Everything that services and jobs work with. A clone is the same server.
@@ -87,6 +88,8 @@ pub struct ServerResources<'a> {
     pub server_pods: Option<ServerPodVerifier>,
     /// How people sign in.
     pub sign_in: SignInSettings,
+    /// Evaluates the site's policy.
+    pub policy_evaluator: PolicyEvaluator,
     /// How the bundles of other trust domains are fetched.
     pub bundle_fetching: FetchSettings,
     /// Where others fetch ours from this server.
@@ -105,6 +108,7 @@ impl ServerContext {
             attestation,
             server_pods,
             sign_in,
+            policy_evaluator,
             bundle_fetching,
             bundle_endpoint,
         } = resources;
@@ -135,6 +139,7 @@ impl ServerContext {
                 AcknowledgementQueue::start(consensus.clone(), node_id, tasks),
                 DenialRecorder::start(consensus.clone(), node_id, tasks),
                 metrics.clone(),
+                policy_evaluator,
             ),
             attestors: Attestors::new(
                 &host,

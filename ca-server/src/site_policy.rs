@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 /// The program that runs now, also after an upgrade has replaced its file.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How long an answer may take on a machine that has other work. The child bounds the time of the processor.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Evaluations at the same time.
@@ -175,15 +175,10 @@ pub struct PolicyEvaluator {
     turns: Arc<Semaphore>,
 }
 
-impl Default for PolicyEvaluator {
-    fn default() -> Self {
-        Self::with_program(Path::new(OWN_PROGRAM))
-    }
-}
-
 impl PolicyEvaluator {
-    /// An evaluator that runs `policy evaluate` of this program.
-    pub(crate) fn with_program(program: &'static Path) -> Self {
+    /// An evaluator that runs `policy evaluate` of `program`.
+    #[must_use]
+    pub fn new(program: &'static Path) -> Self {
         Self {
             program,
             turns: Arc::new(Semaphore::new(EVALUATIONS_MAX)),

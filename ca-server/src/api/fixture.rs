@@ -50,6 +50,7 @@ use crate::authority::upstream::UpstreamSetting;
 use crate::config::checked::SignInSettings;
 use crate::federation::settings::FetchSettings;
 use crate::server_context::{ServerContext, ServerResources};
+use crate::site_policy::PolicyEvaluator;
 
 /// 2026-11-24T11:00:00Z.
 pub(crate) const START_TIME: Timestamp = Timestamp::from_unix_millis(1_795_518_000_000);
@@ -159,6 +160,8 @@ impl TestServer {
             attestation: &AttestationSettings::default(),
             server_pods: None,
             sign_in: SignInSettings::default(),
+            // A test binary cannot evaluate policies, so every evaluation fails.
+            policy_evaluator: PolicyEvaluator::new(Path::new("/no/such/program")),
             bundle_fetching: FetchSettings::default(),
             bundle_endpoint: None,
         };

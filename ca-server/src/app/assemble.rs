@@ -5,6 +5,7 @@
 //!
 //! Not here: what each of them does.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -37,6 +38,7 @@ use crate::health;
 use crate::openid::spawn_openid_listener;
 use crate::publication::job::start_publication;
 use crate::server_context::{ServerContext, ServerResources};
+use crate::site_policy::{OWN_PROGRAM, PolicyEvaluator};
 use crate::status_page;
 
 impl ServerStartup {
@@ -85,6 +87,7 @@ impl ServerStartup {
             upstream: upstream.clone(),
             attestation: &config.attestation,
             sign_in: config.sign_in.clone(),
+            policy_evaluator: PolicyEvaluator::new(Path::new(OWN_PROGRAM)),
             bundle_fetching: config.federation.fetch_settings.clone(),
             bundle_endpoint: describe_endpoint(&config, bundle_endpoint_address.as_deref()),
         };

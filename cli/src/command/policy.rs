@@ -7,9 +7,11 @@
 mod rego;
 
 use std::io::{Read as _, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use ca_server::site_policy::{PolicyEvaluator, PolicyEvent, PolicyQuestion, PolicyVerdict};
+use ca_server::site_policy::{
+    OWN_PROGRAM, PolicyEvaluator, PolicyEvent, PolicyQuestion, PolicyVerdict,
+};
 use ca_server::state::POLICY_BYTES_MAX;
 use clap::{Args, Subcommand};
 use mintmark_identity::clock::Timestamp;
@@ -90,7 +92,7 @@ pub async fn run(command: PolicyCommand, context: &Context) -> Result<(), Failur
     }
 }
 
-fn read_policy(file: &std::path::Path, context: &Context) -> Result<String, Failure> {
+fn read_policy(file: &Path, context: &Context) -> Result<String, Failure> {
     let text = context.read_text(file)?;
     let problem = match text.len() {
         _ if text.trim().is_empty() => "it is empty".to_owned(),
@@ -218,7 +220,7 @@ impl TableRow for PolicyObjection {
 async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let policy = read_policy(&args.file, context)?;
     let wrong = |why: String| unusable(&args.file.display().to_string()).with_reason(why);
-    let evaluator = PolicyEvaluator::default();
+    let evaluator = PolicyEvaluator::new(Path::new(OWN_PROGRAM));
     evaluator.check(&policy).await.map_err(wrong)?;
     let now = context.now();
     let mut events = Vec::new();

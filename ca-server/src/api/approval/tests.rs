@@ -6,7 +6,6 @@
     reason = "tests"
 )]
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,7 +53,6 @@ use crate::api::local_authority::LocalAuthorityService;
 use crate::api::sign_in::SignInService;
 use crate::api::svid::SvidService;
 use crate::approval_page::approval_router;
-use crate::site_policy::PolicyEvaluator;
 use crate::state::FORMAT_NEWEST;
 use crate::state::testing::{grant, put_grant};
 
@@ -389,9 +387,8 @@ async fn the_id_of_an_old_request_does_not_skip_the_policy() {
     let place = Place::new().await;
     let grace = place.sign_in("grace", "ops").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    // Whatever the policy is asked about is refused, because it cannot be evaluated.
-    let mut guard = place.server.context.guard.clone();
-    guard.policy_evaluator = PolicyEvaluator::with_program(Path::new("/no/such/program"));
+    // Whatever the policy is asked about is refused, because a test server cannot evaluate it.
+    let guard = &place.server.context.guard;
     let call = request_with_chain((), &grace.chain);
     let (_, permit) = guard.authorize(&call, Action::Elevate).await.unwrap();
     let give = async |role: Role| {
@@ -411,10 +408,7 @@ async fn the_id_of_an_old_request_does_not_skip_the_policy() {
     let other = repeated(&id).scope(give(Role::Admin)).await;
     assert!(was_judged(&other), "{other}");
 
-    let service = ApprovalService {
-        guard: guard.clone(),
-        ..place.approvals.clone()
-    };
+    let service = &place.approvals;
     let wish = wire::ElevateRequest {
         role: Role::Security.into(),
         scope: "/".to_owned(),
