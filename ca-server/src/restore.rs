@@ -169,10 +169,10 @@ pub async fn restore_from_backup<R: Read>(
     host: &Host,
     config: &Config,
     mut open: impl FnMut() -> Result<R, BackupContentError>,
-    verified: VerifiedBackup,
+    backup: RestorableBackup,
     lost_denials: &[LostDenial],
 ) -> Result<RestoreReport, RestoreError> {
-    check_trust_domain(&verified, config)?;
+    let RestorableBackup(verified) = backup;
     let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
     if place.membership().is_some() {
         return Err(RestoreError::HasCluster(config.data_dir.clone()));
@@ -219,16 +219,31 @@ pub async fn restore_from_survivor(
         .await
 }
 
+/// A backup of the trust domain that the configuration names. Only [`check_trust_domain`] makes one.
+#[derive(Debug)]
+pub struct RestorableBackup(VerifiedBackup);
+
+impl RestorableBackup {
+    /// Contents of the backup.
+    #[must_use]
+    pub const fn contents(&self) -> &VerifiedBackup {
+        &self.0
+    }
+}
+
 /// Refuses a backup of another trust domain than the one in the configuration.
 ///
 /// # Errors
 /// [`RestoreError::TrustDomainMismatch`], which names both.
-pub fn check_trust_domain(verified: &VerifiedBackup, config: &Config) -> Result<(), RestoreError> {
+pub fn check_trust_domain(
+    verified: VerifiedBackup,
+    config: &Config,
+) -> Result<RestorableBackup, RestoreError> {
     if verified.head.trust_domain == config.trust_domain.as_str() {
-        return Ok(());
+        return Ok(RestorableBackup(verified));
     }
     Err(RestoreError::TrustDomainMismatch {
-        found: verified.head.trust_domain.clone(),
+        found: verified.head.trust_domain,
         expected: config.trust_domain.to_string(),
     })
 }

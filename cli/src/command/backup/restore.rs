@@ -46,14 +46,15 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         verified,
         last_leaves,
     } = backup.verify().await?;
-    let state = &verified.state;
-    let told = lost.read_log_copy(state.audit_size(), &last_leaves, context)?;
+    let told = lost.read_log_copy(verified.state.audit_size(), &last_leaves, context)?;
     if backup.pin.is_none() {
         check_origin(&verified, &config, told.as_ref())?;
     }
-    restore::check_trust_domain(&verified, &config).map_err(|error| restore_failure(&error))?;
+    let restorable =
+        restore::check_trust_domain(verified, &config).map_err(|error| restore_failure(&error))?;
+    let VerifiedBackup { state, pin, .. } = restorable.contents();
     if !args.force {
-        let checked = check_no_server_runs(context, state, &config, verified.pin, None).await;
+        let checked = check_no_server_runs(context, state, &config, *pin, None).await;
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
     warn_of_later_authority(state, told.as_ref());
@@ -68,7 +69,7 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         context,
     )?;
     let open = || backup.open();
-    let report = restore::restore_from_backup(&context.host, &config, open, verified, &denials);
+    let report = restore::restore_from_backup(&context.host, &config, open, restorable, &denials);
     let report = Box::pin(report).await;
     give_files_to_service_user(&config, &path, context)?;
     let report = report.map_err(|error| restore_failure(&error))?;
