@@ -82,7 +82,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     };
     let facts = OidcTrustParams {
         issuer: &issuer,
-        subject: args.spiffe_id.as_str(),
+        subject: &args.spiffe_id,
         audience: &audience,
     };
     for warning in warnings(args.service, &facts, &settings) {
@@ -120,7 +120,7 @@ fn warnings(
             "this service accepts RS256 only: mintmark cluster settings --jwt-key rs256".to_owned(),
         );
     }
-    let length = facts.subject.len();
+    let length = facts.subject.as_str().len();
     if service == RelyingParty::Gcp && length > GOOGLE_SUBJECT_MAX {
         warnings.push(format!(
             "Google accepts subjects of at most {GOOGLE_SUBJECT_MAX} bytes, and this one has {length}"
@@ -142,7 +142,7 @@ mod tests {
         ] {
             let facts = OidcTrustParams {
                 issuer: "https://id.example.org",
-                subject,
+                subject: &SpiffeId::parse(subject).unwrap(),
                 audience: "a",
             };
             for service in [RelyingParty::Openbao, RelyingParty::Aws] {
@@ -157,7 +157,7 @@ mod tests {
         let long = format!("spiffe://example.org/{}", "a".repeat(120));
         let facts = OidcTrustParams {
             issuer: "https://id.example.org:8444",
-            subject: &long,
+            subject: &SpiffeId::parse(&long).unwrap(),
             audience: "a",
         };
         let settings = Settings::default();
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(count(RelyingParty::Gcp), 2);
         let good = OidcTrustParams {
             issuer: "https://id.example.org",
-            subject: "spiffe://example.org/web",
+            subject: &SpiffeId::parse("spiffe://example.org/web").unwrap(),
             audience: "a",
         };
         let settings = Settings {
@@ -177,7 +177,7 @@ mod tests {
         for service in RelyingParty::ALL {
             assert_eq!(warnings(service, &good, &settings), [""; 0]);
             let text = service.instructions(&good);
-            assert!(text.contains(good.subject), "{text}");
+            assert!(text.contains(good.subject.as_str()), "{text}");
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Always: the texts hold no secret; they trust one identity, and one audience.
 
 use clap::ValueEnum;
+use mintmark_identity::spiffe_id::SpiffeId;
 
 /// Bytes of a subject that Google accepts.
 pub const GOOGLE_SUBJECT_MAX: usize = 127;
@@ -32,8 +33,7 @@ pub enum RelyingParty {
 #[derive(Debug, Clone, Copy)]
 pub struct OidcTrustParams<'a> {
     pub issuer: &'a str,
-    /// The SPIFFE ID.
-    pub subject: &'a str,
+    pub subject: &'a SpiffeId,
     pub audience: &'a str,
 }
 
@@ -101,12 +101,12 @@ impl RelyingParty {
         };
         let provider = params.issuer.split_once("://").map_or("", |(_, rest)| rest);
         let name = role_name(params.subject);
-        let domain = params.subject.split('/').nth(2).unwrap_or_default();
+        let domain = params.subject.trust_domain().as_str();
         let realm = params.audience.rsplit('/').next().unwrap_or_default();
         template
             .replace("{issuer}", params.issuer)
             .replace("{provider}", provider)
-            .replace("{subject}", params.subject)
+            .replace("{subject}", params.subject.as_str())
             .replace("{audience}", params.audience)
             .replace("{name}", &name)
             .replace("{domain}", domain)
@@ -116,8 +116,8 @@ impl RelyingParty {
 
 /// What a service calls the role or client of a SPIFFE ID: `a-web` for the path `/a/web`. With only the last part of the
 /// path, setting up `/b/web` would replace the role of `/a/web`.
-pub fn role_name(spiffe_id: &str) -> String {
-    let path = spiffe_id.splitn(4, '/').nth(3).unwrap_or_default();
+pub fn role_name(spiffe_id: &SpiffeId) -> String {
+    let path = spiffe_id.path().trim_start_matches('/');
     path.replace('/', "-")
 }
 

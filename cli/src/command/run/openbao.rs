@@ -137,7 +137,7 @@ impl OpenBaoSession {
             let what = "the agent gave no JWT-SVID";
             return Err(Failure::new("MM-3752", Exit::Failure, what));
         };
-        let own_name = role_name(svid.spiffe_id.as_str());
+        let own_name = role_name(&svid.spiffe_id);
         let role = args.bao_role.as_deref().unwrap_or(&own_name);
         let path = format!("auth/{}/login", args.bao_mount.trim_matches('/'));
         let login = json!({ "role": role, "jwt": svid.token });
