@@ -40,7 +40,9 @@ class Release(unittest.TestCase):
             home = {**os.environ, "MINTMARK_BIN": str(self.folder / "bin")}
             address = f"http://127.0.0.1:{server.server_port}"
             run("sh", self.release / "install.sh", address, self.folder / "public", env=home)
+            times = run(DEPLOY / "test/first-steps", address, self.folder / "public")
             server.shutdown()
+        self.assertRegex(times, r"first SVID: \d+ ms\nmutual TLS: \d+ ms")
         self.assertIn("verified", run(self.folder / "bin/mintmark", "dev", "--exec", "--", "mintmark", "x509", "fetch"))
 
     def test_the_list_of_libraries_has_those_that_are_linked_and_no_paths_of_this_machine(self):
