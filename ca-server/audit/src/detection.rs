@@ -151,7 +151,7 @@ impl SeenEvents {
     /// Takes note of an event; true if there are enough now.
     fn reaches(&mut self, threshold: &Threshold, at: Timestamp, event: &Value) -> bool {
         let value = match &threshold.distinct {
-            Some(field) => field_text(event, field).unwrap_or_default(),
+            Some(field) => field_text(event, field).unwrap_or_default().into_owned(),
             None => String::new(),
         };
         if threshold.distinct.is_some() {

@@ -1,34 +1,29 @@
 //! Values of rules, as Sigma means them: `*` stands for any text and `?` for one character; case does not count.
 
-/// Whether a text is as the pattern says.
+/// Whether a text is as the pattern says. It allocates nothing: every leaf is compared with dozens of patterns.
 pub(super) fn matches_pattern(pattern: &str, text: &str) -> bool {
-    let pattern: Vec<char> = pattern.chars().collect();
-    let text: Vec<char> = text.chars().collect();
-    let (mut p, mut t) = (0, 0);
-    // Where the last star is, and how much of the text it stands for.
-    let mut star: Option<(usize, usize)> = None;
-    while t < text.len() {
-        let fits = match (pattern.get(p), text.get(t)) {
-            (Some('*'), _) => {
-                star = Some((p, t));
-                p = p.saturating_add(1);
-                continue;
-            }
-            (Some('?'), Some(_)) => true,
-            (Some(wanted), Some(found)) => wanted.eq_ignore_ascii_case(found),
-            _ => false,
+    let (mut pattern, mut text) = (pattern.chars(), text.chars());
+    // The pattern after its last star, and the text that this star has not taken yet.
+    let mut after_star = None;
+    loop {
+        let Some(found) = text.clone().next() else {
+            return pattern.all(|rest| rest == '*');
         };
-        if fits {
-            (p, t) = (p.saturating_add(1), t.saturating_add(1));
-        } else if let Some((at, taken)) = star {
-            let taken = taken.saturating_add(1);
-            star = Some((at, taken));
-            (p, t) = (at.saturating_add(1), taken);
-        } else {
-            return false;
+        match pattern.next() {
+            Some('*') => after_star = Some((pattern.clone(), text.clone())),
+            Some(wanted) if wanted == '?' || wanted.eq_ignore_ascii_case(&found) => {
+                text.next();
+            }
+            _ => {
+                // The star takes one more character, and the rest is compared again.
+                let Some((pattern_left, text_left)) = &mut after_star else {
+                    return false;
+                };
+                text_left.next();
+                (pattern, text) = (pattern_left.clone(), text_left.clone());
+            }
         }
     }
-    pattern.iter().skip(p).all(|rest| *rest == '*')
 }
 
 #[cfg(test)]
@@ -50,6 +45,9 @@ mod tests {
             ("", "", true),
             ("*", "", true),
             ("?", "", false),
+            ("a?c", "aäc", true),
+            ("*ä", "äää", true),
+            ("*ab", "aab", true),
         ] {
             assert_eq!(matches_pattern(pattern, text), expected, "{pattern} {text}");
         }

@@ -5,6 +5,7 @@
 //!
 //! Not here: counting (`super`).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -120,18 +121,18 @@ impl FieldPattern {
 }
 
 /// The value of a field such as `issuance.agent`.
-pub(super) fn field_text(event: &Value, field: &str) -> Option<String> {
+pub(super) fn field_text<'a>(event: &'a Value, field: &str) -> Option<Cow<'a, str>> {
     let value = field
         .split('.')
         .try_fold(event, |value, part| value.get(part))?;
     scalar_text(value)
 }
 
-fn scalar_text(value: &Value) -> Option<String> {
+fn scalar_text(value: &Value) -> Option<Cow<'_, str>> {
     match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(is_set) => Some(is_set.to_string()),
+        Value::String(text) => Some(text.into()),
+        Value::Number(number) => Some(number.to_string().into()),
+        Value::Bool(is_set) => Some(is_set.to_string().into()),
         Value::Null | Value::Array(_) | Value::Object(_) => None,
     }
 }
