@@ -39,6 +39,9 @@ use crate::state::{NearMatch, PodOnNode, State};
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// How often entries are looked for that are for pods that wait.
 const ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// An entry from a custom resource is made when its pod appears, and the kubelet may ask sooner. For so long, each change of
+/// the state may bring the entry, and no event says that it is missing.
+const ENTRY_GRACE: Duration = Duration::from_secs(1);
 /// Selectors that the nearest entry may need besides those of a pod.
 const MISSING_SELECTORS_MAX: usize = 3;
 
@@ -121,6 +124,8 @@ impl PodCertificateSigner {
         let mut events = FuturesUnordered::new();
         let mut look = tokio::time::interval(ENTRY_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut position = self.context.consensus.watch_position();
+        let mut grace_end = Instant::now();
         loop {
             while answers.len() < CONCURRENT_REQUESTS_MAX
                 && let Some(request) = open.take_due(Instant::now())
@@ -135,10 +140,16 @@ impl PodCertificateSigner {
                 Some((request, answered)) = answers.next() => match answered {
                     Ok(()) => open.close(&request),
                     Err(problem) => if open.postpone(&request, &problem, Instant::now()) {
+                        grace_end = Instant::now() + ENTRY_GRACE;
+                        // Otherwise an entry that came during the attempt would wait for the next look.
+                        position.mark_changed();
                         events.push(self.explain(request, problem));
                     },
                 },
                 Some(()) = events.next() => {}
+                Ok(()) = position.changed(), if Instant::now() < grace_end => {
+                    open.wake_requests_with_entries(Instant::now(), |pod| self.has_entry(pod));
+                }
                 _ = look.tick() => {
                     open.wake_requests_with_entries(Instant::now(), |pod| self.has_entry(pod));
                 }
@@ -250,6 +261,12 @@ impl PodCertificateSigner {
 
     /// Tells whoever looks at the pod why it has to wait.
     async fn explain(&self, request: Arc<CertificateRequest>, problem: PodCertificateError) {
+        if let PodCertificateError::NoEntry { pod, .. } = &problem {
+            tokio::time::sleep(ENTRY_GRACE).await;
+            if self.has_entry(pod) {
+                return;
+            }
+        }
         let pod = ObjectMetadata {
             name: request.spec.pod_name.clone(),
             namespace: request.metadata.namespace.clone(),

@@ -117,6 +117,24 @@ async fn a_pod_without_an_entry_is_told_and_gets_its_identity_later() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pod_whose_entry_comes_just_after_its_request_gets_no_warning() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+    tokio::time::sleep(ENTRY_GRACE / 10).await;
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:sa:web"])
+        .await;
+
+    let status = answer(&cluster).await;
+    assert_eq!(status["conditions"][0]["type"], "Issued", "{status}");
+    tokio::time::sleep(ENTRY_GRACE * 2).await;
+    assert_eq!(cluster.objects.list("/api/v1/events").len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
     let cluster = cluster().await;
     cluster.name_nodes().await;
