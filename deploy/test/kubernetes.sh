@@ -44,6 +44,16 @@ needs_pod_certificates() {
   echo "$case is left out: Kubernetes $(kubectl get --raw /version | grep -o 'v1[^"]*') has no Pod Certificates"
   return 1
 }
+# Whether these pods, which run mtls.py, have talked in the last seconds, and nothing has failed since they started.
+talk() {
+  local pod
+  for pod in "$@"; do
+    if ! kubectl -n default logs "$pod" --since=5s --tail=1 | grep '[1-9][0-9]* handshakes, 0 failed'; then
+      kubectl -n default logs "$pod" --tail=20
+      return 1
+    fi
+  done
+}
 rollout() { kubectl -n mintmark rollout "$1" "$2"; kubectl -n mintmark rollout status "$2" --timeout=300s; }
 
 # This pod is there before any agent.

@@ -7,7 +7,12 @@ import unittest
 from real import DEPLOY, MINTMARK, Site, run
 
 OWN = ["unshare", "-n", "-m", "-p", "-f", "--kill-child", "--mount-proc"]
-CASES = ["csi", "strangers", "restart", "rotation", "mtls", "pod-files", "resources", "scale", "tokens", "reinstall", "spire-agent"]
+CASES = [
+    *("csi", "strangers", "restart", "rotation", "mtls", "resources", "scale", "tokens"),
+    # After these, an old root authority stays for an hour, so `mtls` could not end.
+    *("pod-files", "pod-times", "mtls-files"),
+    *("reinstall", "spire-agent"),
+]
 
 
 class Kubernetes(unittest.TestCase):
@@ -20,8 +25,8 @@ class Kubernetes(unittest.TestCase):
         with Site() as site:
             wanted = os.environ.get("CASES", "").split()
             printed = run(*OWN, DEPLOY / "test/kubernetes.sh", site.folder, MINTMARK, group, *(wanted or CASES))
-            left_out = [line for line in printed.splitlines() if " is left out: " in line]
-            print(printed if wanted else "\n".join(left_out))
+            notable = [line for line in printed.splitlines() if " is left out: " in line or ", p99 " in line]
+            print(printed if wanted else "\n".join(notable))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """A pod that talks by mTLS all the time: it answers another pod, and asks it again and again, each time with a new handshake.
 
-    mtls.py FOLDER OTHER-POD
+    mtls.py FOLDER OTHER-POD            with what the agent gives, which is kept in the folder
+    mtls.py FOLDER OTHER-POD BUNDLE     with credentials.pem in the folder and a trust bundle, which the kubelet writes
 """
 
 import contextlib
@@ -14,17 +15,22 @@ import time
 
 PORT = 8443
 folder, other = pathlib.Path(sys.argv[1]), sys.argv[2]
+has_agent = len(sys.argv) == 3
+if has_agent:
+    chain, key, bundle = folder / "svid.0.pem", folder / "svid.0.key", folder / "bundle.0.pem"
+else:
+    chain, key, bundle = folder / "credentials.pem", None, sys.argv[3]
 
 
 def context(protocol):
-    """Who this pod is, and whom it trusts, as its agent says now."""
+    """Who this pod is, and whom it trusts, as its files say now."""
     while True:
         made = ssl.SSLContext(protocol)
         made.check_hostname = False
         made.verify_mode = ssl.CERT_REQUIRED
         try:
-            made.load_cert_chain(folder / "svid.0.pem", folder / "svid.0.key")
-            made.load_verify_locations(folder / "bundle.0.pem")
+            made.load_cert_chain(chain, key)
+            made.load_verify_locations(bundle)
             return made
         except OSError:
             # The files are not there yet, or are just being replaced.
@@ -61,7 +67,8 @@ def ask(address):
             raise ConnectionError("the other pod ended the connection")
 
 
-subprocess.Popen(["mintmark", "x509", "fetch", "--watch", "--write", folder], stdout=subprocess.DEVNULL)
+if has_agent:
+    subprocess.Popen(["mintmark", "x509", "fetch", "--watch", "--write", folder], stdout=subprocess.DEVNULL)
 threading.Thread(target=serve, daemon=True).start()
 address = find(other)
 done = failed = told = 0
@@ -70,8 +77,8 @@ while True:
         ask(address)
         done += 1
     except OSError as error:
-        # Until the first answer, the other pod is still starting.
-        if done:
+        # Until the first answer, the other pod may still be starting. A certificate that is refused counts even then.
+        if done or not isinstance(error, (ConnectionRefusedError, TimeoutError)):
             failed += 1
             print(f"failed: {error!r}", flush=True)
     if time.monotonic() > told + 1:

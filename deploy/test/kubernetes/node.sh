@@ -40,6 +40,16 @@ start() { "$@" >"$folder/$1.log" 2>&1 & }
 # Until a command succeeds. Otherwise it says why not.
 answers() { for _ in $(seq 300); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.3; done; "$@"; }
 
+# The API server records when certificates of pods are asked for and answered. answer_times.py reads it.
+cat >"$folder/audit.yaml" <<'END'
+apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived]
+rules:
+  - level: RequestResponse
+    verbs: [create, update]
+    resources: [{group: certificates.k8s.io, resources: [podcertificaterequests, podcertificaterequests/status]}]
+END
 start etcd --data-dir "$folder/etcd" --unsafe-no-fsync
 start kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=10.99.0.1 --secure-port=443 \
   --service-cluster-ip-range=10.98.0.0/24 \
@@ -48,7 +58,7 @@ start kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=10
   --service-account-issuer=https://10.99.0.1 --service-account-key-file="$folder/accounts.key" \
   --service-account-signing-key-file="$folder/accounts.key" --kubelet-certificate-authority="$folder/ca.crt" \
   --kubelet-client-certificate="$folder/admin.crt" --kubelet-client-key="$folder/admin.key" \
-  --kubelet-preferred-address-types=InternalIP
+  --kubelet-preferred-address-types=InternalIP --audit-policy-file="$folder/audit.yaml" --audit-log-path="$folder/audit.json"
 
 mkdir "$folder/networks.d"
 cat >"$folder/networks.d/pods.conflist" <<'END'

@@ -1,10 +1,10 @@
-# Pods whose certificates the kubelet writes, a few at a time. 200 count: the first ones may come before anybody watches.
+# Pods whose certificates the kubelet writes, a few at a time.
 apiVersion: batch/v1
 kind: Job
-metadata: {name: pod-times, namespace: default}
+metadata: {name: pod-times}
 spec:
-  completions: 210
-  parallelism: 4
+  completions: 100
+  parallelism: 2
   template:
     spec:
       restartPolicy: Never
