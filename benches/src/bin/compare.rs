@@ -23,6 +23,11 @@ use benches::table::{format_ms, percentile, print_row};
 use benches::{issuance, process};
 
 const SPAN: Duration = Duration::from_secs(10);
+/// A server goes on working for its SVIDs after it has answered: it indexes its log, and rules read it. That counts too.
+const SETTLE_TIME: Duration = Duration::from_secs(6);
+/// Entries are created this far apart. Together they cover the five seconds after which SPIRE reads its database again.
+const ENTRY_SPACING: Duration = Duration::from_millis(550);
+const TIMED_ENTRIES: u32 = 9;
 /// Callers at one time, and SVIDs in each of their requests.
 const LOADS: [(usize, usize); 3] = [(8, 1), (64, 1), (8, 50)];
 
@@ -51,6 +56,11 @@ async fn main() {
 }
 
 async fn issue(binary: &Path, server: &issuance::SpireApiServer, pid: u32) {
+    let name = binary.file_name().unwrap().to_string_lossy();
+    let idle = format!("{:.0} MiB", process::resident_mib(pid));
+    print_row(&format!("{name}: memory of the idle server"), &idle);
+    let delay = format!("p50 {}", format_ms(median_entry_delay(server).await));
+    print_row(&format!("{name}: new entry until its first SVID"), &delay);
     for (callers, batch) in LOADS {
         let mut agents = Vec::new();
         for _ in 0..callers {
@@ -61,18 +71,33 @@ async fn issue(binary: &Path, server: &issuance::SpireApiServer, pid: u32) {
         }
         let before = process::cpu_time(pid);
         let (issued, _, mut latencies) = issuance::measure_issuance(&agents, batch, SPAN).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         let cpu = process::cpu_time(pid).saturating_sub(before);
         let figure = format!(
             "{:.0} per server CPU-second, p50 {}",
             issued as f64 / cpu.as_secs_f64(),
             format_ms(percentile(&mut latencies, 50.0)),
         );
-        let name = binary.file_name().unwrap().to_string_lossy();
         print_row(
             &format!("{name}: X.509-SVIDs, batches of {batch}, {callers} agents"),
             &figure,
         );
     }
+}
+
+/// How long it takes from the creation of an entry until an agent that keeps asking has an SVID for it.
+async fn median_entry_delay(server: &issuance::SpireApiServer) -> Duration {
+    let mut agents = tokio::task::JoinSet::new();
+    for _ in 0..TIMED_ENTRIES {
+        let mut agent = issuance::LoadAgent::attest(server).await;
+        let created = Instant::now();
+        agents.spawn(async move {
+            agent.wait_until_ready().await;
+            created.elapsed()
+        });
+        tokio::time::sleep(ENTRY_SPACING).await;
+    }
+    percentile(&mut agents.join_all().await, 50.0)
 }
 
 async fn scale(binary: &Path, directory: &Path, entries: usize) {
