@@ -29,7 +29,7 @@ use serde::Deserialize;
 use tonic::{Code, Status};
 
 use crate::policy::Caller;
-use crate::request::action_words::describe_action;
+use crate::request::action_description::describe_action;
 use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 use crate::state::State;

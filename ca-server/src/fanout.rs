@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mintmark_consensus::{AgentSightingSource, Consensus};
+use mintmark_consensus::{AgentPresenceSource, Consensus};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
@@ -94,7 +94,7 @@ impl PushStreams {
             clock,
             stream_count: Arc::default(),
         };
-        consensus.set_sighting_source(Arc::new(hub.clone()));
+        consensus.set_agent_presence_source(Arc::new(hub.clone()));
         tasks.spawn(
             "push hub",
             hub.clone().run(consensus, tasks.cancellation_token()),
@@ -205,8 +205,8 @@ impl PushStreams {
     }
 }
 
-impl AgentSightingSource for PushStreams {
-    fn sightings(&self, agents: &[String]) -> Vec<AgentSight> {
+impl AgentPresenceSource for PushStreams {
+    fn agent_presence(&self, agents: &[String]) -> Vec<AgentSight> {
         let (now, streams) = (self.clock.now(), self.lock());
         let seen = agents.iter().filter_map(|name| {
             let agent = SpiffeId::parse(name).ok()?;

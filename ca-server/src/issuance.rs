@@ -77,7 +77,7 @@ pub enum IssueError {
     },
     /// What a token was exchanged for is gone.
     #[error("the entry for this token was deleted or changed a moment ago: get a new token")]
-    ExchangeEntryGone,
+    TokenExchangeEntryGone,
     /// The caller has seen a newer revision than this server.
     #[error("this server is behind the caller")]
     ServerBehindCaller,
@@ -217,7 +217,7 @@ impl SvidIssuer {
     ///
     /// # Errors
     /// When anything of it is refused.
-    pub async fn issue_exchanged(
+    pub async fn issue_for_token_exchange(
         &self,
         permit: Permit,
         certificate: &X509Request,

@@ -15,7 +15,7 @@ pub enum ServerJob {
     /// Getting a certificate from the upstream authority.
     Upstream,
     /// The upstream certificate expires soon.
-    UpstreamExpires,
+    UpstreamExpiryCheck,
     /// Making a backup that was due.
     Backup,
     /// Reading the detection rules of the site.
@@ -32,7 +32,7 @@ impl ServerJob {
     pub const fn id(self) -> &'static str {
         match self {
             Self::Upstream => "upstream",
-            Self::UpstreamExpires => "upstream-ends",
+            Self::UpstreamExpiryCheck => "upstream-ends",
             Self::Backup => "backup",
             Self::DetectionRules => "detection-rules",
             Self::BundleEndpoint => "bundle-endpoint",
@@ -109,7 +109,7 @@ mod tests {
         let troubles = JobFailures::default();
         troubles.record_failure(ServerJob::Upstream, "refused");
         troubles.record_failure(ServerJob::Upstream, "no route");
-        troubles.record_failure(ServerJob::UpstreamExpires, "an hour is left");
+        troubles.record_failure(ServerJob::UpstreamExpiryCheck, "an hour is left");
         let told = |troubles: &JobFailures| -> Vec<String> {
             let told = troubles.list().into_iter();
             told.map(|one| format!("{}: {}", one.id, one.what))
@@ -119,7 +119,7 @@ mod tests {
             told(&troubles),
             ["upstream: no route", "upstream-ends: an hour is left"]
         );
-        troubles.clear_failure(ServerJob::UpstreamExpires);
+        troubles.clear_failure(ServerJob::UpstreamExpiryCheck);
         troubles.record_failure(ServerJob::Backup, "/backups: no room");
         assert_eq!(
             told(&troubles),

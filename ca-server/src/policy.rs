@@ -108,7 +108,7 @@ pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
     // What is for the private socket otherwise, admins can ask for once others approve such things.
     if action.can_run_by_approval()
         && caller.can_request_approval()
-        && let Some(holder) = caller.role_holder(Permission::GrantPower)
+        && let Some(holder) = caller.role_holder(Permission::GrantPrivileges)
     {
         return Ok(Permit::grant_by_role(action, holder));
     }

@@ -5,19 +5,19 @@
 //!
 //! Not here: the services (`api`), and the decision itself (`policy`).
 
-pub mod action_words;
+pub mod action_description;
+pub mod admin_socket_uses;
 pub mod approval;
 pub mod caller;
-pub mod caller_turns;
 pub mod consistency;
 pub mod denials;
 pub mod error;
 mod issuance_outcome;
 mod lost_authorities;
-pub mod lost_svid;
+pub mod query_limiter;
 mod site_policy;
-pub mod socket_uses;
 pub mod stream_caller;
+pub mod unrecorded_agent_svid;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +33,8 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::rate::RateLimiter;
 use tonic::Request;
 
-use self::caller_turns::{CallerTurn, CallerTurns};
 use self::error::ApiError;
+use self::query_limiter::{CallerQueryLimiter, QuerySlot};
 use crate::fanout::acknowledgements::AcknowledgementQueue;
 use crate::issuance::IssueError;
 use crate::issuance::limits::{ATTEST_RATE, REPORT_RATE};
@@ -69,7 +69,7 @@ pub struct RequestGuard {
     attempts: Arc<RateLimiter>,
     /// Reports of agents, and questions that cost a round among the servers or grow with the state.
     reports: Arc<RateLimiter>,
-    caller_turns: CallerTurns,
+    query_limiter: CallerQueryLimiter,
 }
 
 impl RequestGuard {
@@ -92,7 +92,7 @@ impl RequestGuard {
             denials,
             attempts: Arc::new(RateLimiter::new(ATTEST_RATE)),
             reports: Arc::new(RateLimiter::new(REPORT_RATE)),
-            caller_turns: CallerTurns::default(),
+            query_limiter: CallerQueryLimiter::default(),
         }
     }
 
@@ -132,7 +132,9 @@ impl RequestGuard {
             caller = self.peer(info.as_ref());
             decided = policy::decide(&caller, action);
             let lost = decided.as_ref().err();
-            if let Some(lost) = lost.and_then(|denied| self.lost_svid(info.as_ref(), denied)) {
+            if let Some(lost) =
+                lost.and_then(|denied| self.unrecorded_agent_svid(info.as_ref(), denied))
+            {
                 match self.readmit_agent(lost).await {
                     Ok(true) => {
                         caller = self.peer(info.as_ref());
@@ -188,7 +190,7 @@ impl RequestGuard {
         let is_local = matches!(caller.identity(), CallerIdentity::Local);
         let is_reading = matches!(
             action.permission(),
-            Some(Permission::Read | Permission::ReadGlobal)
+            Some(Permission::Read | Permission::ReadClusterWide)
         );
         let has_roles = |state: &State| state.governance_enabled_at().is_some();
         if is_local && is_reading && self.consensus.read(has_roles) {
@@ -231,23 +233,23 @@ impl RequestGuard {
     }
 
     /// Waits until the caller may ask what grows with the state: one question at a time.
-    pub async fn wait_for_turn(&self, caller: &Caller) -> CallerTurn {
-        self.caller_turns.wait_for(caller.rate_limit_key()).await
+    pub async fn acquire_query_slot(&self, caller: &Caller) -> QuerySlot {
+        self.query_limiter.acquire(caller.rate_limit_key()).await
     }
 
     /// Looks at the state for an answer that grows with it, when it is the caller's turn.
-    pub async fn read_in_turn<R>(
+    pub async fn read_with_query_slot<R>(
         &self,
         caller: &Caller,
         read_state: impl FnOnce(&State) -> R,
     ) -> R {
-        let mut turn = self.wait_for_turn(caller).await;
+        let mut turn = self.acquire_query_slot(caller).await;
         self.consensus
-            .read(|state| turn.measure(|| read_state(state)))
+            .read(|state| turn.run_timed(|| read_state(state)))
     }
 
     /// Notes that what somebody showed of himself as an agent is not accepted.
-    pub fn record_unproven_agent(&self, caller: &Caller) {
+    pub fn record_failed_attestation(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
             .record_unidentified(caller, "agent.attest", String::new(), refusal);

@@ -52,10 +52,10 @@ pub enum RestoreError {
     },
     /// There is a server already.
     #[error("{} is the data directory of a server that has a cluster", .0.display())]
-    HasCluster(PathBuf),
+    DataDirHasCluster(PathBuf),
     /// There is none.
     #[error("{} is not the data directory of a server that has a cluster", .0.display())]
-    NoCluster(PathBuf),
+    DataDirHasNoCluster(PathBuf),
     /// The place cannot be used.
     #[error(transparent)]
     DataDirectory(#[from] StartError),
@@ -102,7 +102,7 @@ pub async fn inspect_survivor(
 fn own_place(host: &Host, config: &Config) -> Result<IdentityFiles, RestoreError> {
     let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
     if place.membership().is_none() {
-        return Err(RestoreError::NoCluster(config.data_dir.clone()));
+        return Err(RestoreError::DataDirHasNoCluster(config.data_dir.clone()));
     }
     place.check_keys()?;
     Ok(place)
@@ -175,7 +175,7 @@ pub async fn restore_from_backup<R: Read>(
     let RestorableBackup(verified) = backup;
     let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
     if place.membership().is_some() {
-        return Err(RestoreError::HasCluster(config.data_dir.clone()));
+        return Err(RestoreError::DataDirHasCluster(config.data_dir.clone()));
     }
     let head = &verified.head;
     let reborn = NewEpoch::begin(host, config, &place, verified.state, lost_denials)?

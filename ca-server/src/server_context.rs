@@ -12,9 +12,9 @@ use mintmark_audit::AuditLog;
 use mintmark_audit::published::PublishedLog;
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::federation::BundleEndpoint;
-use mintmark_identity::tls::ClusterTrustSource;
+use mintmark_identity::tls::ClusterAuthoritiesSource;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_vault::Vault;
@@ -174,8 +174,8 @@ impl ServerContext {
 #[derive(Debug)]
 struct ReplicatedTrust(Consensus);
 
-impl ClusterTrustSource for ReplicatedTrust {
-    fn cluster_trust(&self) -> Option<Arc<ClusterTrust>> {
+impl ClusterAuthoritiesSource for ReplicatedTrust {
+    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
         self.0.read(State::cluster_trust)
     }
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 /// The program that runs now, also after an upgrade has replaced its file.
-pub const OWN_PROGRAM: &str = "/proc/self/exe";
+pub const CURRENT_EXECUTABLE_PATH: &str = "/proc/self/exe";
 /// How long an answer may take on a machine that has other work. The child bounds the time of the processor.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Evaluations at the same time.

@@ -136,7 +136,7 @@ fn failed(path: &Path, problem: &dyn fmt::Display) -> String {
 fn read(disk: &dyn Disk, files: &WebCertificateFiles) -> Result<FileContents, String> {
     let content = |path: &Path| disk.read(path).map_err(|error| failed(path, &error));
     let certificate = content(&files.certificate)?;
-    let exposed = disk.exposed_mode_of_shared_key(&files.key).ok().flatten();
+    let exposed = disk.shared_key_mode_if_exposed(&files.key).ok().flatten();
     // Of its credentials, systemd takes care: their modes do not tell.
     let is_given = files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);
     if let Some(mode) = exposed.filter(|_| !is_given) {

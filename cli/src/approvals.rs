@@ -18,11 +18,11 @@ use prost::Message as _;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::answer_time::format_unix_millis;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
+use crate::time_format::format_unix_millis;
 
 /// Between two looks at a request.
 pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use crate::approval_args::ApprovalArgs;
 use crate::command::dev::endpoints::Endpoints;
-use crate::command::dev::presence::ExistingDevCluster;
+use crate::command::dev::existing_cluster::ExistingDevCluster;
 use crate::failure::{Exit, Failure};
 use crate::installation::{
     DEFAULT_AGENT_SOCKET, DEFAULT_SERVER_SOCKET, DEFAULT_WORKLOAD_SOCKET, Installation,
@@ -324,9 +324,10 @@ fn stray_line_end(path: &Path) -> Option<&'static str> {
 }
 
 /// An address; one without a port gets this one.
-pub fn address(flag: &str, text: &str, port: u16) -> Result<Address, Failure> {
+pub fn address(flag: &str, text: &str, default_port: u16) -> Result<Address, Failure> {
     let text = text.trim();
-    let with_port = Address::parse(text).or_else(|_| Address::parse(&format!("{text}:{port}")));
+    let with_port =
+        Address::parse(text).or_else(|_| Address::parse(&format!("{text}:{default_port}")));
     with_port.map_err(|e| invalid_flag_error(flag, text, &e))
 }
 

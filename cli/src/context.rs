@@ -90,7 +90,7 @@ impl Context {
     }
 
     /// Makes a path a link, in one step also where something lies there.
-    pub fn link(&self, path: &Path, target: &Path) -> Result<(), Failure> {
+    pub fn replace_with_symlink(&self, path: &Path, target: &Path) -> Result<(), Failure> {
         let made = self.host.disk.replace_with_link(path, target);
         made.map_err(|e| write_error(path, &e))
     }

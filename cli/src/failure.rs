@@ -40,7 +40,7 @@ pub enum Exit {
 pub struct Failure {
     code: Cow<'static, str>,
     exit: Exit,
-    what: String,
+    message: String,
     with_reason: Option<String>,
     with_next_step: Option<String>,
     output_closed: bool,
@@ -48,11 +48,11 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with its stable code, its exit code and a sentence that says what happened.
-    pub fn new(code: impl Into<Cow<'static, str>>, exit: Exit, what: impl Into<String>) -> Self {
+    pub fn new(code: impl Into<Cow<'static, str>>, exit: Exit, message: impl Into<String>) -> Self {
         Self {
             code: code.into(),
             exit,
-            what: what.into(),
+            message: message.into(),
             with_reason: None,
             with_next_step: None,
             output_closed: false,
@@ -112,7 +112,7 @@ impl Failure {
     /// The same about something that stands in a file.
     #[must_use]
     pub fn in_file(mut self, file: &str) -> Self {
-        self.what = format!("{file}: {}", self.what);
+        self.message = format!("{file}: {}", self.message);
         self
     }
 
@@ -125,8 +125,8 @@ impl Failure {
 
     /// Adds the cause as text.
     #[must_use]
-    pub fn with_reason(mut self, why: impl Into<String>) -> Self {
-        self.with_reason = Some(why.into());
+    pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
+        self.with_reason = Some(reason.into());
         self
     }
 
@@ -151,7 +151,7 @@ impl Failure {
 
     /// The same as a line of a daemon's log in JSON.
     pub fn log_line(&self, now: Timestamp) -> String {
-        let mut message = self.what.clone();
+        let mut message = self.message.clone();
         if let Some(why) = &self.with_reason {
             message.push_str(": ");
             message.push_str(why);
@@ -167,7 +167,7 @@ impl Failure {
 
     /// What happened.
     pub fn message(&self) -> &str {
-        &self.what
+        &self.message
     }
 
     /// Why it happened, if that is known.
@@ -214,7 +214,7 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}", self.code, self.what)?;
+        write!(f, "error[{}]: {}", self.code, self.message)?;
         if let Some(why) = &self.with_reason {
             write!(f, "\n  why:  {}", why.replace('\n', "\n        "))?;
         }
@@ -237,8 +237,8 @@ pub fn invalid_response_error(message: impl Into<String>) -> Failure {
 
 /// A file that cannot be written or removed.
 pub fn write_error(path: &Path, cause: &dyn std::error::Error) -> Failure {
-    let what = format!("cannot write {}", path.display());
-    Failure::new("MM-3416", Exit::Failure, what)
+    let message = format!("cannot write {}", path.display());
+    Failure::new("MM-3416", Exit::Failure, message)
         .with_cause(cause)
         .next("check the directory's permissions and space")
 }

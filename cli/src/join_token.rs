@@ -17,11 +17,11 @@ const LENGTH_MAX: usize = 1_024;
 const MISSING_TOKEN_HINT: &str = "give the token with `--token-file FILE`. `mintmark token server` and `mintmark token generate` on a \
                     server of the cluster make one";
 
-/// The token that was given by one of two flags. Without either, a terminal is asked if it `is_needed`.
+/// The token that was given by one of two flags. Without either, a terminal is asked if it `is_required`.
 pub fn read_join_token(
     token: Option<&String>,
     file: Option<&Path>,
-    is_needed: bool,
+    is_required: bool,
     context: &Context,
 ) -> Result<Option<String>, Failure> {
     let is_terminal = std::io::stdin().is_terminal();
@@ -29,8 +29,8 @@ pub fn read_join_token(
         (Some(token), _) => return Ok(Some(token.clone())),
         (None, Some(file)) if file.as_os_str() != "-" || !is_terminal => context.read_text(file)?,
         (None, Some(_)) => ask()?,
-        (None, None) if is_needed && is_terminal => ask()?,
-        (None, None) if is_needed => return Err(missing("there is no token")),
+        (None, None) if is_required && is_terminal => ask()?,
+        (None, None) if is_required => return Err(missing("there is no token")),
         (None, None) => return Ok(None),
     };
     only_word(&text).map(Some)

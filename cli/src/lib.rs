@@ -9,8 +9,7 @@
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
-mod agent_sightings;
-mod answer_time;
+mod agent_presence;
 mod approval_args;
 mod approvals;
 mod args;
@@ -36,6 +35,7 @@ mod shell;
 mod short_ids;
 mod stopped_server;
 mod svid_files;
+mod time_format;
 mod upgrade;
 mod workload_api;
 

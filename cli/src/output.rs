@@ -294,7 +294,7 @@ impl RetryWarnings {
     }
 
     /// It has worked.
-    pub fn end(&mut self) {
+    pub fn reset(&mut self) {
         self.0.clear();
     }
 }

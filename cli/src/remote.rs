@@ -18,10 +18,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ca_server::config::checked::DEFAULT_API_PORT;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::tls::{
-    Authorizer, ClusterTrustPolicy, mtls_client_config, tls_client_config,
+    Authorizer, ClusterAuthoritiesPolicy, mtls_client_config, tls_client_config,
 };
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
@@ -141,7 +141,7 @@ impl RemoteCluster {
             Some(_) => self.connect_as(Some(&own), host).await,
             // Without a pin there is only the bundle that came with the identity.
             None => {
-                let trust = Arc::new(ClusterTrust::trusting_whole_bundle(bundle));
+                let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
                 Ok(self.connect_trusted(Some(&own), &trust, host).await?)
             }
         }
@@ -175,10 +175,10 @@ impl RemoteCluster {
     pub async fn connect_trusted(
         &self,
         client_identity: Option<&ClientIdentity>,
-        trust: &Arc<ClusterTrust>,
+        trust: &Arc<ClusterAuthorities>,
         host: &Host,
     ) -> Result<Channel, NoServerReached> {
-        let servers = ClusterTrustPolicy {
+        let servers = ClusterAuthoritiesPolicy {
             trust: Arc::new(Arc::clone(trust)),
             authorizer: Authorizer::exactly(SpiffeId::server_id(&trust.bundle().trust_domain)),
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::service_manager::runs_systemd;
+use mintmark_runtime::service_manager::is_booted_with_systemd;
 use serde::Serialize;
 use tokio::time::Instant;
 use tonic_health::pb::HealthCheckRequest;
@@ -58,7 +58,7 @@ pub struct SetupArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunMode {
     /// Only write the files: the operator starts the daemon.
-    OnlyWrite,
+    WriteFilesOnly,
     /// The command itself.
     Foreground,
     Systemd,
@@ -70,10 +70,10 @@ impl SetupArgs {
     /// What these flags mean on this machine.
     pub fn run_mode(&self) -> RunMode {
         if self.only_write {
-            RunMode::OnlyWrite
+            RunMode::WriteFilesOnly
         } else if self.foreground {
             RunMode::Foreground
-        } else if self.dir.is_none() && runs_systemd() {
+        } else if self.dir.is_none() && is_booted_with_systemd() {
             RunMode::Systemd
         } else {
             RunMode::Background
@@ -183,7 +183,7 @@ impl DaemonRole {
 
 /// Whether systemd runs the daemon with this configuration.
 pub fn is_systemd_service(config: &Path) -> bool {
-    runs_systemd() && config.starts_with("/etc/mintmark")
+    is_booted_with_systemd() && config.starts_with("/etc/mintmark")
 }
 
 /// Folders that an administrator opened for the server's unit, beside those of its own.

@@ -25,9 +25,9 @@ const ENCRYPTED_SUFFIX: &str = ".encrypted";
 
 /// Gives the configuration of a server the key that systemd would hand over.
 pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Config, Failure> {
-    let (KekSource::Credential(handed)
+    let (KekSource::SystemdCredential(handed)
     | KekSource::Passphrase {
-        source: PassphraseSource::Credential(handed),
+        source: PassphraseSource::SystemdCredential(handed),
         ..
     }) = &config.kek
     else {
@@ -42,7 +42,7 @@ pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<C
     let secret = credential.read(&name, context)?;
     config.kek = match config.kek {
         KekSource::Passphrase { cost, .. } => KekSource::Passphrase {
-            source: PassphraseSource::Value(Some(trim_passphrase(secret.expose()))),
+            source: PassphraseSource::InMemory(Some(trim_passphrase(secret.expose()))),
             cost,
         },
         _ => KekSource::InMemory {

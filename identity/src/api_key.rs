@@ -142,7 +142,7 @@ pub struct ApiKeySecret {
 impl ApiKeySecret {
     /// Draws a secret for this key.
     #[must_use]
-    pub fn draw(id: OperatorId, entropy: &dyn Entropy) -> Self {
+    pub fn generate(id: OperatorId, entropy: &dyn Entropy) -> Self {
         let secret = SecretBytes::new(draw_bytes::<32>(entropy).to_vec());
         Self { id, secret }
     }
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn the_text_of_a_key_is_read_back_and_never_shown() {
         let entropy = SeededEntropy::new(1);
-        let drawn = ApiKeySecret::draw(key().id, &entropy);
+        let drawn = ApiKeySecret::generate(key().id, &entropy);
         let text = drawn.expose();
         assert_eq!((text.len(), text.matches('_').count()), (101, 2));
         let read: ApiKeySecret = text.parse().unwrap();

@@ -175,9 +175,9 @@ impl ManualClock {
     }
 
     /// Lets the machine sleep.
-    pub fn sleep(&self, time: Duration) {
-        self.slept_ms.fetch_add(millis(time), Ordering::SeqCst);
-        self.advance(time);
+    pub fn sleep(&self, duration: Duration) {
+        self.slept_ms.fetch_add(millis(duration), Ordering::SeqCst);
+        self.advance(duration);
     }
 }
 

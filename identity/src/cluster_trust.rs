@@ -1,6 +1,6 @@
 //! The authorities whose SVIDs the cluster accepts for its own servers, agents and operators.
 //!
-//! Responsible for: [`ClusterTrust`], by which servers, agents and operators' tools decide whom they let in and whom they
+//! Responsible for: [`ClusterAuthorities`], by which servers, agents and operators' tools decide whom they let in and whom they
 //! believe.
 //! Always holds: what counts is which authority signed the leaf. A [`Bundle`] alone lets nobody in: it tells workloads
 //! whom to trust, and below an upstream authority it has only the root, below which others may have authorities too.
@@ -36,7 +36,7 @@ pub(crate) fn certificate_hash(der: &[u8]) -> CertificateHash {
 
 /// The authorities whose SVIDs the servers, agents and operators' tools of a trust domain accept from each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterTrust {
+pub struct ClusterAuthorities {
     bundle: Arc<Bundle>,
     /// `None`: whoever told the bundle did not list them.
     authorities: Option<Arc<BTreeSet<CertificateHash>>>,
@@ -50,7 +50,7 @@ struct DocumentWithAuthorities {
     mintmark_authorities: Option<Vec<String>>,
 }
 
-impl ClusterTrust {
+impl ClusterAuthorities {
     /// Accepts what these authorities signed, whose certificates are in DER. The bundle has to lead up to them.
     pub fn new<'a>(bundle: Arc<Bundle>, authorities: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let authorities = authorities.into_iter().map(certificate_hash).collect();
@@ -184,11 +184,11 @@ mod tests {
         let mut bundle = Bundle::empty(domain.clone());
         bundle.sequence = Some(7);
         let bundle = Arc::new(bundle);
-        let listing = ClusterTrust::new(Arc::clone(&bundle), [&b"one"[..], b"two"]);
-        let silent = ClusterTrust::trusting_whole_bundle(Arc::clone(&bundle));
+        let listing = ClusterAuthorities::new(Arc::clone(&bundle), [&b"one"[..], b"two"]);
+        let silent = ClusterAuthorities::trusting_whole_bundle(Arc::clone(&bundle));
         for trust in [&listing, &silent] {
             let document = trust.to_document();
-            let (read, skipped) = ClusterTrust::from_document(&domain, &document).unwrap();
+            let (read, skipped) = ClusterAuthorities::from_document(&domain, &document).unwrap();
             assert!(skipped.is_empty());
             assert_eq!(read, *trust);
             let (plain, _) = Bundle::from_document(&domain, &document).unwrap();
@@ -196,8 +196,8 @@ mod tests {
         }
         assert_eq!(silent.to_document(), bundle.to_document());
         assert!(!listing.has_same_authorities(&silent));
-        let overlapping = ClusterTrust::new(Arc::clone(&bundle), [&b"two"[..], b"three"]);
-        let foreign = ClusterTrust::new(Arc::clone(&bundle), [&b"four"[..]]);
+        let overlapping = ClusterAuthorities::new(Arc::clone(&bundle), [&b"two"[..], b"three"]);
+        let foreign = ClusterAuthorities::new(Arc::clone(&bundle), [&b"four"[..]]);
         assert!(listing.shares_authority_with(&overlapping));
         assert!(!listing.shares_authority_with(&foreign));
     }
@@ -205,10 +205,11 @@ mod tests {
     #[test]
     fn a_list_that_cannot_be_read_names_nobody() {
         let domain = TrustDomain::parse("example.org").unwrap();
-        let nobody = ClusterTrust::new(Arc::new(Bundle::empty(domain.clone())), []);
+        let nobody = ClusterAuthorities::new(Arc::new(Bundle::empty(domain.clone())), []);
         for list in ["7", "null", "[]", "[\"zz\", 1, \"00\"]"] {
             let document = format!("{{\"keys\": [], \"mintmark_authorities\": {list}}}");
-            let (read, _) = ClusterTrust::from_document(&domain, document.as_bytes()).unwrap();
+            let (read, _) =
+                ClusterAuthorities::from_document(&domain, document.as_bytes()).unwrap();
             assert_eq!(read, nobody, "{list}");
         }
     }

@@ -221,7 +221,7 @@ pub enum BundleFreshness {
     /// It replaces the known one.
     Newer,
     /// It replaces the known one, but has the same sequence number, which it must not.
-    NewerUnnumbered,
+    ChangedWithSameSequence,
     /// It was replaced before: somebody offers old data.
     Older,
 }
@@ -239,7 +239,7 @@ impl BundleFreshness {
         }
         match (stored.sequence, fetched.sequence) {
             (Some(stored), Some(fetched)) if fetched < stored => Self::Older,
-            (Some(stored), Some(fetched)) if fetched == stored => Self::NewerUnnumbered,
+            (Some(stored), Some(fetched)) if fetched == stored => Self::ChangedWithSameSequence,
             _ => Self::Newer,
         }
     }
@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(compare(Some(&ten), &ten), BundleFreshness::Same);
         for (sequence, expected) in [
             (Some(11), BundleFreshness::Newer),
-            (Some(10), BundleFreshness::NewerUnnumbered),
+            (Some(10), BundleFreshness::ChangedWithSameSequence),
             (Some(9), BundleFreshness::Older),
             (None, BundleFreshness::Newer),
         ] {

@@ -151,7 +151,7 @@ mod tests {
                 .scopes_for(Permission::Register)
                 .contains_id(&id("/lab/db"))
         );
-        assert!(both.scopes_for(Permission::GrantPower).is_nowhere());
+        assert!(both.scopes_for(Permission::GrantPrivileges).is_nowhere());
         assert!(!both.scopes_for(Permission::Read).is_everywhere());
         assert!(
             ScopedRoles::default()
@@ -160,7 +160,7 @@ mod tests {
         );
         assert!(
             ScopedRoles::admin()
-                .scopes_for(Permission::GrantPower)
+                .scopes_for(Permission::GrantPrivileges)
                 .is_everywhere()
         );
     }

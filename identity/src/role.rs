@@ -15,7 +15,7 @@ pub enum Permission {
     /// See what lies in a scope: entries, agents, leaves of the audit log.
     Read,
     /// See what lies in no scope: servers, authorities, and who has which role.
-    ReadGlobal,
+    ReadClusterWide,
     /// Create an entry that ends within a day.
     RegisterTemporarily,
     /// Create and change entries and join tokens.
@@ -23,24 +23,24 @@ pub enum Permission {
     /// Delete an entry.
     Unregister,
     /// Take something from one: ban or evict an agent, suspend an operator, end a grant.
-    Restrict,
+    RevokeAccess,
     /// Approve a critical action that somebody else asked for, or deny it.
     Approve,
     /// Give power: mint an SVID, mark an entry `admin` or `downstream`, grant a role, let an operator back in.
-    GrantPower,
+    GrantPrivileges,
 }
 
 impl Permission {
     /// Every kind.
     pub const ALL: [Self; 8] = [
         Self::Read,
-        Self::ReadGlobal,
+        Self::ReadClusterWide,
         Self::RegisterTemporarily,
         Self::Register,
         Self::Unregister,
-        Self::Restrict,
+        Self::RevokeAccess,
         Self::Approve,
-        Self::GrantPower,
+        Self::GrantPrivileges,
     ];
 }
 
@@ -94,9 +94,9 @@ impl OperatorRole {
             Self::Security => matches!(
                 permission,
                 Permission::Read
-                    | Permission::ReadGlobal
+                    | Permission::ReadClusterWide
                     | Permission::Unregister
-                    | Permission::Restrict
+                    | Permission::RevokeAccess
                     | Permission::Approve
             ),
             Self::Tenant => {
@@ -112,7 +112,7 @@ impl OperatorRole {
                 permission,
                 Permission::Read | Permission::RegisterTemporarily
             ),
-            Self::Auditor => matches!(permission, Permission::Read | Permission::ReadGlobal),
+            Self::Auditor => matches!(permission, Permission::Read | Permission::ReadClusterWide),
         }
     }
 

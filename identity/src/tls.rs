@@ -25,7 +25,7 @@ use rustls_pki_types::UnixTime;
 
 use crate::bundle::BundleSet;
 use crate::clock::Clock;
-use crate::cluster_trust::ClusterTrust;
+use crate::cluster_trust::ClusterAuthorities;
 use crate::spiffe_id::SpiffeId;
 use crate::svid::x509::verify::VerificationPolicy;
 use crate::svid::x509::x509_svid::X509Svid;
@@ -48,9 +48,9 @@ pub trait BundleSource: Send + Sync + fmt::Debug {
 }
 
 /// Supplies the authorities that the cluster obeys. Asked at each handshake.
-pub trait ClusterTrustSource: Send + Sync + fmt::Debug {
+pub trait ClusterAuthoritiesSource: Send + Sync + fmt::Debug {
     /// The authorities that it obeys now; `None` while they are not known.
-    fn cluster_trust(&self) -> Option<Arc<ClusterTrust>>;
+    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>>;
 }
 
 /// Where the certificates of the trust-domain key come from; asked at each handshake between
@@ -72,8 +72,8 @@ impl BundleSource for Arc<BundleSet> {
     }
 }
 
-impl ClusterTrustSource for Arc<ClusterTrust> {
-    fn cluster_trust(&self) -> Option<Arc<ClusterTrust>> {
+impl ClusterAuthoritiesSource for Arc<ClusterAuthorities> {
+    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
         Some(Self::clone(self))
     }
 }
@@ -142,9 +142,9 @@ pub struct BundleTrustPolicy {
 
 /// How the other side is judged between servers, agents and operators' tools: by who signed its SVID.
 #[derive(Debug, Clone)]
-pub struct ClusterTrustPolicy {
+pub struct ClusterAuthoritiesPolicy {
     /// The authorities that the cluster obeys.
-    pub trust: Arc<dyn ClusterTrustSource>,
+    pub trust: Arc<dyn ClusterAuthoritiesSource>,
     /// Who may be there.
     pub authorizer: Authorizer,
 }
@@ -155,8 +155,8 @@ impl From<BundleTrustPolicy> for PeerVerification {
     }
 }
 
-impl From<ClusterTrustPolicy> for PeerVerification {
-    fn from(peers: ClusterTrustPolicy) -> Self {
+impl From<ClusterAuthoritiesPolicy> for PeerVerification {
+    fn from(peers: ClusterAuthoritiesPolicy) -> Self {
         Self::Cluster(peers)
     }
 }

@@ -115,8 +115,8 @@ struct EcdsaAnswer {
 ///
 /// # Errors
 /// Never in practice.
-pub fn certificate_selector(signed_part: &[u8]) -> Result<Selector, SelectorError> {
-    let hash = hex::encode(Sha256::digest(signed_part));
+pub fn certificate_selector(tbs_certificate: &[u8]) -> Result<Selector, SelectorError> {
+    let hash = hex::encode(Sha256::digest(tbs_certificate));
     Selector::new(METHOD, format!("{CERTIFICATE_SELECTOR_PREFIX}{hash}"))
 }
 

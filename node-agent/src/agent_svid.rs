@@ -212,7 +212,8 @@ impl AgentSvidManager {
             let (denied, tainted, standing) = {
                 let state = Arc::clone(&states.borrow_and_update());
                 let standing = self.standing(identity.as_ref(), &state, now);
-                (state.denied, Arc::clone(&state.tainted), standing)
+                let tainted = Arc::clone(&state.tainted_authorities);
+                (state.denied, tainted, standing)
             };
             // An SVID that servers refuse is withdrawn: whoever needs one then waits for the next.
             self.show(
@@ -265,7 +266,7 @@ impl AgentSvidManager {
             };
             // The cache changes all the time. Only a denial or a taint concerns the agent's own SVID.
             let news = |state: &AgentState| {
-                state.denied.is_some() || !Arc::ptr_eq(&state.tainted, &tainted)
+                state.denied.is_some() || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
             };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}

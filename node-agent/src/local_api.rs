@@ -237,17 +237,17 @@ impl LocalApi {
         }
     }
 
-    /// Follows the state for one caller. `render` makes the message of a moment; it is called
+    /// Follows the state for one caller. `renderer` makes the message of a moment; it is called
     /// again on every change, and the message is sent if it differs from the last.
     pub fn stream_messages<R: MessageRenderer>(
         &self,
         caller: AttestedCaller,
         slot: StreamSlot,
-        render: R,
+        renderer: R,
     ) -> MessageStream<R::Message> {
         let surface = self.clone();
         Box::pin(async_stream::try_stream! {
-            let mut follower = StateFollower::new(surface, caller, slot, render);
+            let mut follower = StateFollower::new(surface, caller, slot, renderer);
             loop {
                 let message = follower.next().await?;
                 yield message;
@@ -327,7 +327,7 @@ impl<R: MessageRenderer> StateFollower<R> {
                         continue;
                     }
                     self.last = Some((message.clone(), serials));
-                    self.local_api.metrics.pushes.inc();
+                    self.local_api.metrics.stream_messages_sent.inc();
                     return Ok(message);
                 }
             }

@@ -30,7 +30,7 @@ pub struct Metrics {
     /// Whether the stream to a server is open.
     pub connected: Gauge,
     /// Whether a quorum stands behind that server.
-    pub quorum_answers: Gauge,
+    pub quorum_reachable: Gauge,
     /// When the agent's own SVID ends, in seconds since 1970.
     pub agent_svid_expiry: Gauge,
     /// When the next workload SVID ends, in seconds since 1970; 0 without any.
@@ -38,7 +38,7 @@ pub struct Metrics {
     /// When the last update came, in seconds since 1970.
     pub last_update: Gauge,
     /// Messages sent to streams.
-    pub pushes: Counter,
+    pub stream_messages_sent: Counter,
     /// X.509-SVIDs received from servers.
     pub issued: Counter,
     /// Requests for X.509-SVIDs that failed.
@@ -90,7 +90,7 @@ impl Metrics {
             (
                 "quorum_answers",
                 "Whether that server hears from a quorum of the servers",
-                &self.quorum_answers,
+                &self.quorum_reachable,
             ),
             (
                 "svid_expiry_timestamp_seconds",
@@ -115,7 +115,11 @@ impl Metrics {
 
     fn register_counters(&self, agent: &mut Registry) {
         for (name, help, counter) in [
-            ("pushes", "Messages sent to streams", &self.pushes),
+            (
+                "pushes",
+                "Messages sent to streams",
+                &self.stream_messages_sent,
+            ),
             (
                 "issued",
                 "Old: use mintmark_agent_svids_issued_total",

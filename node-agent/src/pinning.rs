@@ -14,7 +14,7 @@ use std::{
 };
 
 use mintmark_identity::{
-    cluster_trust::ClusterTrust, statement::TrustDomainKeyPin, trust_domain::TrustDomain,
+    cluster_trust::ClusterAuthorities, statement::TrustDomainKeyPin, trust_domain::TrustDomain,
 };
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse};
 use mintmark_runtime::{
@@ -245,7 +245,7 @@ impl PinnedTrustDomainKey {
 
     /// Whether the configuration pins another key than the cluster has; `told` is as above.
     #[must_use]
-    pub fn is_outdated(&self, announced_pin: &[u8]) -> bool {
+    pub fn is_configured_pin_outdated(&self, announced_pin: &[u8]) -> bool {
         !announced_pin.is_empty() && self.configured_pin.is_some_and(|pin| pin != announced_pin)
     }
 
@@ -273,7 +273,7 @@ impl PinnedTrustDomainKey {
     pub async fn adopt_other_cluster(
         &self,
         servers: &ServerClient,
-        current_trust: &ClusterTrust,
+        current_trust: &ClusterAuthorities,
     ) -> bool {
         let Some(server) = servers.current() else {
             return false;

@@ -242,7 +242,7 @@ impl ServerClient {
 
     fn observe(&self, server: &Address, server_observation: ServerObservation) {
         match server_observation {
-            ServerObservation::Hedged => {
+            ServerObservation::HedgedRequestSent => {
                 tracing::debug!(%server, "asking it too: another is silent");
                 self.metrics.hedged_calls.inc();
             }
@@ -251,7 +251,7 @@ impl ServerClient {
                 self.prefer(server);
             }
             ServerObservation::Failed => self.put_last(server),
-            ServerObservation::Overtaken => {
+            ServerObservation::SlowerThanOtherServer => {
                 tracing::debug!(%server, "did not answer in time");
                 self.put_last(server);
                 // Nobody waits for what became of its connection.

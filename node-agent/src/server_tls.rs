@@ -13,7 +13,7 @@ use mintmark_identity::{
     spiffe_id::SpiffeId,
     svid::x509::X509Svid,
     tls::{
-        Authorizer, ClusterTrustPolicy, ClusterTrustSource, SvidSource, TlsConfigError,
+        Authorizer, ClusterAuthoritiesPolicy, ClusterAuthoritiesSource, SvidSource, TlsConfigError,
         mtls_client_config, unverified_client::unverified_client_config,
     },
     trust_domain::TrustDomain,
@@ -54,10 +54,10 @@ impl std::fmt::Debug for ClientTls {
 pub fn verified_server_tls(
     clock: Arc<dyn Clock>,
     own_svid: OwnSvid,
-    trust: Arc<dyn ClusterTrustSource>,
+    trust: Arc<dyn ClusterAuthoritiesSource>,
     domain: &TrustDomain,
 ) -> Result<ClientConfigSource, TlsConfigError> {
-    let servers = ClusterTrustPolicy {
+    let servers = ClusterAuthoritiesPolicy {
         trust,
         authorizer: Authorizer::exactly(SpiffeId::server_id(domain)),
     };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use mintmark_identity::{
     clock::Timestamp,
-    cluster_trust::ClusterTrust,
+    cluster_trust::ClusterAuthorities,
     entropy::{Entropy, draw_bytes},
     statement::{self as signed, StatementSignatures, TrustDomainKeyPin},
     svid::x509::CaCertificate,
@@ -94,7 +94,7 @@ impl StatementError {
 #[derive(Clone, Debug)]
 pub struct VerifiedStatement {
     /// Whom the cluster obeys now, with its bundle.
-    pub trust: Arc<ClusterTrust>,
+    pub trust: Arc<ClusterAuthorities>,
     /// Epoch and sequence of it.
     pub position: (u64, u64),
     /// The key that signed it.
@@ -193,7 +193,7 @@ pub fn verify_statement_response(
     if position < min_position {
         return Err(StatementError::Outdated);
     }
-    let (trust, _skipped) = ClusterTrust::from_document(domain, &statement.bundle_document)
+    let (trust, _skipped) = ClusterAuthorities::from_document(domain, &statement.bundle_document)
         .map_err(|_| StatementError::refused("its bundle cannot be read"))?;
     if trust.bundle().x509.is_empty() {
         return Err(StatementError::refused("its bundle has no authority"));

@@ -21,7 +21,7 @@ use crate::{
     cache::{
         AgentCache,
         cache_file::SavedPosition,
-        state::{AgentDenial, AgentState, NodeNames, ServerPosition, ServerUpdate},
+        state::{AgentDenial, AgentState, NodeAliases, ServerPosition, ServerUpdate},
     },
     code,
     grpc_status::{
@@ -118,7 +118,7 @@ fn tell_silence(status: &Status) {
 }
 
 /// Says once that another machine has this one's name.
-fn tell_namesakes(before: &NodeNames, now: &NodeNames) {
+fn tell_namesakes(before: &NodeAliases, now: &NodeAliases) {
     if now.conflicting_agents.is_empty() || now.conflicting_agents == before.conflicting_agents {
         return;
     }
@@ -195,7 +195,8 @@ impl UpdateStream {
                         is_unknown_authority(&status) || is_svid_unverifiable(&status);
                     doubt.record_failure(is_doubtful, backoff.failures(), delay);
                     // Servers do not believe an agent whose authority was revoked while it did not listen.
-                    let suspects = !was_open && !self.cache.current().tainted.is_empty();
+                    let suspects =
+                        !was_open && !self.cache.current().tainted_authorities.is_empty();
                     let asks = doubt.is_due() || suspects && !suspected;
                     suspected |= suspects;
                     let mut identity = self.identity.clone();
@@ -290,7 +291,7 @@ impl UpdateStream {
 
     fn set_connected(&self, connected: bool) {
         self.metrics.connected.set(i64::from(connected));
-        self.metrics.quorum_answers.set(i64::from(connected));
+        self.metrics.quorum_reachable.set(i64::from(connected));
         self.connected.send_replace(connected);
         if connected {
             self.refusal.set(None);
@@ -455,13 +456,17 @@ impl UpdateStream {
     /// Whether the agent's own SVID has yet to be replaced. With the next one it opens another stream.
     fn is_own_tainted(&self) -> bool {
         let state = self.cache.current();
-        let Some(own_svid) = self.own_svid.svid().filter(|_| !state.tainted.is_empty()) else {
+        let Some(own_svid) = self
+            .own_svid
+            .svid()
+            .filter(|_| !state.tainted_authorities.is_empty())
+        else {
             return false;
         };
         let chain: Vec<Vec<u8>> = own_svid.chain().iter().map(|one| one.to_vec()).collect();
         let now = self.host.clock.now();
         let authority = verify::own_svid_authority(&chain, &self.trust.present(), now);
-        authority.is_none_or(|id| state.tainted.contains_key(&id))
+        authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
     }
 
     /// Takes a message in. Returns how the session ends, if it does.
@@ -475,12 +480,12 @@ impl UpdateStream {
             Some(pb::server_message::Body::Update(update)) => self.update(update),
             Some(pb::server_message::Body::Stale(stale)) => {
                 tracing::warn!(server = %address, seconds = stale.seconds, "the server is out of date");
-                self.metrics.quorum_answers.set(0);
+                self.metrics.quorum_reachable.set(0);
                 seeking.begin(self.clone(), address.clone());
                 None
             }
             Some(pb::server_message::Body::Fresh(_)) => {
-                self.metrics.quorum_answers.set(1);
+                self.metrics.quorum_reachable.set(1);
                 seeking.stop();
                 None
             }

@@ -18,12 +18,12 @@ use arc_swap::ArcSwap;
 use mintmark_identity::{
     bundle::{Bundle, BundleCertificate},
     clock::Timestamp,
-    cluster_trust::ClusterTrust,
+    cluster_trust::ClusterAuthorities,
     entropy::{Entropy, draw_u64},
     pem,
     svid::x509::CaCertificate,
     text,
-    tls::ClusterTrustSource,
+    tls::ClusterAuthoritiesSource,
     trust_domain::TrustDomain,
 };
 use mintmark_runtime::{
@@ -79,14 +79,14 @@ pub enum BundleOutcome {
 /// What servers are verified with. A clone is another handle of the same.
 #[derive(Clone, Debug)]
 pub struct ServerTrust {
-    current: Arc<ArcSwap<ClusterTrust>>,
+    current: Arc<ArcSwap<ClusterAuthorities>>,
     replacement_count: Arc<watch::Sender<u64>>,
     /// Sequence of the servers' bundle up to which a restart would trust the same.
     watch_saved_sequence: Arc<watch::Sender<u64>>,
     /// Sequence of the latest bundle that servers or a statement told. Held while the bundle changes.
     told: Arc<Mutex<u64>>,
     /// What the file holds, as far as is known. Held while the file is written.
-    on_disk: Arc<tokio::sync::Mutex<Option<Arc<ClusterTrust>>>>,
+    on_disk: Arc<tokio::sync::Mutex<Option<Arc<ClusterAuthorities>>>>,
     /// An operator gave another bundle, which stands until servers tell of a change.
     given_anew: bool,
     /// That bundle, until its successor is on disk: if the agent starts again before, it counts once more.
@@ -95,8 +95,8 @@ pub struct ServerTrust {
     disk: Arc<dyn Disk>,
 }
 
-impl ClusterTrustSource for ServerTrust {
-    fn cluster_trust(&self) -> Option<Arc<ClusterTrust>> {
+impl ClusterAuthoritiesSource for ServerTrust {
+    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
         Some(self.present())
     }
 }
@@ -144,7 +144,7 @@ impl ServerTrust {
             }
             (Some(kept), None, _) => kept,
             (None, None, _) if has_key_pin => {
-                ClusterTrust::trusting_whole_bundle(Bundle::empty(trust_domain).into())
+                ClusterAuthorities::trusting_whole_bundle(Bundle::empty(trust_domain).into())
             }
             (None, None, _) => return Err(TrustError::NoTrustAnchor),
         };
@@ -180,13 +180,13 @@ impl ServerTrust {
 
     /// Whom the agent obeys now.
     #[must_use]
-    pub fn present(&self) -> Arc<ClusterTrust> {
+    pub fn present(&self) -> Arc<ClusterAuthorities> {
         self.current.load_full()
     }
 
     /// Takes what was verified, unless it is older than what was told before: several who ask
     /// are answered in any order, and a server may lag behind.
-    pub fn update(&self, trust: Arc<ClusterTrust>) -> BundleOutcome {
+    pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleOutcome {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = trust.bundle().sequence.unwrap_or(0);
         if sequence < *told {
@@ -360,7 +360,11 @@ pub fn has_valid_anchor(bundle: &Bundle, now: Timestamp) -> bool {
     })
 }
 
-fn read(disk: &dyn Disk, path: &Path, domain: &TrustDomain) -> Result<ClusterTrust, TrustError> {
+fn read(
+    disk: &dyn Disk,
+    path: &Path,
+    domain: &TrustDomain,
+) -> Result<ClusterAuthorities, TrustError> {
     let read = |source| TrustError::Read {
         path: path.to_owned(),
         source,
@@ -372,7 +376,7 @@ fn read(disk: &dyn Disk, path: &Path, domain: &TrustDomain) -> Result<ClusterTru
     let content = disk.read(path).map_err(read)?;
     let text = text::decode_text(&content).map_err(|error| malformed(error.to_string()))?;
     if text.trim_start().starts_with('{') {
-        let (trust, skipped) = ClusterTrust::from_document(domain, text.as_bytes())
+        let (trust, skipped) = ClusterAuthorities::from_document(domain, text.as_bytes())
             .map_err(|error| malformed(error.to_string()))?;
         if trust.bundle().x509.is_empty() {
             let first = skipped.first().map(|key| format!(": {}", key.reason));
@@ -395,7 +399,7 @@ fn read(disk: &dyn Disk, path: &Path, domain: &TrustDomain) -> Result<ClusterTru
         .collect::<Result<Vec<_>, _>>();
     let mut bundle = Bundle::empty(domain.clone());
     bundle.x509 = anchors.map_err(|error| malformed(error.to_string()))?;
-    Ok(ClusterTrust::trusting_whole_bundle(Arc::new(bundle)))
+    Ok(ClusterAuthorities::trusting_whole_bundle(Arc::new(bundle)))
 }
 
 #[cfg(test)]

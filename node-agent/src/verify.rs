@@ -8,7 +8,7 @@
 use mintmark_identity::{
     bundle::BundleSet,
     clock::Timestamp,
-    cluster_trust::ClusterTrust,
+    cluster_trust::ClusterAuthorities,
     spiffe_id::SpiffeId,
     svid::x509::{Usage, VerifiedX509Svid, X509SvidError, verify_own_x509_svid},
     validity::Validity,
@@ -60,7 +60,7 @@ pub fn verify_chain(
 pub fn verify_own_chain(
     chain: Vec<Vec<u8>>,
     key: &KeyWithCsr,
-    trust: &ClusterTrust,
+    trust: &ClusterAuthorities,
     now: Timestamp,
 ) -> Result<VerifiedChain, IssueError> {
     let verified = trust.verify_own_svid(&certificates(&chain), now);
@@ -101,7 +101,7 @@ pub fn still_verifies(svid: &CachedSvid, bundles: &BundleSet, now: Timestamp) ->
 #[must_use]
 pub fn own_svid_authority(
     chain: &[Vec<u8>],
-    trust: &ClusterTrust,
+    trust: &ClusterAuthorities,
     now: Timestamp,
 ) -> Option<String> {
     let verified = trust.verify_own_svid(&certificates(chain), now);

@@ -109,9 +109,9 @@ impl WorkloadAttestors {
         if let Some(owner) = &peer.socket_owner
             && attested.pod != Some(strip_uid_separators(owner))
         {
-            return Err(AttestError::OtherPod);
+            return Err(AttestError::SocketOfOtherPod);
         }
-        match attested.runs_as {
+        match attested.uid_and_gid {
             Some(ids) if ids != (peer.uid, peer.gid) => Err(AttestError::CredentialsChanged),
             _ => Ok(attested),
         }
@@ -160,7 +160,7 @@ impl WorkloadAttestors {
         for (attestor, found) in self.attestors.iter().zip(join_all(looks).await) {
             match found {
                 Ok(found) => {
-                    all.runs_as = found.runs_as.or(all.runs_as);
+                    all.uid_and_gid = found.uid_and_gid.or(all.uid_and_gid);
                     all.pod = found.pod.or(all.pod);
                     all.selectors.extend(found.selectors);
                     all.unreadable.extend(found.unreadable);

@@ -31,8 +31,8 @@ impl BootInstant {
 
     /// This moment moved into the future, if there is such a one.
     #[must_use]
-    pub fn checked_add(self, by: Duration) -> Option<Self> {
-        self.0.checked_add(by).map(Self)
+    pub fn checked_add(self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
     }
 }
 

@@ -139,12 +139,12 @@ impl DaemonProcess {
     /// Waits for the next `SIGHUP` at which the configuration can be read. Its log filter holds from then on.
     pub async fn wait_for_reload<C: DaemonConfig, E: std::error::Error + 'static>(
         &self,
-        read: impl Fn() -> Result<C, E>,
+        load_config: impl Fn() -> Result<C, E>,
     ) -> C {
         loop {
             self.reload.wait().await;
             self.manager.report_reloading().await;
-            let problem = match read() {
+            let problem = match load_config() {
                 Ok(config) => match self.log.set_filter(config.log_filter()) {
                     Ok(()) => {
                         self.manager.report_reloaded(None).await;

@@ -56,7 +56,7 @@ pub struct InsecureFolder {
 
 /// A file that another user may have made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForeignFile {
+pub struct UntrustedFile {
     /// What it holds.
     pub content: Vec<u8>,
     /// The number of the user that owns it.
@@ -200,7 +200,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
 
     /// A folder, at the path or on the way to it, that others than root and this process's user can change: they can put
     /// links there that lead anywhere.
-    fn find_foreign_folder(&self, path: &Path) -> Option<InsecureFolder> {
+    fn find_insecure_folder(&self, path: &Path) -> Option<InsecureFolder> {
         let _ = path;
         None
     }
@@ -212,14 +212,19 @@ pub trait Disk: Send + Sync + fmt::Debug {
     }
 
     /// Reads a small file that another user may have made, and tells who owns it. Waits for nobody, and takes regular files
-    /// with one name only; a link at the path itself is followed only if `follow` says so. Simulated disks have one user.
+    /// with one name only; a link at the path itself is followed only if `follow_symlinks` says so. Simulated disks have one user.
     ///
     /// # Errors
     /// As [`Self::read`]; `InvalidInput` for what is no such file.
-    fn read_foreign(&self, path: &Path, length_max: u64, follow: bool) -> io::Result<ForeignFile> {
-        let _ = follow;
+    fn read_untrusted_file(
+        &self,
+        path: &Path,
+        length_max: u64,
+        follow_symlinks: bool,
+    ) -> io::Result<UntrustedFile> {
+        let _ = follow_symlinks;
         let content = self.read_from(path, 0, length_max)?;
-        Ok(ForeignFile { content, owner: 0 })
+        Ok(UntrustedFile { content, owner: 0 })
     }
 
     /// The owner of a file or folder. Simulated disks do not know.
@@ -300,7 +305,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// As [`Self::metadata_mode`].
-    fn exposed_mode(&self, path: &Path) -> io::Result<Option<u32>> {
+    fn mode_if_exposed(&self, path: &Path) -> io::Result<Option<u32>> {
         let mode = self.metadata_mode(path)?;
         Ok((mode & MODE_GROUP_AND_OTHERS != 0).then_some(mode))
     }
@@ -313,13 +318,13 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.metadata_mode(path).map(|_| true)
     }
 
-    /// As [`Self::exposed_mode`], for a key that several services share: its owner may let a group read it, as Debian does
+    /// As [`Self::mode_if_exposed`], for a key that several services share: its owner may let a group read it, as Debian does
     /// with `ssl-cert`. Another user's group may have any members.
     ///
     /// # Errors
     /// As [`Self::metadata_mode`].
-    fn exposed_mode_of_shared_key(&self, path: &Path) -> io::Result<Option<u32>> {
-        let Some(mode) = self.exposed_mode(path)? else {
+    fn shared_key_mode_if_exposed(&self, path: &Path) -> io::Result<Option<u32>> {
+        let Some(mode) = self.mode_if_exposed(path)? else {
             return Ok(None);
         };
         let is_for_group =
@@ -330,7 +335,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Warns when others may read a secret that is used once or replaced soon. Anything that has to stay secret for longer
     /// is refused instead.
     fn warn_if_exposed(&self, path: &Path) {
-        if let Ok(Some(mode)) = self.exposed_mode(path) {
+        if let Ok(Some(mode)) = self.mode_if_exposed(path) {
             let path = path.display();
             tracing::warn!(
                 "{path} has mode {mode:o}, so others may read the secret in it: chmod 600 {path}"

@@ -29,8 +29,8 @@ impl Metrics {
     }
 
     /// Adds metrics, usually once, at start.
-    pub fn register<R>(&self, add: impl FnOnce(&mut Registry) -> R) -> R {
-        add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    pub fn register<R>(&self, add_metrics: impl FnOnce(&mut Registry) -> R) -> R {
+        add_metrics(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// All metrics in OpenMetrics.

@@ -102,7 +102,7 @@ pub trait Network: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// As [`Self::connect`].
-    async fn connect_with_delivery(
+    async fn connect_with_delivery_tracker(
         &self,
         address: &Address,
     ) -> io::Result<(BoxStream, DeliveryTracker)> {
@@ -143,7 +143,7 @@ pub trait Network: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// As [`Self::listen_unix`].
-    async fn listen_unix_in_volume(
+    async fn listen_unix_in_existing_directory(
         &self,
         path: &Path,
         mode: UnixMode,

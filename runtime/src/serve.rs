@@ -144,14 +144,14 @@ impl Default for ConnectionLimits {
 const ACCEPT_RETRY_MIN: Duration = Duration::from_millis(10);
 const ACCEPT_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Accepts until the drain begins, handing each admitted connection to `start`. `expects_tls_handshake` says
+/// Accepts until the drain begins, handing each admitted connection to `spawn_connection`. `expects_tls_handshake` says
 /// whether one will tell who the peer is.
 pub(crate) async fn accept_loop(
     listener: &mut dyn Listener,
     admission: &ConnectionAdmission,
     expects_tls_handshake: bool,
     drain: &DrainWatch,
-    start: impl Fn(BoxStream, ConnectionPeer, ConnectionSlot),
+    spawn_connection: impl Fn(BoxStream, ConnectionPeer, ConnectionSlot),
 ) {
     let mut backoff = Backoff::new(ACCEPT_RETRY_MIN, ACCEPT_RETRY_MAX);
     loop {
@@ -164,7 +164,7 @@ pub(crate) async fn accept_loop(
             Ok((stream, peer)) => {
                 backoff.reset();
                 match admission.admit(&peer, expects_tls_handshake) {
-                    Some(place) => start(stream, peer, place),
+                    Some(place) => spawn_connection(stream, peer, place),
                     None => tracing::debug!(%peer, "connection refused: too many connections"),
                 }
             }
@@ -240,7 +240,7 @@ pub(crate) async fn establish(
     let secured = tokio::select! {
         biased;
         secured = tls::accept(stream, config, handshake_timeout) => secured?,
-        () = slot.wait_until_crowded_out() => return Err(EstablishError::QuotaExceeded),
+        () = slot.wait_until_evicted() => return Err(EstablishError::QuotaExceeded),
     };
     if !slot.assign_to_peer(&secured.peer_certificates) {
         return Err(EstablishError::QuotaExceeded);

@@ -23,7 +23,7 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether systemd runs this machine.
 #[must_use]
-pub fn runs_systemd() -> bool {
+pub fn is_booted_with_systemd() -> bool {
     sd_notify::booted().unwrap_or(false)
 }
 

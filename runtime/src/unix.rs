@@ -105,7 +105,7 @@ pub struct UnixListener {
     /// When to look whether the socket is still there.
     look: Interval,
     reachable: watch::Sender<bool>,
-    /// Whether it was bound by [`UnixListener::bind_in_volume`].
+    /// Whether it was bound by [`UnixListener::bind_in_existing_directory`].
     is_in_volume: bool,
 }
 
@@ -136,7 +136,10 @@ impl UnixListener {
     ///
     /// # Errors
     /// As [`Self::bind`].
-    pub async fn bind_in_volume(path: &Path, mode: UnixMode) -> Result<Self, BindError> {
+    pub async fn bind_in_existing_directory(
+        path: &Path,
+        mode: UnixMode,
+    ) -> Result<Self, BindError> {
         let failed = |source| BindError::Bind {
             path: path.to_owned(),
             source,
@@ -198,7 +201,7 @@ impl UnixListener {
         }
         let path = self.file.path.clone();
         let again = match self.is_in_volume {
-            true => Self::bind_in_volume(&path, self.mode).await,
+            true => Self::bind_in_existing_directory(&path, self.mode).await,
             false => Self::bind(&path, self.mode).await,
         };
         match again {

@@ -58,7 +58,7 @@ impl WitnessKey {
         let text = note.unverified_text();
         let mut last = Err(CosignatureError::Missing);
         for line in note.signatures() {
-            if self.is_named_by(line) {
+            if self.matches_name_and_key_id(line) {
                 let time = self
                     .time_of(text, line)
                     .ok_or(CosignatureError::InvalidSignature)?;
@@ -83,12 +83,16 @@ impl WitnessKey {
     pub fn add_cosignature_from_response(
         &self,
         note: &mut SignedNote,
-        answer: &str,
+        response_body: &str,
     ) -> Result<u64, WitnessResponseError> {
-        let lines = parse_signature_lines(answer).map_err(WitnessResponseError::Malformed)?;
+        let lines =
+            parse_signature_lines(response_body).map_err(WitnessResponseError::Malformed)?;
         let text = note.unverified_text();
         let mut newest = None;
-        for line in lines.into_iter().filter(|line| self.is_named_by(line)) {
+        for line in lines
+            .into_iter()
+            .filter(|line| self.matches_name_and_key_id(line))
+        {
             let time = self.time_of(text, &line);
             let time = time.ok_or(WitnessResponseError::Cosignature(
                 CosignatureError::InvalidSignature,
@@ -99,7 +103,7 @@ impl WitnessKey {
         }
         let (time, line) =
             newest.ok_or(WitnessResponseError::Cosignature(CosignatureError::Missing))?;
-        note.replace(|other| self.is_named_by(other), line);
+        note.replace(|other| self.matches_name_and_key_id(other), line);
         Ok(time)
     }
 
@@ -272,7 +276,10 @@ impl WitnessSigner {
             signature,
         };
         let mut cosigned = note.clone();
-        cosigned.replace(|other| self.key.is_named_by(other), line.clone());
+        cosigned.replace(
+            |other| self.key.matches_name_and_key_id(other),
+            line.clone(),
+        );
         Ok((line, cosigned))
     }
 }

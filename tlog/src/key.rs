@@ -142,7 +142,7 @@ impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
 
     /// Whether a signature line says that it is by this key.
     #[must_use]
-    pub fn is_named_by(&self, line: &NoteSignature) -> bool {
+    pub fn matches_name_and_key_id(&self, line: &NoteSignature) -> bool {
         line.name == self.name && line.key_id == self.key_id()
     }
 

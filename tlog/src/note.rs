@@ -209,7 +209,7 @@ impl SignedNote {
     /// When this key did not sign, or any line in its name is wrong.
     pub fn verify(&self, verifier: &NoteVerifier) -> Result<&str, NoteMismatch> {
         let mut signed = false;
-        let named = |line: &&NoteSignature| verifier.is_named_by(line);
+        let named = |line: &&NoteSignature| verifier.matches_name_and_key_id(line);
         for line in self.signatures.iter().filter(named) {
             if !verifier.has_signed(self.text.as_bytes(), &line.signature) {
                 return Err(NoteMismatch::WrongSignature);

@@ -211,23 +211,23 @@ pub fn verify_inclusion(
     }
 }
 
-/// Checks that the tree of `old` leaves with `old_root` is a prefix of the
-/// tree of `new` leaves with `new_root`.
+/// Checks that the tree of `old_size` leaves with `old_root` is a prefix of the
+/// tree of `new_size` leaves with `new_root`.
 ///
 /// # Errors
 /// What is wrong with the proof.
 pub fn verify_consistency(
-    old: u64,
+    old_size: u64,
     old_root: &Hash,
-    new: u64,
+    new_size: u64,
     new_root: &Hash,
     proof: &[Hash],
 ) -> Result<(), ProofMismatch> {
-    if old > new {
+    if old_size > new_size {
         return Err(ProofMismatch::InvalidTreeSizes);
     }
-    if old == new || old == 0 {
-        let same = if old == new {
+    if old_size == new_size || old_size == 0 {
+        let same = if old_size == new_size {
             old_root == new_root
         } else {
             *old_root == empty_root()
@@ -238,7 +238,7 @@ pub fn verify_consistency(
             (true, true) => Ok(()),
         };
     }
-    let (mut node, mut last) = (old - 1, new - 1);
+    let (mut node, mut last) = (old_size - 1, new_size - 1);
     let shared = node.trailing_ones();
     node >>= shared;
     last >>= shared;

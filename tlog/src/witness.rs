@@ -184,6 +184,6 @@ impl FromStr for AddCheckpoint {
 
 /// Reads an answer of kind [`SIZE_CONTENT_TYPE`].
 #[must_use]
-pub fn parse_size_response(answer: &str) -> Option<u64> {
-    parse_number(answer.strip_suffix('\n')?)
+pub fn parse_size_response(response_body: &str) -> Option<u64> {
+    parse_number(response_body.strip_suffix('\n')?)
 }

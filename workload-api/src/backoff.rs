@@ -41,12 +41,12 @@ impl Default for RetryPolicy {
 
 /// Where in the schedule a source is.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Schedule {
+pub(crate) struct RetrySchedule {
     policy: RetryPolicy,
     failures: u32,
 }
 
-impl Schedule {
+impl RetrySchedule {
     pub(crate) const fn new(policy: RetryPolicy) -> Self {
         Self {
             policy,
@@ -55,14 +55,18 @@ impl Schedule {
     }
 
     /// A stream ended that had delivered something for this long.
-    pub(crate) fn lived(&mut self, life: Duration) {
-        if life >= STEADY {
+    pub(crate) fn record_stream_lifetime(&mut self, lifetime: Duration) {
+        if lifetime >= STEADY {
             self.failures = 0;
         }
     }
 
     /// How long to wait after this failure; `None` means for good.
-    pub(crate) fn after(&mut self, error: &ClientError, draw: u64) -> Option<Duration> {
+    pub(crate) fn delay_after(
+        &mut self,
+        error: &ClientError,
+        jitter_seed: u64,
+    ) -> Option<Duration> {
         if !error.is_retryable() {
             return None;
         }
@@ -70,13 +74,13 @@ impl Schedule {
         self.failures = before.saturating_add(1);
         if error.is_no_identity() {
             let step = doubled(self.policy.denied_first, self.policy.denied_longest, before);
-            return Some(shortened(step, draw).max(DENIED_MIN));
+            return Some(shortened(step, jitter_seed).max(DENIED_MIN));
         }
         let Some(earlier) = before.checked_sub(1) else {
             return Some(Duration::ZERO);
         };
         let step = doubled(self.policy.first, self.policy.longest, earlier);
-        Some(shortened(step, draw))
+        Some(shortened(step, jitter_seed))
     }
 }
 
@@ -89,10 +93,10 @@ fn doubled(first: Duration, longest: Duration, times: u32) -> Duration {
 
 /// Somewhere between half of the step and the whole, so that the workloads of a node do not come back
 /// together.
-fn shortened(step: Duration, draw: u64) -> Duration {
+fn shortened(step: Duration, jitter_seed: u64) -> Duration {
     let half = step / 2;
     let nanos = half.as_nanos().min(u128::from(u64::MAX));
-    let part = nanos.saturating_mul(u128::from(draw)) >> 64;
+    let part = nanos.saturating_mul(u128::from(jitter_seed)) >> 64;
     half.saturating_add(Duration::from_nanos(
         u64::try_from(part).unwrap_or(u64::MAX),
     ))
@@ -110,10 +114,10 @@ mod tests {
         ClientError::NoIdentity(String::new())
     }
 
-    fn delays(error: &ClientError, draw: u64, count: usize) -> Vec<Duration> {
-        let mut schedule = Schedule::new(RetryPolicy::default());
+    fn delays(error: &ClientError, jitter_seed: u64, count: usize) -> Vec<Duration> {
+        let mut schedule = RetrySchedule::new(RetryPolicy::default());
         (0..count)
-            .map(|_| schedule.after(error, draw).unwrap())
+            .map(|_| schedule.delay_after(error, jitter_seed).unwrap())
             .collect()
     }
 
@@ -148,35 +152,41 @@ mod tests {
             denied_longest: Duration::ZERO,
             ..RetryPolicy::default()
         };
-        let mut schedule = Schedule::new(policy);
-        assert_eq!(schedule.after(&denied(), 0), Some(Duration::from_secs(1)));
+        let mut schedule = RetrySchedule::new(policy);
+        assert_eq!(
+            schedule.delay_after(&denied(), 0),
+            Some(Duration::from_secs(1))
+        );
     }
 
     #[test]
     fn wle_20_n2_invalid_argument_and_unimplemented_are_not_retried() {
-        let mut schedule = Schedule::new(RetryPolicy::default());
+        let mut schedule = RetrySchedule::new(RetryPolicy::default());
         for error in [
             ClientError::Invalid(String::new()),
             ClientError::Unsupported(String::new()),
         ] {
-            assert_eq!(schedule.after(&error, 0), None);
+            assert_eq!(schedule.delay_after(&error, 0), None);
         }
         assert_eq!(
-            schedule.after(&ClientError::Closed, 0),
+            schedule.delay_after(&ClientError::Closed, 0),
             Some(Duration::ZERO)
         );
     }
 
     #[test]
     fn a_stream_that_lived_starts_the_schedule_over_and_a_short_one_does_not() {
-        let mut schedule = Schedule::new(RetryPolicy::default());
+        let mut schedule = RetrySchedule::new(RetryPolicy::default());
         for _ in 0..5 {
-            let _ = schedule.after(&unavailable(), 0);
+            let _ = schedule.delay_after(&unavailable(), 0);
         }
-        schedule.lived(Duration::from_millis(9_999));
-        assert!(schedule.after(&unavailable(), 0) > Some(Duration::ZERO));
-        schedule.lived(Duration::from_secs(10));
-        assert_eq!(schedule.after(&unavailable(), 0), Some(Duration::ZERO));
+        schedule.record_stream_lifetime(Duration::from_millis(9_999));
+        assert!(schedule.delay_after(&unavailable(), 0) > Some(Duration::ZERO));
+        schedule.record_stream_lifetime(Duration::from_secs(10));
+        assert_eq!(
+            schedule.delay_after(&unavailable(), 0),
+            Some(Duration::ZERO)
+        );
     }
 
     proptest::proptest! {
@@ -184,9 +194,9 @@ mod tests {
         fn no_policy_overflows(first in 0_u64..=u64::MAX, longest in 0_u64..=u64::MAX, draws in proptest::collection::vec(0_u64..=u64::MAX, 0..80)) {
             let longest = Duration::from_nanos(longest);
             let policy = RetryPolicy { first: Duration::from_nanos(first), longest, ..RetryPolicy::default() };
-            let mut schedule = Schedule::new(policy);
-            for draw in draws {
-                proptest::prop_assert!(schedule.after(&unavailable(), draw) <= Some(longest));
+            let mut schedule = RetrySchedule::new(policy);
+            for jitter_seed in draws {
+                proptest::prop_assert!(schedule.delay_after(&unavailable(), jitter_seed) <= Some(longest));
             }
         }
     }

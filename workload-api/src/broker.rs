@@ -54,7 +54,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// A program that fetches identities of workloads from an agent. Clones are the same one.
 #[derive(Debug, Clone)]
 pub struct Broker {
-    own: X509Source,
+    own_svid_source: X509Source,
     agent: Peers,
     endpoint: BrokerEndpoint,
     refused: RefusedSvid,
@@ -67,12 +67,12 @@ impl Broker {
     /// # Errors
     /// When there is no valid address.
     pub fn new(
-        own: X509Source,
+        own_svid_source: X509Source,
         agent: Peers,
         address: Option<&str>,
     ) -> Result<Self, EndpointError> {
         Ok(Self {
-            own,
+            own_svid_source,
             agent,
             endpoint: BrokerEndpoint::resolve(address)?,
             refused: RefusedSvid::default(),
@@ -93,7 +93,10 @@ impl Broker {
 
     async fn connect(&self, workload: &WorkloadReference) -> Result<Client, ClientError> {
         let presented_svid = self.acceptable_svid().await;
-        let tls = self.own.mutual_tls(self.agent.clone()).protocols(["h2"]);
+        let tls = self
+            .own_svid_source
+            .mutual_tls(self.agent.clone())
+            .protocols(["h2"]);
         let channel = match tls.client_config() {
             Ok(config) => open(&self.endpoint, Arc::new(config)).await,
             Err(error) => return Err(ClientError::Unavailable(error.to_string())),
@@ -111,10 +114,14 @@ impl Broker {
 
     /// Waits until there is another own SVID than the one that was refused (Broker Endpoint, section 6).
     async fn acceptable_svid(&self) -> PresentedSvid {
-        let mut changes = self.own.watch();
+        let mut changes = self.own_svid_source.watch();
         loop {
-            let serial = self.own.svid().ok().map(|svid| svid.serial().to_owned());
-            let is_refused = serial.is_some() && self.refused.is(&serial);
+            let serial = self
+                .own_svid_source
+                .svid()
+                .ok()
+                .map(|svid| svid.serial().to_owned());
+            let is_refused = serial.is_some() && self.refused.matches_serial(&serial);
             if !is_refused || changes.next().await.is_none() {
                 let refused = self.refused.clone();
                 return PresentedSvid { serial, refused };

@@ -60,16 +60,16 @@ impl Peers {
         }
     }
 
-    /// The same for a TLS configuration. `refused` hears of everybody who proved an identity and is not admitted.
+    /// The same for a TLS configuration. `on_refused` hears of everybody who proved an identity and is not admitted.
     pub(crate) fn authorizer(
         &self,
-        refused: impl Fn(&SpiffeId) + Send + Sync + 'static,
+        on_refused: impl Fn(&SpiffeId) + Send + Sync + 'static,
     ) -> Authorizer {
         let peers = self.clone();
         Authorizer::new(move |id| {
             let admitted = peers.admits(id);
             if !admitted {
-                refused(id);
+                on_refused(id);
             }
             admitted
         })

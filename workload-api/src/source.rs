@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::backoff::{RetryPolicy, Schedule};
+use crate::backoff::{RetryPolicy, RetrySchedule};
 use crate::client::Client;
 use crate::connector::Connector;
 use crate::endpoint::{Endpoint, EndpointError};
@@ -155,20 +155,20 @@ impl<T: PartialEq> SourceState<T> {
 
 /// A running loop and what it holds; dropped, it ends.
 #[derive(Debug)]
-pub(crate) struct Running<T> {
+pub(crate) struct SourceTask<T> {
     held: watch::Receiver<SourceState<T>>,
     settings: Settings,
     since: Instant,
     task: JoinHandle<()>,
 }
 
-impl<T> Drop for Running<T> {
+impl<T> Drop for SourceTask<T> {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> Running<T> {
+impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
     /// Starts the loop.
     pub(crate) fn spawn<F: Feed<Value = T>>(feed: F, settings: Settings) -> Self {
         let (sender, held) = watch::channel(SourceState::new());
@@ -188,16 +188,19 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> Running<T> {
         settings: Settings,
     ) -> Result<Self, SourceError> {
         let running = Self::spawn(feed, settings);
-        running.until(|_| true).await?;
+        running.wait_for_value(|_| true).await?;
         Ok(running)
     }
 
     /// Waits for a value that `fits`, for as long as starting waits for the first.
-    pub(crate) async fn until(&self, fits: impl Fn(&T) -> bool + Send) -> Result<(), SourceError> {
+    pub(crate) async fn wait_for_value(
+        &self,
+        is_acceptable: impl Fn(&T) -> bool + Send,
+    ) -> Result<(), SourceError> {
         let Some(limit) = self.settings.first_value else {
-            return self.fitting(fits).await;
+            return self.fitting(is_acceptable).await;
         };
-        let found = tokio::time::timeout(limit, self.fitting(fits)).await;
+        let found = tokio::time::timeout(limit, self.fitting(is_acceptable)).await;
         found.unwrap_or_else(|_| {
             let last = self.held.borrow().problem.clone();
             Err(SourceError::NotReady {
@@ -207,15 +210,16 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> Running<T> {
         })
     }
 
-    async fn fitting(&self, fits: impl Fn(&T) -> bool + Send) -> Result<(), SourceError> {
-        let fits = |held: &SourceState<T>| held.value.as_deref().is_some_and(&fits);
+    async fn fitting(&self, is_acceptable: impl Fn(&T) -> bool + Send) -> Result<(), SourceError> {
+        let is_acceptable =
+            |held: &SourceState<T>| held.value.as_deref().is_some_and(&is_acceptable);
         let mut receiver = self.held.clone();
         let held = receiver
-            .wait_for(|held| fits(held) || held.over)
+            .wait_for(|held| is_acceptable(held) || held.over)
             .await
             .map_err(|_| SourceError::Stopped)?;
         match &held.problem {
-            _ if fits(&held) => Ok(()),
+            _ if is_acceptable(&held) => Ok(()),
             Some(problem) => Err(SourceError::Refused(Arc::clone(problem))),
             None => Err(SourceError::Stopped),
         }
@@ -307,17 +311,17 @@ impl<T> Watch<T> {
 }
 
 async fn run<F: Feed>(feed: F, settings: Settings, held: watch::Sender<SourceState<F::Value>>) {
-    let mut schedule = Schedule::new(settings.retry);
+    let mut schedule = RetrySchedule::new(settings.retry);
     // Tells callers who wait for an agent the reason, once.
     let mut is_told = false;
     loop {
         let mut delivering = None;
         let error = follow(&feed, &settings, &held, &mut delivering).await;
         if let Some(since) = delivering {
-            schedule.lived(Instant::now().saturating_duration_since(since));
+            schedule.record_stream_lifetime(Instant::now().saturating_duration_since(since));
             is_told = false;
         }
-        let pause = schedule.after(&error, draw_u64(&*settings.entropy));
+        let pause = schedule.delay_after(&error, draw_u64(&*settings.entropy));
         match pause {
             Some(pause) if is_told => tracing::debug!(%error, ?pause, "the agent's stream ended"),
             Some(_) => {

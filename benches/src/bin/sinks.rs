@@ -26,7 +26,7 @@ use mintmark_audit::sink::http::{BodyFormat, HttpReceiver};
 use mintmark_audit::sink::otlp::OtlpReceiver;
 use mintmark_audit::sink::remote::{RecordReceiver, RemoteSink};
 use mintmark_audit::sink::syslog::SyslogReceiver;
-use mintmark_audit::sink::view::SinkView;
+use mintmark_audit::sink::view::SinkRecordFormatter;
 use mintmark_audit::sink::{AuditSink, BATCH_LEAVES_MAX, SinkLeaf, SinkMetrics};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::{Address, BoxStream};
@@ -96,7 +96,11 @@ async fn main() {
     ];
     println!("| Sink | Leaves per second | Of the file |\n|--|--|--|");
     let path = directory.path().join("audit.jsonl");
-    let file = FileSink::new(Arc::clone(&host.disk), &path, SinkView::default());
+    let file = FileSink::new(
+        Arc::clone(&host.disk),
+        &path,
+        SinkRecordFormatter::default(),
+    );
     let of_file = measure(Box::new(file)).await;
     print_row("file", &format!("{of_file:.0} | 100 %"));
     for (name, receiver) in receivers {
@@ -110,7 +114,7 @@ async fn main() {
 fn remote(host: &Host, data: &Path, name: &str, receiver: Box<dyn RecordReceiver>) -> RemoteSink {
     let refused = SinkMetrics::default().placeholder_counter(name);
     let disk = Arc::clone(&host.disk);
-    let (view, clock) = (SinkView::default(), Arc::clone(&host.clock));
+    let (view, clock) = (SinkRecordFormatter::default(), Arc::clone(&host.clock));
     RemoteSink::new(name.to_owned(), receiver, view, disk, data, clock, refused)
 }
 

@@ -147,6 +147,6 @@ pub fn known_key_attestor() -> (impl NodeAttestor, SigningKey) {
 
 /// What the node answers.
 #[must_use]
-pub fn answer(key: &SigningKey, nonce: &[u8]) -> Vec<u8> {
+pub fn sign_challenge(key: &SigningKey, nonce: &[u8]) -> Vec<u8> {
     key.sign(&[b"known-key\0", nonce].concat()).unwrap()
 }

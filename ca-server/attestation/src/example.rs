@@ -59,7 +59,7 @@ impl NodeAttestor for KnownKeyAttestor {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use crate::conformance::{ValidEvidence, answer, check_attestor, known_key_attestor};
+    use crate::conformance::{ValidEvidence, check_attestor, known_key_attestor, sign_challenge};
 
     #[test]
     fn the_page_about_extending_shows_the_example() {
@@ -77,7 +77,7 @@ mod tests {
         let (attestor, key) = known_key_attestor();
         let good = ValidEvidence {
             payload: b"web-1".to_vec(),
-            answer: &|nonce| answer(&key, nonce),
+            answer: &|nonce| sign_challenge(&key, nonce),
             must_not_leak: key.to_pkcs8().unwrap().to_vec(),
         };
         check_attestor(&attestor, good).await;

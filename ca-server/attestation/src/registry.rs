@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_identity::tls::ClusterTrustSource;
+use mintmark_identity::tls::ClusterAuthoritiesSource;
 use mintmark_runtime::host::Host;
 use serde::Deserialize;
 
@@ -61,7 +61,7 @@ impl Attestors {
     pub fn new(
         host: &Host,
         settings: &AttestationSettings,
-        cluster: Arc<dyn ClusterTrustSource>,
+        cluster: Arc<dyn ClusterAuthoritiesSource>,
     ) -> Self {
         let mut all: Vec<Box<dyn NodeAttestor>> = vec![Box::new(JoinTokenAttestor)];
         if !settings.k8s_psat.is_empty() {

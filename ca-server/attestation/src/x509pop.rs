@@ -14,7 +14,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::pem::parse_certificates;
 use mintmark_identity::selector::Selectors;
@@ -22,10 +22,10 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::structure::{CertificateParts, PublicKeyParts};
 use mintmark_identity::svid::x509::subject::common_name;
 use mintmark_identity::svid::x509::verify::foreign::{
-    ForeignCertificate, verify_foreign_certificate,
+    NonSvidCertificate, verify_non_svid_certificate,
 };
 use mintmark_identity::svid::x509::{Certificate, Usage};
-use mintmark_identity::tls::ClusterTrustSource;
+use mintmark_identity::tls::ClusterAuthoritiesSource;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::x509pop::{
     METHOD, PossessionError, X509PopPublicKey, certificate_selector, read_payload,
@@ -49,7 +49,7 @@ const RSA_KEY_MAX: usize = 1_040;
 pub struct X509PopAttestor {
     pub settings: X509PopSettings,
     pub host: Host,
-    pub cluster: Arc<dyn ClusterTrustSource>,
+    pub cluster: Arc<dyn ClusterAuthoritiesSource>,
 }
 
 /// Who can vouch for a certificate now.
@@ -58,7 +58,7 @@ pub enum NodeAuthorities {
     /// The authorities in the files that the configuration names.
     External(Vec<CertificateDer<'static>>),
     /// The cluster's own.
-    Cluster(Arc<ClusterTrust>),
+    Cluster(Arc<ClusterAuthorities>),
 }
 
 /// Whose certificate was shown. It is no evidence before the node has shown the key as well.
@@ -225,12 +225,13 @@ fn verify_by<'a>(
     chain: &'a [CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
     now: Timestamp,
-) -> Result<ForeignCertificate<'a>, AttestationError> {
-    verify_foreign_certificate(chain, authorities, now).map_err(|error| refused(&error.to_string()))
+) -> Result<NonSvidCertificate<'a>, AttestationError> {
+    verify_non_svid_certificate(chain, authorities, now)
+        .map_err(|error| refused(&error.to_string()))
 }
 
 /// What the templates of agents' paths can name.
-fn path_values(verified: &ForeignCertificate<'_>) -> [(&'static str, String); 3] {
+fn path_values(verified: &NonSvidCertificate<'_>) -> [(&'static str, String); 3] {
     let Certificate { parts, content } = &verified.certificate;
     [
         (FINGERPRINT, fingerprint(parts.der)),
@@ -246,7 +247,7 @@ fn path_values(verified: &ForeignCertificate<'_>) -> [(&'static str, String); 3]
 fn shown(
     trust_domain: &TrustDomain,
     agent_id: SpiffeId,
-    verified: &ForeignCertificate<'_>,
+    verified: &NonSvidCertificate<'_>,
 ) -> Result<UnprovenCertificate, AttestationError> {
     let Certificate { parts, content } = &verified.certificate;
     let mut selectors = Selectors::new();

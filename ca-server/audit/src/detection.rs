@@ -150,11 +150,11 @@ impl SeenEvents {
 
     /// Takes note of an event; true if there are enough now.
     fn reaches(&mut self, threshold: &Threshold, at: Timestamp, event: &Value) -> bool {
-        let value = match &threshold.distinct {
+        let value = match &threshold.distinct_field {
             Some(field) => field_text(event, field).unwrap_or_default().into_owned(),
             None => String::new(),
         };
-        if threshold.distinct.is_some() {
+        if threshold.distinct_field.is_some() {
             self.0.retain(|(_, known)| *known != value);
         }
         self.0.push_back((at, value));

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use mintmark_consensus::LeafHashes;
 use mintmark_consensus::store::StoreError;
 use mintmark_consensus::store::database::{
-    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, OpenCheck, RecordReader,
+    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification, RecordReader,
 };
 use mintmark_consensus::store::erased::stored_hash;
 use mintmark_consensus::store::record::RecordDamage;
@@ -115,7 +115,7 @@ impl HashStore {
             path,
             HASHES_FILE,
             CommitMode::TwoPhase,
-            OpenCheck::WhenRead,
+            PageVerification::WhenRead,
         )?;
         let edge = TreeEdge::load(&database.read()?)?;
         Ok(Self(Arc::new(Shared {

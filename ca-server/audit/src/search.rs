@@ -217,19 +217,25 @@ impl SearchIndex {
         Ok(start..end.max(start))
     }
 
-    /// The first leaf that is not older than `time`, or `size`.
-    pub(super) async fn first_leaf_since(&self, time: i64, size: u64) -> Result<u64, SearchError> {
-        if time == i64::MIN {
+    /// The first leaf that is not older than `time_ms`, or `size`.
+    pub(super) async fn first_leaf_since(
+        &self,
+        time_ms: i64,
+        size: u64,
+    ) -> Result<u64, SearchError> {
+        if time_ms == i64::MIN {
             return Ok(0);
         }
-        if time == i64::MAX {
+        if time_ms == i64::MAX {
             return Ok(size);
         }
         let leaves_per_segment = u64::from(self.leaves_per_segment);
         let (mut low, mut high) = {
             let indexed = self.indexed();
             // A segment without any time says nothing: it counts as older.
-            let older = indexed.summaries.partition_point(|one| one.last_ms < time);
+            let older = indexed
+                .summaries
+                .partition_point(|one| one.last_ms < time_ms);
             let start = leaves_per_segment.saturating_mul(older as u64);
             (start, start.saturating_add(leaves_per_segment).min(size))
         };
@@ -238,7 +244,7 @@ impl SearchIndex {
             let next = middle.saturating_add(1);
             let read = read_when_stored(&*self.leaves, middle, next, CHUNK_BYTES_MAX).await?;
             let leaf = read.first().and_then(|bytes| Leaf::decode(&**bytes).ok());
-            match leaf.is_some_and(|leaf| leaf.time_ms >= time) {
+            match leaf.is_some_and(|leaf| leaf.time_ms >= time_ms) {
                 true => high = middle,
                 false => low = next,
             }

@@ -243,7 +243,7 @@ impl DeliveryProgress {
 
     /// One sink that is so far.
     #[cfg(test)]
-    pub(super) fn of(next: &Arc<AtomicU64>) -> Self {
+    pub(super) fn for_single_sink(next: &Arc<AtomicU64>) -> Self {
         Self(Arc::new(Mutex::new(vec![Arc::clone(next)])))
     }
 

@@ -155,7 +155,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
                 .collect(),
             // Not certain if some were asked only for an earlier leaf, or only for verified copies, or are not
             // members yet and were not asked.
-            is_certain: is_overdue
+            is_certainly_lost: is_overdue
                 && status.is_membership_applied
                 && !status.is_joint_consensus
                 && lacking.iter().all(|(_, leaf)| *leaf == Some(start)),

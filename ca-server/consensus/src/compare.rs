@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::clocks::{ClockState, MemberClocks};
 use super::formats::MemberFormats;
+use super::leaf_retention::LeafRetentionTracker;
 use super::member_addresses::RemoteMember;
 use super::member_health::MemberHealth;
-use super::needed_leaves::NeededLeaves;
 use super::peers::PeerClients;
 use super::presence::MemberPresence;
 use super::service::PeerService;
@@ -44,7 +44,7 @@ pub struct MemberComparison {
     pub formats: MemberFormats,
     pub presence: MemberPresence,
     pub sinks: SharedSinkProgress,
-    pub needed_leaves: NeededLeaves,
+    pub needed_leaves: LeafRetentionTracker,
     pub member_health: MemberHealth,
     pub stop: CancellationToken,
 }

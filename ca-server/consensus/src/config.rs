@@ -75,7 +75,7 @@ pub struct RaftConfig {
     /// Where the other members reach this one, `host:port`.
     pub address: String,
     /// Host of another member, if the configuration names one. It is tried when members are not where the log says.
-    pub known_host: Option<String>,
+    pub fallback_member_host: Option<String>,
     /// Folder of the stores.
     pub folder: PathBuf,
     /// Heartbeats and elections.
@@ -104,7 +104,7 @@ impl RaftConfig {
             node_id,
             cluster_id,
             address: address.into(),
-            known_host: None,
+            fallback_member_host: None,
             folder: folder.into(),
             timing: RaftTiming::default(),
             snapshot_every: 10_000,

@@ -32,16 +32,16 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 
 pub use self::error::{BootstrapError, RaftFault, ReadIndexError};
-use super::agent_sightings::{AgentSightingSource, AgentSightings};
+use super::agent_presence::{AgentPresenceCollector, AgentPresenceSource};
 use super::auth::PeerAuth;
 use super::clocks::{ClockState, MemberClocks};
 use super::config::RaftConfig;
 use super::formats::MemberFormats;
+use super::leaf_retention::LeafRetentionTracker;
 use super::log_store::LogStore;
 use super::lost_leaves::LeafHashes;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError};
-use super::needed_leaves::NeededLeaves;
 use super::peers::{MESSAGE_LEN_MAX, PeerClients};
 use super::presence::MemberPresence;
 use super::propose::{AppliedProposal, ProposeError, Proposer};
@@ -85,9 +85,9 @@ struct Inner<S> {
     formats: MemberFormats,
     presence: MemberPresence,
     sinks: SharedSinkProgress,
-    needed_leaves: NeededLeaves,
+    needed_leaves: LeafRetentionTracker,
     member_health: MemberHealth,
-    agent_sightings: AgentSightings,
+    agent_presence: AgentPresenceCollector,
     lost_leaves: watch::Sender<Range<u64>>,
     leaf_hashes: Arc<OnceLock<Arc<dyn LeafHashes>>>,
     status: StatusWatch,
@@ -286,14 +286,17 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     /// Sets where other members learn which agents this server has seen. Only the first call counts.
-    pub fn set_sighting_source(&self, source: Arc<dyn AgentSightingSource>) {
+    pub fn set_agent_presence_source(&self, source: Arc<dyn AgentPresenceSource>) {
         // A second call comes from the same server.
-        let _ = self.0.agent_sightings.own_sightings.set(source);
+        let _ = self.0.agent_presence.local_source.set(source);
     }
 
     /// What the members have seen of these agents, and the members that do not say.
-    pub async fn agent_sightings(&self, agents: &[String]) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
-        self.0.agent_sightings.collect_from_members(agents).await
+    pub async fn collect_agent_presence(
+        &self,
+        agents: &[String],
+    ) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
+        self.0.agent_presence.collect_from_members(agents).await
     }
 
     /// What this member is at the moment.
@@ -451,7 +454,7 @@ impl<S: ReplicatedState> Consensus<S> {
             sinks: inner.sinks.clone(),
             needed_leaves: inner.needed_leaves.clone(),
             member_health: inner.member_health.clone(),
-            agent_sightings: inner.agent_sightings.clone(),
+            agent_presence: inner.agent_presence.clone(),
             proposer: inner.proposer.clone(),
             membership: inner.membership.clone(),
             snapshot_lock: tokio::sync::Mutex::new(()),

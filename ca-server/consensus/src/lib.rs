@@ -17,17 +17,17 @@ mod compare;
 mod config;
 mod consensus;
 // Public for the fuzzer and its seeds alone.
-mod agent_sightings;
+mod agent_presence;
 #[doc(hidden)]
 pub mod convert;
 mod formats;
+mod leaf_retention;
 mod log_store;
 mod lost_leaves;
 mod member_addresses;
 mod member_health;
 mod member_search;
 mod membership;
-mod needed_leaves;
 mod network;
 mod open;
 mod peers;
@@ -50,7 +50,7 @@ pub mod store;
 mod type_config;
 mod waiters;
 
-pub use self::agent_sightings::{AgentSightingSource, SIGHTING_QUERY_MAX};
+pub use self::agent_presence::{AGENTS_PER_QUERY_MAX, AgentPresenceSource};
 pub use self::auth::PeerAuth;
 pub use self::clocks::{CLOCK_SKEW_MAX, ClockOffset, ClockState};
 pub use self::config::{ClusterId, RaftConfig, RaftTiming};

@@ -34,7 +34,7 @@ use self::writer::{LogMutation, WriteJob};
 use super::batch::WriteStage;
 use super::type_config::{Entry, LogId, NodeId, StorageError, StorageIoError, TypeConfig, Vote};
 use crate::store::StoreError;
-use crate::store::database::{ChecksummedDatabase, CommitMode, OpenCheck};
+use crate::store::database::{ChecksummedDatabase, CommitMode, PageVerification};
 
 /// Jobs that may wait for the writer. openraft waits for each of its own, so this is
 /// reached only by a burst of marks; then the maker of the next one waits.
@@ -74,7 +74,7 @@ impl LogStore {
             path,
             LOG_FILE,
             CommitMode::OnePhase,
-            OpenCheck::EveryPage,
+            PageVerification::AllAtOpen,
         )?;
         let database = Arc::new(database);
         let OpenedLog { owner, view } = tables::load_log(&database, owner)?;

@@ -42,7 +42,7 @@ pub struct MissingLeaves {
     /// Addresses of members that did not answer.
     pub unreachable_members: Vec<String>,
     /// Each of the others said that it has no copy at all of the first of these leaves, and there are no others.
-    pub is_certain: bool,
+    pub is_certainly_lost: bool,
 }
 
 /// Why nothing takes the place of a lost leaf.
@@ -99,7 +99,7 @@ impl LostLeaves {
             told: None,
             replaced: 0,
         });
-        if !gap.is_certain {
+        if !gap.is_certainly_lost {
             return false;
         }
         match replace(&self.leaves, self.hashes.get(), gap).await {

@@ -76,10 +76,10 @@ impl MemberAddresses {
     }
 
     /// Takes up what `teller` said. Its word for itself counts; an older release says nothing.
-    pub fn merge(&self, sender: NodeId, places: Vec<Place>) {
+    pub fn merge(&self, sender: NodeId, reported_addresses: Vec<Place>) {
         let mut all = self.known();
         all.entry(sender).or_default().certain = None;
-        for Place { node_id, address } in places.into_iter().take(MEMBERS_MAX) {
+        for Place { node_id, address } in reported_addresses.into_iter().take(MEMBERS_MAX) {
             let is_new = !all.contains_key(&node_id);
             let useless = node_id == self.0.own.node_id || Address::parse(&address).is_err();
             if useless || (is_new && all.len() >= MEMBERS_MAX) {

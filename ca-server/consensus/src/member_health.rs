@@ -40,7 +40,7 @@ impl MemberHealth {
 
     /// What the others said last, also those that have fallen silent since.
     #[must_use]
-    pub fn others(&self) -> BTreeMap<NodeId, Health> {
+    pub fn other_members_health(&self) -> BTreeMap<NodeId, Health> {
         self.lock().others.clone()
     }
 
@@ -98,16 +98,22 @@ mod tests {
             ..Health::default()
         };
         healths.record_health(2, Some(reported));
-        let known = healths.others().remove(&2).unwrap();
+        let known = healths.other_members_health().remove(&2).unwrap();
         assert_eq!(known.troubles.len(), TROUBLES_MAX);
         assert_eq!(known.troubles[0].what, "x".repeat(TEXT_MAX));
 
         healths.record_health(2, Some(Health::default()));
-        assert_eq!(healths.others().remove(&2), Some(Health::default()));
+        assert_eq!(
+            healths.other_members_health().remove(&2),
+            Some(Health::default())
+        );
         healths.record_health(3, Some(Health::default()));
         healths.retain(|node| node == 3);
-        assert_eq!(healths.others().len(), 1);
+        assert_eq!(healths.other_members_health().len(), 1);
         healths.record_health(3, None);
-        assert!(healths.others().is_empty(), "it runs an older release now");
+        assert!(
+            healths.other_members_health().is_empty(),
+            "it runs an older release now"
+        );
     }
 }

@@ -177,16 +177,16 @@ impl PeerClients {
     pub async fn say_hello(
         &self,
         target: &RemoteMember,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<InstanceId, CallError> {
-        self.greet_over(self.client(target)?, target, time).await
+        self.greet_over(self.client(target)?, target, timeout).await
     }
 
     /// Says Hello at each address where a member may be, until it answers.
-    pub async fn find_member(&self, member: &RemoteMember, time: Duration) {
+    pub async fn find_member(&self, member: &RemoteMember, timeout: Duration) {
         for at in self.addresses().candidates(member) {
             let found = match self.dial(&at) {
-                Ok(channel) => self.greet_over(limited(channel), &at, time).await,
+                Ok(channel) => self.greet_over(limited(channel), &at, timeout).await,
                 Err(error) => Err(error),
             };
             match found {

@@ -84,14 +84,17 @@ impl QuorumTracker {
         }
     }
 
-    /// Notes the age that the leader sent. It had then seen this member's answer of `echo_ms`; 0 if none.
-    pub fn record_leader_age(&self, age: Duration, echo_ms: u64) {
+    /// Notes the age that the leader sent. It had then seen this member's answer of `echoed_clock_ms`; 0 if none.
+    pub fn record_leader_age(&self, age: Duration, echoed_clock_ms: u64) {
         let mut inner = self.lock();
-        let Some(as_of) = inner.start.checked_add(Duration::from_millis(echo_ms)) else {
+        let Some(as_of) = inner
+            .start
+            .checked_add(Duration::from_millis(echoed_clock_ms))
+        else {
             return;
         };
         // A time in the future was told by an earlier process of this server, whose clock began earlier.
-        if echo_ms == 0 || as_of > inner.now() {
+        if echoed_clock_ms == 0 || as_of > inner.now() {
             return;
         }
         inner.told = Some((as_of, age));

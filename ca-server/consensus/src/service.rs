@@ -22,15 +22,15 @@ use tokio_stream::Stream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::agent_sightings::AgentSightings;
+use super::agent_presence::AgentPresenceCollector;
 use super::auth::PeerAuth;
 use super::backfill::{CHUNK_BYTES_MAX, FETCH_LEAVES_MAX};
 use super::clocks::MemberClocks;
 use super::convert::{self, ConvertError};
+use super::leaf_retention::LeafRetentionTracker;
 use super::member_addresses::MemberAddresses;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError, outcome_to_pb};
-use super::needed_leaves::NeededLeaves;
 use super::propose::Proposer;
 use super::quorum::QuorumTracker;
 use super::read_index::ReadIndex;
@@ -61,11 +61,11 @@ pub struct PeerService {
     /// How far the shared audit sinks are.
     pub sinks: SharedSinkProgress,
     /// Audit leaves that members still need.
-    pub needed_leaves: NeededLeaves,
+    pub needed_leaves: LeafRetentionTracker,
     /// What this member says of itself.
     pub member_health: MemberHealth,
     /// Agents that were seen.
-    pub agent_sightings: AgentSightings,
+    pub agent_presence: AgentPresenceCollector,
     pub proposer: Proposer,
     pub membership: MembershipChanges,
     /// One snapshot at a time: each may take gigabytes.
@@ -341,7 +341,7 @@ impl Peer for PeerService {
         request: Request<pb::SeeAgentsRequest>,
     ) -> Result<Response<pb::SeeAgentsResponse>, Status> {
         self.caller(&request, false)?;
-        let agents = self.agent_sightings.own(&request.get_ref().agent_ids);
+        let agents = self.agent_presence.own(&request.get_ref().agent_ids);
         Ok(self.answer(pb::SeeAgentsResponse { agents }))
     }
 

@@ -55,15 +55,15 @@ impl fmt::Display for StateDigest {
 impl StateDigest {
     /// From a message; `None` if it is malformed.
     #[must_use]
-    pub fn from_pb(mark: &pb::StateMark) -> Option<Self> {
-        let state_sha256 = match mark.state_sha256.as_slice() {
+    pub fn from_pb(wire_digest: &pb::StateMark) -> Option<Self> {
+        let state_sha256 = match wire_digest.state_sha256.as_slice() {
             [] => None,
             digest => Some(digest.try_into().ok()?),
         };
         Some(Self {
-            log_index: mark.log_index,
-            audit_size: mark.audit_size,
-            audit_root: mark.audit_root.as_slice().try_into().ok()?,
+            log_index: wire_digest.log_index,
+            audit_size: wire_digest.audit_size,
+            audit_root: wire_digest.audit_root.as_slice().try_into().ok()?,
             state_sha256,
         })
     }

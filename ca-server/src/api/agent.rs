@@ -194,7 +194,7 @@ impl wire::agent_server::Agent for AgentService {
         let host = &self.guard.host;
         let (domain, may_choose) = self.guard.consensus.read(|state| {
             let may_choose = permit
-                .permitted_scopes(state, Permission::GrantPower)
+                .permitted_scopes(state, Permission::GrantPrivileges)
                 .is_everywhere();
             (state.trust_domain().cloned(), may_choose)
         });
@@ -264,7 +264,7 @@ impl AgentService {
         mut after: Option<SpiffeId>,
         mut take: impl FnMut(&[&AttestedNode]) -> bool,
     ) {
-        let mut turn = self.guard.wait_for_turn(caller).await;
+        let mut turn = self.guard.acquire_query_slot(caller).await;
         loop {
             let mut step = |state: &State| {
                 let (found, next) = permit
@@ -275,7 +275,7 @@ impl AgentService {
             let (goes_on, next) = self
                 .guard
                 .consensus
-                .read(|state| turn.measure(|| step(state)));
+                .read(|state| turn.run_timed(|| step(state)));
             after = next;
             if !goes_on || after.is_none() {
                 return;

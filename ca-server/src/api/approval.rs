@@ -96,7 +96,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
         self.guard.wait_until_fresh(&request).await?;
         let asked = request.get_ref();
         let page = PageRequest::from_wire(asked.page_size, &asked.page_token)?;
-        let listed = self.guard.read_in_turn(&caller, |state| {
+        let listed = self.guard.read_with_query_slot(&caller, |state| {
             let waits = |one: &ActionRequest| {
                 let is_pending = matches!(one.state(), RequestState::Open | RequestState::Approved);
                 is_pending || one.confirm_by_ms != 0
@@ -104,7 +104,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             let requests = state.action_requests();
             let requests = requests.filter(|one| can_see(&permit, state, one));
             let requests = requests.filter(|one| asked.all || waits(one)).cloned();
-            governance::take(&page, requests, |one| &one.id)
+            governance::take_size_limited_page(&page, requests, |one| &one.id)
         });
         let (requests, next_page_token) = listed.await;
         Ok(Response::new(wire::ListRequestsResponse {
@@ -244,9 +244,9 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .authorize(&request, Action::ListAuthenticators)
             .await?;
         self.guard.wait_until_fresh(&request).await?;
-        let listed = self.guard.read_in_turn(&caller, |state| {
+        let listed = self.guard.read_with_query_slot(&caller, |state| {
             let oversees = permit
-                .permitted_scopes(state, Permission::ReadGlobal)
+                .permitted_scopes(state, Permission::ReadClusterWide)
                 .is_everywhere();
             let own = &permit.actor().spiffe_id;
             let all = state.authenticators();
@@ -336,7 +336,7 @@ fn page_address(state: &State) -> String {
 
 /// Who oversees the cluster sees all requests, and everybody their own.
 fn can_see(permit: &Permit, state: &State, request: &ActionRequest) -> bool {
-    let oversees = permit.permitted_scopes(state, Permission::ReadGlobal);
+    let oversees = permit.permitted_scopes(state, Permission::ReadClusterWide);
     oversees.is_everywhere() || request.requester == permit.actor().spiffe_id
 }
 

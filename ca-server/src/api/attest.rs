@@ -151,7 +151,7 @@ impl AgentService {
             self.guard
                 .metrics
                 .count_attestation(attestor.method(), false);
-            self.guard.record_unproven_agent(caller);
+            self.guard.record_failed_attestation(caller);
         }
         Ok(verified?)
     }

@@ -27,8 +27,8 @@ use tonic::{Request, Response, Status};
 
 use crate::policy::{Action, StateView};
 use crate::request::RequestGuard;
-use crate::request::caller_turns::CallerTurn;
 use crate::request::error::ApiError;
+use crate::request::query_limiter::QuerySlot;
 use crate::request::stream_caller::StreamCaller;
 use crate::server_context::ServerContext;
 use crate::state::State;
@@ -106,7 +106,7 @@ impl wire::audit_server::Audit for AuditService {
             left = if limit == 0 { u64::MAX } else { limit };
             asked.limit = 0;
             if from_end {
-                let mut turn = self.guard.wait_for_turn(&caller).await;
+                let mut turn = self.guard.acquire_query_slot(&caller).await;
                 let last = self.last_in_sight(&mut follower, &mut turn, start);
                 asked.start = last.await?;
                 asked.from_end = false;
@@ -215,7 +215,7 @@ impl AuditService {
     async fn last_in_sight(
         &self,
         stream_caller: &mut StreamCaller,
-        caller_turn: &mut CallerTurn,
+        caller_turn: &mut QuerySlot,
         wanted: u64,
     ) -> Result<u64, ApiError> {
         let leaves = self.audit.reader().leaves;
@@ -234,7 +234,7 @@ impl AuditService {
                     .filter(|(_, leaf)| leaf.as_ref().is_ok_and(is_shown));
                 shown.map(|(index, _)| *index).collect::<Vec<u64>>()
             };
-            let looked = |view: &StateView<'_>| caller_turn.measure(|| in_sight(view));
+            let looked = |view: &StateView<'_>| caller_turn.run_timed(|| in_sight(view));
             let in_sight = stream_caller.read_view(&self.guard, looked).await?;
             let missing = usize::try_from(wanted.saturating_sub(seen)).unwrap_or(usize::MAX);
             let before = in_sight.len().saturating_sub(missing);

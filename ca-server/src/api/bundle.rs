@@ -37,8 +37,8 @@ impl From<&ServerContext> for BundleService {
     }
 }
 
-fn not_offered(what: &'static str, instead: &'static str) -> Status {
-    ApiError::NotOffered { what, instead }.into()
+fn not_offered(what: &'static str, alternative: &'static str) -> Status {
+    ApiError::NotOffered { what, alternative }.into()
 }
 
 #[tonic::async_trait]

@@ -168,10 +168,10 @@ impl wire::cluster_server::Cluster for ClusterService {
             .await?;
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);
-        let mut turn = self.guard.wait_for_turn(&caller).await;
+        let mut turn = self.guard.acquire_query_slot(&caller).await;
         Ok(Response::new(wire::Status {
             audit_log,
-            ..turn.measure(|| self.status())
+            ..turn.run_timed(|| self.status())
         }))
     }
 
@@ -186,7 +186,9 @@ impl wire::cluster_server::Cluster for ClusterService {
         self.guard.wait_until_fresh(&request).await?;
         let now = self.guard.host.clock.now();
         let list = |state: &State| responses::list_authorities(state, now);
-        Ok(Response::new(self.guard.read_in_turn(&caller, list).await))
+        Ok(Response::new(
+            self.guard.read_with_query_slot(&caller, list).await,
+        ))
     }
 
     async fn prepare_authority(
@@ -317,7 +319,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         let explain =
             |state: &State| responses::explain_entries(state, &permit.view(state), &question, now);
         Ok(Response::new(
-            self.guard.read_in_turn(&caller, explain).await,
+            self.guard.read_with_query_slot(&caller, explain).await,
         ))
     }
 
@@ -416,7 +418,7 @@ impl ClusterService {
             sealed: self.keyring.vault().is_sealed(),
             clock: consensus.check_clock(),
             health: healths.own(),
-            others: healths.others(),
+            others: healths.other_members_health(),
             now: self.guard.host.clock.now(),
             reachable_members: consensus.reachable_members(),
             differing_members: consensus.diverged_member_count(),

@@ -123,7 +123,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         self.guard.wait_until_fresh(&request).await?;
         let number = request.get_ref().number;
         let is_asked = |one: &&Incident| number == 0 || one.number == number;
-        let incidents = self.guard.read_in_turn(&caller, |state| {
+        let incidents = self.guard.read_with_query_slot(&caller, |state| {
             state.incidents().filter(is_asked).cloned().collect()
         });
         let incidents = incidents.await;

@@ -209,10 +209,11 @@ impl wire::entry_server::Entry for EntryService {
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         self.0.rate_limit_report(&caller)?;
         // Also while the answer is made: an agent that asks a hundred times at once gets one after the other.
-        let mut turn = self.0.wait_for_turn(&caller).await;
+        let mut turn = self.0.acquire_query_slot(&caller).await;
         self.0.check_fresh()?;
         let now = self.0.host.clock.now();
-        let look = |state: &State| turn.measure(|| sync::authorized_entries(state, &agent.id, now));
+        let look =
+            |state: &State| turn.run_timed(|| sync::authorized_entries(state, &agent.id, now));
         let entries = self.0.consensus.read(look);
         let mask = request.get_ref().output_mask.as_ref();
         let entries = entries.iter().map(|entry| entry_to_spire(entry, mask));
@@ -252,7 +253,7 @@ impl EntryService {
         mut after: Option<EntryId>,
         mut take: impl FnMut(&State, &[&RegistrationEntry]) -> bool,
     ) {
-        let mut turn = self.0.wait_for_turn(caller).await;
+        let mut turn = self.0.acquire_query_slot(caller).await;
         loop {
             let mut step = |state: &State| {
                 let view = permit.view(state);
@@ -260,7 +261,10 @@ impl EntryService {
                 let (found, next) = filter.next_matches(&view, after.as_ref());
                 (take(state, &found), next)
             };
-            let (goes_on, next) = self.0.consensus.read(|state| turn.measure(|| step(state)));
+            let (goes_on, next) = self
+                .0
+                .consensus
+                .read(|state| turn.run_timed(|| step(state)));
             after = next;
             if !goes_on || after.is_none() {
                 return;
@@ -357,8 +361,8 @@ impl EntryService {
         mask: Option<&types::EntryMask>,
     ) -> bool {
         let is_there = |id| {
-            let given = given_revision(update, mask).unwrap_or_default();
-            let is_new_enough = |entry: &RegistrationEntry| entry.revision >= given;
+            let base_revision = given_revision(update, mask).unwrap_or_default();
+            let is_new_enough = |entry: &RegistrationEntry| entry.revision >= base_revision;
             let consensus = &self.0.consensus;
             consensus.read(|state| permit.view(state).entry(&id).is_some_and(is_new_enough))
         };
@@ -397,9 +401,11 @@ impl EntryService {
         &self,
         wanted: &RegistrationEntry,
         current: &RegistrationEntry,
-        given: Option<u64>,
+        base_revision: Option<u64>,
     ) -> Result<(), ApiError> {
-        let Some(given) = given.filter(|given| *given < current.revision) else {
+        let Some(base_revision) =
+            base_revision.filter(|base_revision| *base_revision < current.revision)
+        else {
             return Ok(());
         };
         let mut same = current.clone();
@@ -410,7 +416,7 @@ impl EntryService {
         Err(ApiError::EntryChanged {
             id: current.id.clone(),
             revision: current.revision,
-            given,
+            base_revision,
         })
     }
 
@@ -435,8 +441,8 @@ impl EntryService {
 /// revision they have.
 fn given_revision(update: &types::Entry, mask: Option<&types::EntryMask>) -> Option<u64> {
     let counts = mask.is_some_and(|mask| mask.revision_number);
-    let given = u64::try_from(update.revision_number).ok();
-    given.filter(|given| counts && *given > 0)
+    let base_revision = u64::try_from(update.revision_number).ok();
+    base_revision.filter(|base_revision| counts && *base_revision > 0)
 }
 
 /// No certificate could be issued for an entry with more.

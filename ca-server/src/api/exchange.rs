@@ -211,12 +211,12 @@ impl ExchangeService {
         csr: VerifiedCsr,
         audiences: &[String],
     ) -> Result<wire::ExchangeTokenResponse, ApiError> {
-        let subject = SvidSubject::Token {
+        let subject = SvidSubject::ExchangedToken {
             sha256: evidence.token_sha256,
         };
         let asked = self
             .svid_requests
-            .issue_exchanged(permit, subject, csr, audiences);
+            .issue_for_token_exchange(permit, subject, csr, audiences);
         let (signed, tokens) = self.guard.record_issuance(SvidKind::X509, asked).await?;
         let ends = tokens.iter().map(|one| one.expires_at);
         Ok(wire::ExchangeTokenResponse {

@@ -63,7 +63,7 @@ impl wire::federation_server::Federation for FederationService {
         self.guard.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
-        let listed = self.guard.read_in_turn(&caller, |state| {
+        let listed = self.guard.read_with_query_slot(&caller, |state| {
             let domains = state.federated_domains();
             let (domains, next_page_token) =
                 page.take_page(domains, |domain| domain.trust_domain().as_str());

@@ -47,7 +47,9 @@ impl wire::governance_server::Governance for GovernanceService {
         let (caller, _) = self.0.authorize(&request, Action::GetGovernance).await?;
         self.0.wait_until_fresh(&request).await?;
         let now = self.0.host.clock.now();
-        let status = self.0.read_in_turn(&caller, |state| status(state, now));
+        let status = self
+            .0
+            .read_with_query_slot(&caller, |state| status(state, now));
         Ok(Response::new(status.await))
     }
 
@@ -87,9 +89,9 @@ impl wire::governance_server::Governance for GovernanceService {
         self.0.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
-        let looked = self.0.read_in_turn(&caller, |state| {
+        let looked = self.0.read_with_query_slot(&caller, |state| {
             let grants = state.grants().map(record::Grant::from);
-            take(&page, grants, |grant| &grant.id)
+            take_size_limited_page(&page, grants, |grant| &grant.id)
         });
         let (grants, next_page_token) = looked.await;
         Ok(Response::new(wire::ListGrantsResponse {
@@ -119,13 +121,13 @@ impl wire::governance_server::Governance for GovernanceService {
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let now = self.0.host.clock.now();
-        let looked = self.0.read_in_turn(&caller, |state| {
+        let looked = self.0.read_with_query_slot(&caller, |state| {
             let operators = state.operators().map(|one| record::Operator {
                 // Who sees the list can end either.
                 suspended: one.suspended || state.operator_locked_out_until(&one.id, now).is_some(),
                 ..record::Operator::from(one)
             });
-            take(&page, operators, |operator| &operator.id)
+            take_size_limited_page(&page, operators, |operator| &operator.id)
         });
         let (operators, next_page_token) = looked.await;
         Ok(Response::new(wire::ListOperatorsResponse {
@@ -219,7 +221,7 @@ fn status(state: &State, now: Timestamp) -> wire::GetStatusResponse {
 
 /// Takes a page off `records`, which come in the order of their ids, and ends it early if it grows too large. Returns it
 /// with the token of the next page, which is empty when there is none.
-pub(super) fn take<T: Message>(
+pub(super) fn take_size_limited_page<T: Message>(
     page: &PageRequest,
     records: impl Iterator<Item = T>,
     id: impl Fn(&T) -> &str,

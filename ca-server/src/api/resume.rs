@@ -26,7 +26,7 @@ use crate::issuance::release::SignedX509;
 use crate::policy::{Caller, Permit};
 use crate::request::error::ApiError;
 use crate::request::known_agent_subject;
-use crate::request::lost_svid::LostSvid;
+use crate::request::unrecorded_agent_svid::UnrecordedAgentSvid;
 use crate::state::State;
 
 /// What is signed before everything else, so that the proof fits nothing else.
@@ -165,8 +165,9 @@ impl MintmarkAgentService {
             let vouched = self
                 .guard
                 .authorities_to_readmit(request.known_statement.as_ref());
-            let lost =
-                |state: &State| LostSvid::from_chain(chain, spki, &vouched.authorities, state);
+            let lost = |state: &State| {
+                UnrecordedAgentSvid::from_chain(chain, spki, &vouched.authorities, state)
+            };
             let is_back = match self.guard.consensus.read(lost) {
                 Some(lost) => self.guard.readmit_agent(lost).await?,
                 None => false,

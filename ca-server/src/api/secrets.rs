@@ -118,7 +118,7 @@ impl wire::secrets_server::Secrets for SecretsService {
     ) -> Result<Response<wire::ListSecretsResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::ListSecrets).await?;
         self.guard.wait_until_fresh(&request).await?;
-        let secrets = self.guard.read_in_turn(&caller, |state| {
+        let secrets = self.guard.read_with_query_slot(&caller, |state| {
             permit.view(state).secrets().map(Into::into).collect()
         });
         let secrets = secrets.await;

@@ -92,7 +92,7 @@ impl wire::sign_in_server::SignIn for SignInService {
         request: Request<wire::SignInByKeyRequest>,
     ) -> Result<Response<wire::Session>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::SignInByKey).await?;
-        let verified = self.verifier.verify_by_key(&caller, request.get_ref());
+        let verified = self.verifier.verify_by_api_key(&caller, request.get_ref());
         self.start_session(&caller, permit, verified.await?).await
     }
 

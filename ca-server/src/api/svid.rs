@@ -176,11 +176,11 @@ impl wire::svid_server::Svid for SvidService {
         &self,
         _request: Request<wire::NewDownstreamX509caRequest>,
     ) -> Result<Response<wire::NewDownstreamX509caResponse>, Status> {
-        let (what, instead) = (
+        let (what, alternative) = (
             "NewDownstreamX509CA",
             "this server has no downstream clusters",
         );
-        Err(ApiError::NotOffered { what, instead }.into())
+        Err(ApiError::NotOffered { what, alternative }.into())
     }
 
     async fn mint_witsvid(
@@ -230,7 +230,7 @@ fn wanted(entry_id: &str) -> RequestedEntry<'_> {
 fn wit(what: &'static str) -> Status {
     ApiError::NotOffered {
         what,
-        instead: "use X.509- or JWT-SVIDs",
+        alternative: "use X.509- or JWT-SVIDs",
     }
     .into()
 }

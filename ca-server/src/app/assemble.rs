@@ -38,7 +38,7 @@ use crate::health;
 use crate::openid::spawn_openid_listener;
 use crate::publication::job::start_publication;
 use crate::server_context::{ServerContext, ServerResources};
-use crate::site_policy::{OWN_PROGRAM, PolicyEvaluator};
+use crate::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
 use crate::status_page;
 
 impl ServerStartup {
@@ -87,7 +87,7 @@ impl ServerStartup {
             upstream: upstream.clone(),
             attestation: &config.attestation,
             sign_in: config.sign_in.clone(),
-            policy_evaluator: PolicyEvaluator::new(Path::new(OWN_PROGRAM)),
+            policy_evaluator: PolicyEvaluator::new(Path::new(CURRENT_EXECUTABLE_PATH)),
             bundle_fetching: config.federation.fetch_settings.clone(),
             bundle_endpoint: describe_endpoint(&config, bundle_endpoint_address.as_deref()),
         };
@@ -129,8 +129,8 @@ impl ServerStartup {
 fn front_pages(context: &ServerContext, readiness: &Readiness, config: &Config) -> Router {
     let access = (&config.listen).into();
     let status = status_page::status_page_router(context.clone(), readiness.clone(), access);
-    let pages = status.merge(approval_router(context.clone()));
-    pages.merge(web::audit_log_router(
+    let page_router = status.merge(approval_router(context.clone()));
+    page_router.merge(web::audit_log_router(
         context.into(),
         config.listen.audit_tiles,
     ))
@@ -214,7 +214,7 @@ fn spawn_jobs(
 
 fn serve_front(
     client_listeners: ClientListeners,
-    pages: Router,
+    page_router: Router,
     context: &ServerContext,
     offered: Option<&OfferedEndpoint>,
     readiness: &Readiness,
@@ -242,7 +242,7 @@ fn serve_front(
         tls,
         metrics: context.metrics.clone(),
         readiness: readiness.clone(),
-        pages,
+        page_router,
         bundle_endpoint,
         drain: drain_watch.clone(),
     };

@@ -31,7 +31,7 @@ pub enum StartError {
     Config(#[from] LoadError),
     /// The log cannot be written as the configuration says.
     #[error("{code}: {0}", code = code::CONFIG_INVALID)]
-    Log(LoggingError),
+    Logging(LoggingError),
     /// A directory cannot be made or written.
     #[error("{code}: directory {} cannot be used", path.display(), code = directory_code(source))]
     Directory { path: PathBuf, source: io::Error },
@@ -174,7 +174,7 @@ impl StartError {
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
-            Self::Config(_) | Self::Log(_) => code::CONFIG_INVALID,
+            Self::Config(_) | Self::Logging(_) => code::CONFIG_INVALID,
             Self::Directory { source, .. } => directory_code(source),
             Self::DataDirLocked { .. } => code::DATA_DIR_LOCKED,
             Self::TrustDomainMismatch { .. } | Self::KeysOfAnotherServer { .. } => {
@@ -257,7 +257,7 @@ impl RunError {
 mod tests {
     use std::path::Path;
 
-    use mintmark_consensus::store::database::{ChecksummedDatabase, CommitMode, OpenCheck};
+    use mintmark_consensus::store::database::{ChecksummedDatabase, CommitMode, PageVerification};
     use mintmark_consensus::{Divergence, StateDigest};
     use mintmark_runtime::disk::Disk as _;
     use mintmark_runtime::testing::disk::SimDisk;
@@ -288,7 +288,7 @@ mod tests {
     fn a_disk_without_room_is_told_from_a_damaged_store() {
         let path = Path::new("/log.redb");
         let why_not_opened = |disk: &SimDisk| {
-            let (mode, check) = (CommitMode::OnePhase, OpenCheck::EveryPage);
+            let (mode, check) = (CommitMode::OnePhase, PageVerification::AllAtOpen);
             let opened = ChecksummedDatabase::open(disk, path, "log.redb", mode, check);
             StartError::from(OpenError::from(opened.unwrap_err()))
         };

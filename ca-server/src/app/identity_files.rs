@@ -124,8 +124,8 @@ impl IdentityFile {
 
 /// Whether the server of this data directory is, or was, a member of a cluster.
 #[must_use]
-pub fn was_admitted(disk: &dyn Disk, data: &Path) -> bool {
-    let file = data.join(IDENTITY_FILE);
+pub fn was_admitted(disk: &dyn Disk, data_dir: &Path) -> bool {
+    let file = data_dir.join(IDENTITY_FILE);
     let identity = disk
         .read(&file)
         .ok()
@@ -135,8 +135,8 @@ pub fn was_admitted(disk: &dyn Disk, data: &Path) -> bool {
 
 /// Where a server with this keys directory has its sealed vault key pair.
 #[must_use]
-pub fn vault_file(keys: &Path) -> PathBuf {
-    keys.join(VAULT_FILE)
+pub fn vault_file(keys_dir: &Path) -> PathBuf {
+    keys_dir.join(VAULT_FILE)
 }
 
 /// Deletes what a server had as a member of a cluster that has removed it: its data, and the keys that nobody accepts any
@@ -144,10 +144,18 @@ pub fn vault_file(keys: &Path) -> PathBuf {
 ///
 /// # Errors
 /// When a file cannot be deleted.
-pub fn delete_former_membership(disk: &dyn Disk, data: &Path, keys: &Path) -> io::Result<()> {
-    delete_content(disk, data, IDENTITY_FILE)?;
-    let identity = data.join(IDENTITY_FILE);
-    for file in [identity, keys.join(PEER_KEY_FILE), keys.join(VAULT_FILE)] {
+pub fn delete_former_membership(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    keys_dir: &Path,
+) -> io::Result<()> {
+    delete_content(disk, data_dir, IDENTITY_FILE)?;
+    let identity = data_dir.join(IDENTITY_FILE);
+    for file in [
+        identity,
+        keys_dir.join(PEER_KEY_FILE),
+        keys_dir.join(VAULT_FILE),
+    ] {
         match disk.remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -370,7 +378,7 @@ impl IdentityFiles {
     pub fn peer_key(&self) -> Result<PeerKey, StartError> {
         let path = self.keys.join(PEER_KEY_FILE);
         if let Some(pkcs8) = read_optional(&*self.disk, &path)? {
-            let exposed = self.disk.exposed_mode(&path);
+            let exposed = self.disk.mode_if_exposed(&path);
             if let Some(mode) = exposed.map_err(|error| damaged(&path, &error.to_string()))? {
                 let problem = format!("its mode is {mode:o}; it must be 0600");
                 return Err(damaged(&path, &problem));

@@ -165,7 +165,7 @@ pub struct ServeOptions {
     /// What is not ready yet.
     pub readiness: Readiness,
     /// The status page, and the audit log for everybody.
-    pub pages: Router,
+    pub page_router: Router,
     /// Shows the trust bundle to other trust domains.
     pub bundle_endpoint: Option<HttpServer>,
     pub drain: DrainWatch,
@@ -180,7 +180,7 @@ impl ClientListeners {
             tls,
             metrics,
             readiness,
-            pages,
+            page_router,
             bundle_endpoint,
             drain,
         } = serve_options;
@@ -227,7 +227,8 @@ impl ClientListeners {
             });
         }
         if let Some(listener) = self.http {
-            let router = probe_router(readiness, drain.clone(), metrics.registry()).merge(pages);
+            let router =
+                probe_router(readiness, drain.clone(), metrics.registry()).merge(page_router);
             let own_tasks = tasks.clone();
             tasks.spawn("http listener", async move {
                 HttpServer::new(router)

@@ -64,7 +64,7 @@ pub fn run_with_config_file(
 impl From<ProcessError> for StartError {
     fn from(error: ProcessError) -> Self {
         match error {
-            ProcessError::Logging(error) => Self::Log(error),
+            ProcessError::Logging(error) => Self::Logging(error),
             ProcessError::Signals(error) => {
                 Self::Internal(format!("signals cannot be handled: {error}"))
             }

@@ -13,7 +13,7 @@ use mintmark_audit::sink::http::HttpReceiver;
 use mintmark_audit::sink::otlp::OtlpReceiver;
 use mintmark_audit::sink::remote::{RecordReceiver, RemoteSink};
 use mintmark_audit::sink::syslog::SyslogReceiver;
-use mintmark_audit::sink::view::{CommitmentSecret, SinkView};
+use mintmark_audit::sink::view::{CommitmentSecret, SinkRecordFormatter};
 use mintmark_identity::tls::SvidSource;
 use mintmark_runtime::task::Tasks;
 use mintmark_vault::keyring::{KeyringError, SealedRecord};
@@ -50,7 +50,7 @@ fn build(
     sink: &SinkConfig,
 ) -> (Box<dyn AuditSink>, Option<Arc<dyn SinkCoordinator>>) {
     let host = context.host.clone();
-    let view = SinkView {
+    let view = SinkRecordFormatter {
         actions: sink.actions.clone(),
         commitment_secret: sink.hides_spiffe_ids.then(|| log_secret(context)),
     };

@@ -186,7 +186,7 @@ impl ServerStartup {
         }
         let join = self.config.join.as_ref();
         let raft = RaftConfig {
-            known_host: join.map(|join| join.address.host().to_owned()),
+            fallback_member_host: join.map(|join| join.address.host().to_owned()),
             ..RaftConfig::new(
                 node_id,
                 ClusterId(cluster_id),

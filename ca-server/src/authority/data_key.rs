@@ -73,7 +73,7 @@ impl DataKeyStepDraft {
                 .ok_or(KeyringError::NoWrappedDataKey)?
                 .clone(),
             recipients: state
-                .vault_members()
+                .servers_with_vault_access()
                 .filter(is_recipient)
                 .cloned()
                 .collect(),

@@ -38,7 +38,7 @@ pub enum CreateBackupError {
     InvalidRecipientCount,
     /// The log does not take it.
     #[error(transparent)]
-    Log(#[from] ApiError),
+    RecordInAuditLog(#[from] ApiError),
     /// This server cannot open the keys.
     #[error("the keys cannot be opened")]
     Keyring(#[from] KeyringError),

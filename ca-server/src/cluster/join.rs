@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::{
@@ -19,7 +19,9 @@ use mintmark_identity::statement::{
 use mintmark_identity::svid::x509::peer_certificate::{PeerName, verify_peer_certificate};
 use mintmark_identity::svid::x509::{CaCertificate, Usage, VerifiedCsr};
 use mintmark_identity::tls::unverified_client::unverified_client_config;
-use mintmark_identity::tls::{Authorizer, ClusterTrustPolicy, TlsConfigError, tls_client_config};
+use mintmark_identity::tls::{
+    Authorizer, ClusterAuthoritiesPolicy, TlsConfigError, tls_client_config,
+};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1::agent_client::AgentClient;
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse, Statement};
@@ -104,7 +106,7 @@ pub async fn request_admission(
     request: JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
     let believed = believed(host, target).await?;
-    let trust = ClusterTrustPolicy {
+    let trust = ClusterAuthoritiesPolicy {
         trust: Arc::new(Arc::new(believed.trust)),
         authorizer: Authorizer::exactly(SpiffeId::server_id(&target.trust_domain)),
     };
@@ -169,7 +171,7 @@ fn check_place(
 /// What is taken from a statement once it is verified.
 #[derive(Debug)]
 struct VerifiedStatement {
-    trust: ClusterTrust,
+    trust: ClusterAuthorities,
     cluster_id: Vec<u8>,
     position: (u64, u64),
     log_vkey: String,
@@ -179,15 +181,21 @@ struct VerifiedStatement {
 ///
 /// # Errors
 /// When it does not answer, or its statement cannot be trusted.
-pub async fn fetch_position(host: &Host, target: &JoinTarget) -> Result<(u64, u64), JoinError> {
+pub async fn fetch_epoch_and_bundle_sequence(
+    host: &Host,
+    target: &JoinTarget,
+) -> Result<(u64, u64), JoinError> {
     Ok(believed(host, target).await?.position)
 }
 
 /// The epoch of a server that answers, and the key of the audit log that it writes.
 ///
 /// # Errors
-/// As [`fetch_position`].
-pub async fn fetch_epoch(host: &Host, target: &JoinTarget) -> Result<(u64, String), JoinError> {
+/// As [`fetch_epoch_and_bundle_sequence`].
+pub async fn fetch_epoch_and_log_key(
+    host: &Host,
+    target: &JoinTarget,
+) -> Result<(u64, String), JoinError> {
     let believed = believed(host, target).await?;
     Ok((believed.position.0, believed.log_vkey))
 }
@@ -249,7 +257,7 @@ fn believe(
             "it was made at {made}, and it is {now} here: set the clocks"
         )));
     }
-    let trust = ClusterTrust::from_document(&target.trust_domain, &statement.bundle_document);
+    let trust = ClusterAuthorities::from_document(&target.trust_domain, &statement.bundle_document);
     let (trust, _skipped) =
         trust.map_err(|e| refused(format!("its bundle cannot be read: {e}")))?;
     Ok(VerifiedStatement {

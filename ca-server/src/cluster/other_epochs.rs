@@ -122,7 +122,9 @@ impl EpochSearch {
                 pin: self.pin,
                 trust_domain: self.trust_domain.clone(),
             };
-            let answer = tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch(host, &door)).await;
+            let answer =
+                tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch_and_log_key(host, &door))
+                    .await;
             let (epoch, log_key) = answer.ok()?.ok()?;
             // Two servers that went on separately began the same epoch, each with a log of its own.
             let is_other = epoch != self.epoch || log_key != self.log_key;

@@ -35,7 +35,7 @@ pub enum MembershipStep {
     Promote(u64),
     Remove(u64),
     /// It is out: have the state forget it.
-    Forget(u64),
+    DeleteServerRecord(u64),
 }
 
 /// What the state says.
@@ -70,7 +70,7 @@ pub fn next_step(
         current_membership.is_membership_applied && !current_membership.members.contains_key(node)
     };
     if let Some(node) = leaving.find(has_left) {
-        return Some(MembershipStep::Forget(*node));
+        return Some(MembershipStep::DeleteServerRecord(*node));
     }
     let wanted = &wanted_membership.servers;
     let mut members = current_membership.members.keys();
@@ -159,7 +159,7 @@ async fn take_step(consensus: &Consensus, stuck: &BTreeSet<u64>) -> Option<Membe
         }
         MembershipStep::Promote(node) => consensus.promote_learner(*node).await,
         MembershipStep::Remove(node) => consensus.remove_member(*node).await,
-        MembershipStep::Forget(node) => return forget(consensus, *node).await,
+        MembershipStep::DeleteServerRecord(node) => return forget(consensus, *node).await,
     };
     match outcome {
         Ok(()) => {
@@ -201,7 +201,7 @@ async fn forget(consensus: &Consensus, node_id: u64) -> Option<MembershipStep> {
         }
         Err(error) => {
             tracing::debug!(node_id, %error, "a server that left is not forgotten yet");
-            Some(MembershipStep::Forget(node_id))
+            Some(MembershipStep::DeleteServerRecord(node_id))
         }
     }
 }
@@ -256,7 +256,7 @@ mod tests {
             (
                 wanted(&[1], &[2]),
                 present(&[1], &[1]),
-                Some(MembershipStep::Forget(2)),
+                Some(MembershipStep::DeleteServerRecord(2)),
             ),
             (
                 wanted(&[1, 3], &[2]),

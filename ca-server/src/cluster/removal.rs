@@ -88,22 +88,29 @@ async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Resu
         return Err(ApiError::Propose(ProposeError::ClockSkew(offset)));
     }
     let voters = consensus.watch_status().borrow().voters.clone();
-    let silent = consensus.unreachable_among(&voters).await;
-    if !is_majority_there(&voters, &silent) {
-        let silent = names(guard, &silent);
-        return Err(ApiError::NoQuorum { silent });
+    let unreachable_servers = consensus.unreachable_among(&voters).await;
+    if !is_majority_there(&voters, &unreachable_servers) {
+        let unreachable_servers = names(guard, &unreachable_servers);
+        return Err(ApiError::NoQuorum {
+            unreachable_servers,
+        });
     }
     let staying = remaining_voters(guard, asked.node_id);
-    if !asked.force && is_voter(guard, asked.node_id) && !is_majority_there(&staying, &silent) {
-        let silent = names(guard, staying.intersection(&silent));
-        return Err(ApiError::QuorumAtRisk { silent });
+    if !asked.force
+        && is_voter(guard, asked.node_id)
+        && !is_majority_there(&staying, &unreachable_servers)
+    {
+        let unreachable_servers = names(guard, staying.intersection(&unreachable_servers));
+        return Err(ApiError::QuorumAtRisk {
+            unreachable_servers,
+        });
     }
     let read = consensus.read_index().await;
     read.map_err(|_| ApiError::StaleState)
 }
 
-fn is_majority_there(voters: &BTreeSet<u64>, silent: &BTreeSet<u64>) -> bool {
-    let there = voters.difference(silent).count();
+fn is_majority_there(voters: &BTreeSet<u64>, unreachable_servers: &BTreeSet<u64>) -> bool {
+    let there = voters.difference(unreachable_servers).count();
     there.saturating_mul(2) > voters.len()
 }
 

@@ -575,17 +575,17 @@ fn check_kek(
     let mut sources = Vec::new();
     sources.extend(raw.file.clone().map(KekSource::File));
     if let Some(name) = &raw.credential {
-        sources.push(KekSource::Credential(credential(name, faults)));
+        sources.push(KekSource::SystemdCredential(credential(name, faults)));
     }
     if let Some(variable) = &raw.passphrase_env {
         let value = environment(variable).map(|text| SecretBytes::from(text.into_bytes()));
-        sources.push(passphrase(PassphraseSource::Value(value)));
+        sources.push(passphrase(PassphraseSource::InMemory(value)));
     }
     if let Some(path) = &raw.passphrase_file {
         sources.push(passphrase(PassphraseSource::File(path.clone())));
     }
     if let Some(name) = &raw.passphrase_credential {
-        sources.push(passphrase(PassphraseSource::Credential(credential(
+        sources.push(passphrase(PassphraseSource::SystemdCredential(credential(
             name, faults,
         ))));
     }

@@ -17,7 +17,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1 as wire;
 
-use crate::state::{Event, RemovedLinks, State, StatePosition};
+use crate::state::{Event, RemovedParentLinks, State, StatePosition};
 
 /// What an agent has been told so far.
 #[derive(Debug, Default)]
@@ -299,8 +299,8 @@ impl AgentChanges {
 }
 
 /// How the entries that events took away hung together.
-fn removed_links(events: &[Event]) -> RemovedLinks {
-    let mut removed = RemovedLinks::new();
+fn removed_links(events: &[Event]) -> RemovedParentLinks {
+    let mut removed = RemovedParentLinks::new();
     for event in events {
         if let Event::EntryRemoved {
             parent,

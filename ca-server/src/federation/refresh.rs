@@ -154,7 +154,7 @@ impl BundleRefresher {
                 });
             }
             freshness => {
-                if freshness == BundleFreshness::NewerUnnumbered {
+                if freshness == BundleFreshness::ChangedWithSameSequence {
                     tracing::warn!(%trust_domain, "the bundle has changed, and not its number, as it should");
                 }
                 self.warn_about(bundle);

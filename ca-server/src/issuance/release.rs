@@ -49,7 +49,7 @@ pub enum ReleaseError {
     ClockUnknown,
     /// The subject or the authority is no longer good.
     #[error("{0}")]
-    DeniedMeanwhile(&'static str),
+    DeniedAfterCommit(&'static str),
     /// The key refused to sign.
     #[error("the authority's key does not sign: {0}")]
     Sign(String),
@@ -143,7 +143,7 @@ pub fn check_still_allowed<P: PreparedSvid>(
 }
 
 fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), ReleaseError> {
-    let denied = |why| Err(ReleaseError::DeniedMeanwhile(why));
+    let denied = |why| Err(ReleaseError::DeniedAfterCommit(why));
     let Some(authority) = state.authority(&intent.authority_id) else {
         return denied("the authority is gone");
     };

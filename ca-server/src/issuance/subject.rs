@@ -51,7 +51,7 @@ pub enum SvidSubject {
         until: Timestamp,
     },
     /// Whoever showed a token of another issuer, which was exchanged a moment ago.
-    Token {
+    ExchangedToken {
         /// Of the token.
         sha256: [u8; 32],
     },
@@ -155,9 +155,9 @@ impl SvidSubject {
                 let validity = Validity::issued_at(now, ttl).capped_at(until.floor_to_second());
                 ResolvedSubject::of_operator(id, state, validity)
             }
-            Self::Token { sha256 } => {
+            Self::ExchangedToken { sha256 } => {
                 let entry = state.entry_of_spent_token(sha256);
-                let entry = entry.ok_or(IssueError::ExchangeEntryGone)?;
+                let entry = entry.ok_or(IssueError::TokenExchangeEntryGone)?;
                 let ttl = ttl_of(entry).min(EXCHANGED_SVID_TTL_MAX);
                 let validity = Validity::issued_at(now, ttl);
                 let subject = intent::Subject::Token(intent::TokenSubject {

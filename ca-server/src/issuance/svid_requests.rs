@@ -259,7 +259,7 @@ impl SvidRequestHandler {
     ///
     /// # Errors
     /// When an audience is malformed, or anything is refused.
-    pub async fn issue_exchanged(
+    pub async fn issue_for_token_exchange(
         &self,
         permit: Permit,
         subject: SvidSubject,
@@ -282,7 +282,7 @@ impl SvidRequestHandler {
         };
         let issued = self
             .issuer
-            .issue_exchanged(permit, &certificate, &tokens)
+            .issue_for_token_exchange(permit, &certificate, &tokens)
             .await;
         self.metrics.count_issued("x509", issued.is_ok());
         for _ in &tokens {

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::settings::{KubernetesSettings, ServerPodSettings};
 use crate::app::delete_former_membership;
 use crate::app::error::StartError;
-use crate::cluster::join::{JoinTarget, fetch_position};
+use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
 use crate::cluster::removal::wait_until_forgotten;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
@@ -210,7 +210,9 @@ impl ServerPod {
                 pin,
                 trust_domain: self.trust_domain.clone(),
             };
-            fetch_position(&self.host, &target).await.ok()
+            fetch_epoch_and_bundle_sequence(&self.host, &target)
+                .await
+                .ok()
         });
         let positions = join_all(asked).await.into_iter().flatten();
         positions.map(|(epoch, _)| epoch).collect()

@@ -341,7 +341,7 @@ impl Permit {
     }
 
     /// The same permit, for an actor with what was allowed to it.
-    pub fn with_allowed_actor(self, actor: Actor) -> Self {
+    pub fn with_authorized_actor(self, actor: Actor) -> Self {
         Self { actor, ..self }
     }
 

@@ -71,9 +71,9 @@ actions! {
     /// Show an agent.
     GetAgent = "agent.GetAgent", ADMINS, Read;
     /// Evict an agent.
-    DeleteAgent = "agent.DeleteAgent", ADMINS, Restrict;
+    DeleteAgent = "agent.DeleteAgent", ADMINS, RevokeAccess;
     /// Ban an agent.
-    BanAgent = "agent.BanAgent", ADMINS, Restrict;
+    BanAgent = "agent.BanAgent", ADMINS, RevokeAccess;
     /// Attest a node.
     AttestAgent = "agent.AttestAgent", ANYONE;
     /// Renew an agent's SVID.
@@ -101,41 +101,41 @@ actions! {
     /// Read the trust bundle.
     GetBundle = "bundle.GetBundle", ANYONE;
     /// Count bundles, list federated ones.
-    CountBundles = "bundle.CountBundles", ADMINS, ReadGlobal;
+    CountBundles = "bundle.CountBundles", ADMINS, ReadClusterWide;
     /// Add authorities of others to the trust bundle.
-    AppendBundle = "bundle.AppendBundle", ADMINS, GrantPower;
+    AppendBundle = "bundle.AppendBundle", ADMINS, GrantPrivileges;
     /// Begin to keep bundles of other trust domains.
-    BatchCreateFederatedBundle = "bundle.BatchCreateFederatedBundle", ADMINS, GrantPower;
+    BatchCreateFederatedBundle = "bundle.BatchCreateFederatedBundle", ADMINS, GrantPrivileges;
     /// Change them.
-    BatchUpdateFederatedBundle = "bundle.BatchUpdateFederatedBundle", ADMINS, GrantPower;
+    BatchUpdateFederatedBundle = "bundle.BatchUpdateFederatedBundle", ADMINS, GrantPrivileges;
     /// Either of both.
-    BatchSetFederatedBundle = "bundle.BatchSetFederatedBundle", ADMINS, GrantPower;
+    BatchSetFederatedBundle = "bundle.BatchSetFederatedBundle", ADMINS, GrantPrivileges;
     /// Delete them.
-    BatchDeleteFederatedBundle = "bundle.BatchDeleteFederatedBundle", ADMINS, Restrict;
+    BatchDeleteFederatedBundle = "bundle.BatchDeleteFederatedBundle", ADMINS, RevokeAccess;
     /// Read a federated bundle.
-    GetFederatedBundle = "bundle.GetFederatedBundle", ADMINS_AND_AGENTS, ReadGlobal;
+    GetFederatedBundle = "bundle.GetFederatedBundle", ADMINS_AND_AGENTS, ReadClusterWide;
     /// Mint an X.509-SVID without an entry.
-    MintX509Svid = "svid.MintX509SVID", ADMINS, GrantPower;
+    MintX509Svid = "svid.MintX509SVID", ADMINS, GrantPrivileges;
     /// Mint a JWT-SVID without an entry.
-    MintJwtSvid = "svid.MintJWTSVID", ADMINS, GrantPower;
+    MintJwtSvid = "svid.MintJWTSVID", ADMINS, GrantPrivileges;
     /// Issue X.509-SVIDs by entry.
     BatchNewX509Svid = "svid.BatchNewX509SVID", AGENTS;
     /// Issue a JWT-SVID by entry.
     NewJwtSvid = "svid.NewJWTSVID", AGENTS;
     /// List where bundles of other trust domains are fetched.
-    ListFederationRelationships = "trustdomain.ListFederationRelationships", ADMINS, ReadGlobal;
+    ListFederationRelationships = "trustdomain.ListFederationRelationships", ADMINS, ReadClusterWide;
     /// Show where one is fetched.
-    GetFederationRelationship = "trustdomain.GetFederationRelationship", ADMINS, ReadGlobal;
+    GetFederationRelationship = "trustdomain.GetFederationRelationship", ADMINS, ReadClusterWide;
     /// Federate with other trust domains.
-    BatchCreateFederationRelationship = "trustdomain.BatchCreateFederationRelationship", ADMINS, GrantPower;
+    BatchCreateFederationRelationship = "trustdomain.BatchCreateFederationRelationship", ADMINS, GrantPrivileges;
     /// Change where their bundles are fetched.
-    BatchUpdateFederationRelationship = "trustdomain.BatchUpdateFederationRelationship", ADMINS, GrantPower;
+    BatchUpdateFederationRelationship = "trustdomain.BatchUpdateFederationRelationship", ADMINS, GrantPrivileges;
     /// End federations.
-    BatchDeleteFederationRelationship = "trustdomain.BatchDeleteFederationRelationship", ADMINS, Restrict;
+    BatchDeleteFederationRelationship = "trustdomain.BatchDeleteFederationRelationship", ADMINS, RevokeAccess;
     /// Fetch the bundle of another trust domain now.
-    RefreshBundle = "trustdomain.RefreshBundle", ADMINS, GrantPower;
+    RefreshBundle = "trustdomain.RefreshBundle", ADMINS, GrantPrivileges;
     /// Show the JWT authorities as SPIRE sorts them.
-    GetJwtAuthorityState = "localauthority.GetJWTAuthorityState", ADMINS, ReadGlobal;
+    GetJwtAuthorityState = "localauthority.GetJWTAuthorityState", ADMINS, ReadClusterWide;
     /// Prepare a JWT authority.
     PrepareJwtAuthority = "localauthority.PrepareJWTAuthority", LOCAL;
     /// Let it sign.
@@ -145,7 +145,7 @@ actions! {
     /// Revoke it.
     RevokeJwtAuthority = "localauthority.RevokeJWTAuthority", LOCAL;
     /// Show the X.509 authorities as SPIRE sorts them.
-    GetX509AuthorityState = "localauthority.GetX509AuthorityState", ADMINS, ReadGlobal;
+    GetX509AuthorityState = "localauthority.GetX509AuthorityState", ADMINS, ReadClusterWide;
     /// Prepare an X.509 authority.
     PrepareX509Authority = "localauthority.PrepareX509Authority", LOCAL;
     /// Let it sign.
@@ -167,11 +167,11 @@ actions! {
     /// Show numbers about a server.
     GetDebugInfo = "debug.GetInfo", LOCAL;
     /// Show what others need to federate with this trust domain.
-    GetInvitation = "mintmark.federation.GetInvitation", ADMINS, ReadGlobal;
+    GetInvitation = "mintmark.federation.GetInvitation", ADMINS, ReadClusterWide;
     /// List the trust domains that this one federates with.
-    ListFederatedDomains = "mintmark.federation.ListDomains", ADMINS, ReadGlobal;
+    ListFederatedDomains = "mintmark.federation.ListDomains", ADMINS, ReadClusterWide;
     /// End a federation.
-    RemoveFederatedDomain = "mintmark.federation.RemoveDomain", ADMINS, Restrict;
+    RemoveFederatedDomain = "mintmark.federation.RemoveDomain", ADMINS, RevokeAccess;
     /// Read a statement of the trust-domain key.
     GetStatement = "mintmark.agent.GetStatement", ANYONE;
     /// Get a nonce for a resume.
@@ -197,7 +197,7 @@ actions! {
     /// Prove that a leaf is in the log.
     GetInclusionProof = "mintmark.audit.GetInclusionProof", ANYONE;
     /// Copy the log, with its leaves.
-    GetTile = "mintmark.audit.GetTile", ADMINS, ReadGlobal;
+    GetTile = "mintmark.audit.GetTile", ADMINS, ReadClusterWide;
     /// Join the cluster with a server token.
     JoinCluster = "mintmark.cluster.Join", ANYONE;
     /// Make a server token: whoever joins by it has every key.
@@ -215,9 +215,9 @@ actions! {
     /// Change who cosigns the audit log.
     ChangeWitnesses = "mintmark.cluster.ChangeWitnesses", LOCAL;
     /// Show the cluster.
-    GetClusterStatus = "mintmark.cluster.GetStatus", ADMINS, ReadGlobal;
+    GetClusterStatus = "mintmark.cluster.GetStatus", ADMINS, ReadClusterWide;
     /// List authorities.
-    ListAuthorities = "mintmark.cluster.ListAuthorities", ADMINS, ReadGlobal;
+    ListAuthorities = "mintmark.cluster.ListAuthorities", ADMINS, ReadClusterWide;
     /// Prepare an authority.
     PrepareAuthority = "mintmark.cluster.PrepareAuthority", LOCAL;
     /// Taint an authority.
@@ -239,33 +239,33 @@ actions! {
     /// Put the hash of a report into the audit log.
     RecordReport = "mintmark.compliance.RecordReport", ADMINS, Read;
     /// Confirm a grant until its next review.
-    ConfirmGrant = "mintmark.compliance.ConfirmGrant", ADMINS, GrantPower;
+    ConfirmGrant = "mintmark.compliance.ConfirmGrant", ADMINS, GrantPrivileges;
     /// Open an incident.
-    OpenIncident = "mintmark.compliance.OpenIncident", ADMINS, Restrict;
+    OpenIncident = "mintmark.compliance.OpenIncident", ADMINS, RevokeAccess;
     /// Add to an incident, or close it.
-    ChangeIncident = "mintmark.compliance.ChangeIncident", ADMINS, Restrict;
+    ChangeIncident = "mintmark.compliance.ChangeIncident", ADMINS, RevokeAccess;
     /// List incidents.
-    ListIncidents = "mintmark.compliance.ListIncidents", ADMINS, ReadGlobal;
+    ListIncidents = "mintmark.compliance.ListIncidents", ADMINS, ReadClusterWide;
     /// Give operators roles from now on.
     EnableGovernance = "mintmark.governance.Enable", LOCAL;
     /// Show whether operators have roles.
-    GetGovernance = "mintmark.governance.GetStatus", ADMINS, ReadGlobal;
+    GetGovernance = "mintmark.governance.GetStatus", ADMINS, ReadClusterWide;
     /// Make or change a grant.
-    PutGrant = "mintmark.governance.PutGrant", ADMINS, GrantPower;
+    PutGrant = "mintmark.governance.PutGrant", ADMINS, GrantPrivileges;
     /// List grants.
-    ListGrants = "mintmark.governance.ListGrants", ADMINS, ReadGlobal;
+    ListGrants = "mintmark.governance.ListGrants", ADMINS, ReadClusterWide;
     /// End a grant.
-    EndGrant = "mintmark.governance.EndGrant", ADMINS, Restrict;
+    EndGrant = "mintmark.governance.EndGrant", ADMINS, RevokeAccess;
     /// List operators.
-    ListOperators = "mintmark.governance.ListOperators", ADMINS, ReadGlobal;
+    ListOperators = "mintmark.governance.ListOperators", ADMINS, ReadClusterWide;
     /// Suspend an operator.
-    SuspendOperator = "mintmark.governance.SuspendOperator", ADMINS, Restrict;
+    SuspendOperator = "mintmark.governance.SuspendOperator", ADMINS, RevokeAccess;
     /// Let an operator back in.
-    ResumeOperator = "mintmark.governance.ResumeOperator", ADMINS, GrantPower;
+    ResumeOperator = "mintmark.governance.ResumeOperator", ADMINS, GrantPrivileges;
     /// Show what critical actions need.
     GetApprovalRule = "mintmark.approval.GetRule", ADMINS, Read;
     /// Change it.
-    ChangeApprovalRule = "mintmark.approval.ChangeRule", LOCAL, GrantPower;
+    ChangeApprovalRule = "mintmark.approval.ChangeRule", LOCAL, GrantPrivileges;
     /// List requests for critical actions.
     ListRequests = "mintmark.approval.ListRequests", ADMINS, Read;
     /// Show one.
@@ -283,9 +283,9 @@ actions! {
     /// Withdraw an authenticator.
     WithdrawAuthenticator = "mintmark.approval.WithdrawAuthenticator", ADMINS, Read;
     /// Show the site's policy.
-    GetPolicy = "mintmark.approval.GetPolicy", ADMINS, ReadGlobal;
+    GetPolicy = "mintmark.approval.GetPolicy", ADMINS, ReadClusterWide;
     /// Change it.
-    ChangePolicy = "mintmark.approval.ChangePolicy", LOCAL, GrantPower;
+    ChangePolicy = "mintmark.approval.ChangePolicy", LOCAL, GrantPrivileges;
     /// Begin to sign in.
     GetSignInNonce = "mintmark.signin.GetNonce", ANYONE;
     /// Sign in with the word of the identity provider.
@@ -299,15 +299,15 @@ actions! {
     /// Read what the caller is and may do.
     WhoAmI = "mintmark.signin.WhoAmI", ANYONE;
     /// List the names of operators.
-    ListNames = "mintmark.signin.ListNames", ADMINS, ReadGlobal;
+    ListNames = "mintmark.signin.ListNames", ADMINS, ReadClusterWide;
     /// Forget the name of an operator.
-    EraseName = "mintmark.signin.EraseName", ADMINS, GrantPower;
+    EraseName = "mintmark.signin.EraseName", ADMINS, GrantPrivileges;
     /// Get an SVID for a token of another issuer.
     ExchangeToken = "mintmark.exchange.ExchangeToken", ANYONE;
     /// Add or change an issuer of tokens.
-    PutIssuer = "mintmark.exchange.PutIssuer", ADMINS, GrantPower;
+    PutIssuer = "mintmark.exchange.PutIssuer", ADMINS, GrantPrivileges;
     /// Remove an issuer of tokens.
-    RemoveIssuer = "mintmark.exchange.RemoveIssuer", ADMINS, Restrict;
+    RemoveIssuer = "mintmark.exchange.RemoveIssuer", ADMINS, RevokeAccess;
     /// List issuers of tokens.
     ListIssuers = "mintmark.exchange.ListIssuers", ADMINS, Read;
     /// Let a program act for the caller.
@@ -333,13 +333,13 @@ actions! {
     /// Get the value of a secret for a workload.
     FetchSecret = "mintmark.secrets.FetchSecret", AGENTS;
     /// Make an API key.
-    CreateKey = "mintmark.signin.CreateKey", ADMINS, GrantPower;
+    CreateKey = "mintmark.signin.CreateKey", ADMINS, GrantPrivileges;
     /// List API keys.
-    ListKeys = "mintmark.signin.ListKeys", ADMINS, ReadGlobal;
+    ListKeys = "mintmark.signin.ListKeys", ADMINS, ReadClusterWide;
     /// Make another secret of an API key.
-    RotateKey = "mintmark.signin.RotateKey", ADMINS, GrantPower;
+    RotateKey = "mintmark.signin.RotateKey", ADMINS, GrantPrivileges;
     /// End an API key.
-    RevokeKey = "mintmark.signin.RevokeKey", ADMINS, Restrict;
+    RevokeKey = "mintmark.signin.RevokeKey", ADMINS, RevokeAccess;
 }
 
 impl Action {

@@ -125,14 +125,14 @@ impl<'a> StateView<'a> {
 
     /// The name that entries have for an agent.
     #[must_use]
-    pub fn id_in_entries(&self, id: &SpiffeId) -> SpiffeId {
-        self.state.id_in_entries(id)
+    pub fn id_as_stored_in_entries(&self, id: &SpiffeId) -> SpiffeId {
+        self.state.id_as_stored_in_entries(id)
     }
 
     /// The same for agents that selectors name.
     #[must_use]
-    pub fn selectors_in_entries(&self, selectors: Selectors) -> Selectors {
-        self.state.selectors_in_entries(selectors)
+    pub fn selectors_as_stored_in_entries(&self, selectors: Selectors) -> Selectors {
+        self.state.selectors_as_stored_in_entries(selectors)
     }
 
     /// The record of this agent, banned or not.

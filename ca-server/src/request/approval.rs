@@ -122,7 +122,7 @@ impl RequestGuard {
         action: Allowed,
     ) -> Result<Permit, ApiError> {
         let actor = self.authorize_once(permit.actor().clone(), action).await?;
-        Ok(permit.with_allowed_actor(actor))
+        Ok(permit.with_authorized_actor(actor))
     }
 
     /// Whether this call continues the actor's request for this action. What it asks for may be done by now.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::network::ConnectionPeer;
@@ -24,7 +24,7 @@ use crate::state::State;
 /// What a connection shows of its peer, by the authorities that the cluster obeyed at that time.
 #[derive(Debug, Clone)]
 pub struct ConnectionIdentity {
-    trust: Option<Arc<ClusterTrust>>,
+    trust: Option<Arc<ClusterAuthorities>>,
     unresolved_caller: UnresolvedCaller,
 }
 
@@ -38,7 +38,7 @@ enum UnresolvedCaller {
 
 /// What became of a chain, as it is kept for the next request on its connection.
 struct CachedIdentity {
-    trust: Option<Arc<ClusterTrust>>,
+    trust: Option<Arc<ClusterAuthorities>>,
     /// It verified once.
     svid: Option<Arc<VerifiedX509Svid>>,
     /// The last refusal: of which identity, and when. It may pass if a clock was wrong.
@@ -52,7 +52,7 @@ impl ConnectionIdentity {
     /// What a connection shows to a cluster that obeys these.
     #[must_use]
     pub fn from_connection(
-        trust: Option<Arc<ClusterTrust>>,
+        trust: Option<Arc<ClusterAuthorities>>,
         info: Option<&ConnectionInfo>,
         now: Timestamp,
     ) -> Self {
@@ -122,7 +122,7 @@ impl ConnectionIdentity {
 
 impl UnresolvedCaller {
     fn by(
-        trust: Option<&Arc<ClusterTrust>>,
+        trust: Option<&Arc<ClusterAuthorities>>,
         info: Option<&ConnectionInfo>,
         now: Timestamp,
     ) -> Self {

@@ -16,7 +16,7 @@ use mintmark_runtime::request_log;
 use mintmark_runtime::task::Tasks;
 use tokio::sync::mpsc;
 
-use super::socket_uses::SocketUseRecorder;
+use super::admin_socket_uses::AdminSocketUseRecorder;
 use crate::policy::{AccessDenied, Action, Caller, CallerIdentity};
 use crate::state::refusal_code;
 
@@ -99,7 +99,7 @@ pub struct DenialRecorder {
     queue: mpsc::Sender<(bool, RecordDenial)>,
     denial_counts: Arc<Mutex<DenialCounts>>,
     /// Not refused, and of interest for the same reason.
-    pub socket_uses: SocketUseRecorder,
+    pub socket_uses: AdminSocketUseRecorder,
 }
 
 impl DenialRecorder {
@@ -113,7 +113,7 @@ impl DenialRecorder {
             node_id,
             denial_counts: Arc::clone(&sums),
         };
-        let socket_uses = SocketUseRecorder::start(writer.consensus.clone(), tasks);
+        let socket_uses = AdminSocketUseRecorder::start(writer.consensus.clone(), tasks);
         tasks.spawn("denials", writer.run(refusals, tasks.cancellation_token()));
         Self {
             queue,

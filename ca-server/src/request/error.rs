@@ -78,20 +78,22 @@ pub enum ApiError {
     #[error("{what} does not exist")]
     NotFound { what: String },
     /// The caller changes an entry as it was before somebody else changed it.
-    #[error("entry {id} is at revision {revision}, and this change was made from revision {given}")]
+    #[error(
+        "entry {id} is at revision {revision}, and this change was made from revision {base_revision}"
+    )]
     EntryChanged {
         id: EntryId,
         revision: u64,
         /// The one that the caller saw.
-        given: u64,
+        base_revision: u64,
     },
     /// The method is not offered.
-    #[error("{what} is not offered: {instead}")]
+    #[error("{what} is not offered: {alternative}")]
     NotOffered {
         /// The method.
         what: &'static str,
         /// What to use instead.
-        instead: &'static str,
+        alternative: &'static str,
     },
     /// The signing request is not acceptable.
     #[error("the certificate signing request is not acceptable: {0}")]
@@ -178,17 +180,19 @@ pub enum ApiError {
     StaleState,
     /// What must not happen later does not happen without a quorum.
     #[error(
-        "this needs most of the servers, and these do not answer: {silent}. Nothing was changed, and nothing will be later"
+        "this needs most of the servers, and these do not answer: {unreachable_servers}. Nothing was changed, and nothing will be later"
     )]
     NoQuorum {
         /// The servers that do not answer.
-        silent: String,
+        unreachable_servers: String,
     },
     /// The cluster could not go on.
-    #[error("the cluster would stop without this server, because these do not answer: {silent}")]
+    #[error(
+        "the cluster would stop without this server, because these do not answer: {unreachable_servers}"
+    )]
     QuorumAtRisk {
         /// The servers that do not answer.
-        silent: String,
+        unreachable_servers: String,
     },
     /// The server is not ready for this request.
     #[error("this server is not ready: {0}")]
@@ -492,7 +496,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
     match error {
         IssueError::NoEntry(_) | IssueError::NoPodEntry => (code::NOT_FOUND, GrpcCode::NotFound),
         IssueError::PodTtlTooShort { .. } => (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument),
-        IssueError::ExchangeEntryGone => (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied),
+        IssueError::TokenExchangeEntryGone => (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied),
         IssueError::ServerBehindCaller => (code::BEHIND, GrpcCode::Unavailable),
         IssueError::NotReady => (code::NOT_READY, GrpcCode::Unavailable),
         IssueError::ClusterTimeAhead(_) => (code::CLUSTER_TIME_AHEAD, GrpcCode::Unavailable),
@@ -518,7 +522,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
             }
             ReleaseError::NoRecentQuorumContact(_) => (code::STALE, GrpcCode::Unavailable),
             ReleaseError::AcceptanceTooOld(_) => (code::TOO_LATE, GrpcCode::Unavailable),
-            ReleaseError::DeniedMeanwhile(_) => {
+            ReleaseError::DeniedAfterCommit(_) => {
                 (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied)
             }
             ReleaseError::Sign(_) | ReleaseError::SelfCheck(_) => {

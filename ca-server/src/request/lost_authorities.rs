@@ -6,7 +6,7 @@
 //! Always: nothing is believed that the trust-domain key did not sign, for this trust domain and cluster; sizes and what
 //! the state knows already come before a signature is looked at; a key that somebody else may have vouches for nothing.
 //!
-//! Not here: which authorities come back (`state::lost_authorities`), and the agents themselves (`lost_svid`).
+//! Not here: which authorities come back (`state::lost_authorities`), and the agents themselves (`unrecorded_agent_svid`).
 
 use mintmark_identity::statement::{StatementSignatures, verify_statement};
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
@@ -118,7 +118,7 @@ impl RequestGuard {
         let statement = self.verify_statement(presented_statement, |statement, state| {
             let named = &mut statement.authorities;
             named.retain(|one| state.authority(&one.id).is_none());
-            !named.is_empty() && state.has_lost_bundle(statement.sequence)
+            !named.is_empty() && state.may_have_lost_bundle(statement.sequence)
         });
         let mut vouched =
             statement.map_or_else(AdoptAuthorities::default, |statement| AdoptAuthorities {

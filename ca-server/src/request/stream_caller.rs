@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_runtime::grpc::ConnectionInfo;
 use tonic::Request;
 
@@ -129,7 +129,7 @@ impl StreamCaller {
 /// Why a look at the state gave no answer.
 enum NoAnswer {
     /// The connection was not looked at since this changed, which is not done in the lock on the state.
-    Trust(Option<Arc<ClusterTrust>>),
+    Trust(Option<Arc<ClusterAuthorities>>),
     /// The caller may not have one.
     Denied(AccessDenied),
 }

@@ -10,7 +10,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 
-use crate::cluster::join::{JoinTarget, fetch_position};
+use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
 use crate::state::State;
 
 /// How long a server may take to answer.
@@ -42,7 +42,8 @@ pub async fn find_live_servers(
             pin,
             trust_domain: trust_domain.clone(),
         };
-        let answer = tokio::time::timeout(PROBE_TIMEOUT, fetch_position(host, &door)).await;
+        let answer =
+            tokio::time::timeout(PROBE_TIMEOUT, fetch_epoch_and_bundle_sequence(host, &door)).await;
         let living = LiveServer {
             name: server.name.clone(),
             address: server.api_address.clone(),

@@ -60,7 +60,7 @@ impl State {
 
     /// From when on the next one begins whoever is missing; `None` when none is active.
     #[must_use]
-    pub fn activation_forced_from(&self, kind: AuthorityKind) -> Option<Timestamp> {
+    pub fn forced_activation_time(&self, kind: AuthorityKind) -> Option<Timestamp> {
         let active = self.authorities.active(kind)?;
         let life = active.not_after_ms.saturating_sub(active.not_before_ms);
         let rest = life / FORCED_ACTIVATION_DIVISOR;

@@ -4,11 +4,11 @@
 //! Always holds: while there is no rule, nothing needs an approval; a rule demands at least one approval or a delay, so
 //! that nothing critical happens from afar at once; a request of one epoch is worth nothing in the next.
 //! Not here: which actions are critical (`critical`), who asks (`requests`) and approves (`signatures`), and what follows
-//! (`performing`).
+//! (`execution`).
 
 mod authenticators;
 mod critical;
-mod performing;
+mod execution;
 mod policy;
 mod requests;
 mod signatures;

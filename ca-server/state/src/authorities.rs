@@ -24,7 +24,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX};
-use super::authority_life::new_authority_lifetime;
+use super::authority_lifetime::new_authority_lifetime;
 use super::bundles::check_bundle_authority;
 use super::event::{Event, StatePosition};
 use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
@@ -60,7 +60,7 @@ impl Authorities {
     }
 
     /// A time for what is to count from `now` on, later than every authority was prepared: command time may stand still.
-    pub(super) fn time_after_preparation(&self, now: Timestamp) -> i64 {
+    pub(super) fn time_later_than_all_prepared_ms(&self, now: Timestamp) -> i64 {
         let prepared = self.iter().map(|one| one.prepared_at_ms);
         let newest = prepared.max().unwrap_or_default();
         now.unix_millis().max(newest.saturating_add(1))

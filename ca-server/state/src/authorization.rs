@@ -25,7 +25,7 @@ use super::State;
 pub const ENTRY_DEPTH_MAX: usize = 16;
 
 /// Parents and selectors of entries that were removed or moved, by the identity they had.
-pub type RemovedLinks = BTreeMap<SpiffeId, Vec<(SpiffeId, Selectors)>>;
+pub type RemovedParentLinks = BTreeMap<SpiffeId, Vec<(SpiffeId, Selectors)>>;
 
 impl State {
     /// The entries that this agent may serve at `now`, in order of their ids: empty for
@@ -118,7 +118,7 @@ impl State {
         &self,
         agent: &SpiffeId,
         parent: &SpiffeId,
-        removed: &RemovedLinks,
+        removed: &RemovedParentLinks,
     ) -> bool {
         let none = Selectors::new();
         let have = self.nodes.get(agent).map_or(&none, |node| &node.selectors);
@@ -148,7 +148,7 @@ impl State {
     fn links<'a>(
         &'a self,
         id: &'a SpiffeId,
-        removed: &'a RemovedLinks,
+        removed: &'a RemovedParentLinks,
     ) -> impl Iterator<Item = (&'a SpiffeId, &'a Selectors)> {
         let present = self.entries.with_spiffe_id(id);
         let present = present.map(|entry| (&entry.parent_id, &entry.selectors));

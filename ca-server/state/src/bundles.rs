@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::bundle::{Bundle, BundleCertificate, DEFAULT_REFRESH_PERIOD, JwtAuthority};
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::jose::jwk::Jwk;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Settings};
@@ -31,18 +31,18 @@ const REFRESH_MIN: Duration = Duration::from_secs(1);
 /// The bundle as it stands, with whom the cluster obeys, and how often they changed in this epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TrustDomainBundle {
-    trust: Arc<ClusterTrust>,
+    trust: Arc<ClusterAuthorities>,
     pub(super) change_count: u64,
 }
 
 impl TrustDomainBundle {
-    /// The bundle of these authorities after `counter` changes.
+    /// The bundle of these authorities after `bundle_change_count` changes.
     pub(super) fn from_authorities(
         trust_domain: &TrustDomain,
         authorities: &Authorities,
         settings: &Settings,
         epoch: u64,
-        counter: u64,
+        bundle_change_count: u64,
     ) -> Self {
         let mut members: Vec<&Authority> = authorities
             .iter()
@@ -71,12 +71,12 @@ impl TrustDomainBundle {
                 AuthorityKind::Unspecified => {}
             }
         }
-        bundle.sequence = Some(sequence(epoch, counter));
+        bundle.sequence = Some(sequence(epoch, bundle_change_count));
         bundle.refresh_hint = Some(refresh_hint(settings));
-        let trust = ClusterTrust::new(Arc::new(bundle), certificates(members));
+        let trust = ClusterAuthorities::new(Arc::new(bundle), certificates(members));
         Self {
             trust: Arc::new(trust),
-            change_count: counter,
+            change_count: bundle_change_count,
         }
     }
 }
@@ -132,7 +132,7 @@ impl State {
     /// Whom this cluster obeys: those whose SVIDs one of its own authorities signed that is not revoked. It is made
     /// again with every change. `None` before initialisation.
     #[must_use]
-    pub fn cluster_trust(&self) -> Option<Arc<ClusterTrust>> {
+    pub fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
         let cluster = self.cluster.as_ref()?;
         Some(Arc::clone(&cluster.bundle.trust))
     }
@@ -144,7 +144,7 @@ impl State {
         &self,
         is_included: impl Fn(&Authority) -> bool,
         vouched_authorities: &[Authority],
-    ) -> Option<ClusterTrust> {
+    ) -> Option<ClusterAuthorities> {
         let mut bundle = Bundle::empty(self.trust_domain()?.clone());
         let known = self
             .authorities(AuthorityKind::X509)
@@ -155,7 +155,10 @@ impl State {
         let trusted: Vec<_> = known.chain(vouched_authorities).collect();
         let anchors = trusted.iter().map(|one| BundleCertificate::try_from(*one));
         bundle.x509 = anchors.filter_map(Result::ok).collect();
-        Some(ClusterTrust::new(Arc::new(bundle), certificates(trusted)))
+        Some(ClusterAuthorities::new(
+            Arc::new(bundle),
+            certificates(trusted),
+        ))
     }
 
     /// The bundle document for those who obey the cluster. It lists whom they have to, once every server tells them.

@@ -114,7 +114,7 @@ impl State {
             Body::RevokeApiKey(body) => self.revoke_api_key(context, body),
             Body::EndSession(body) => self.end_session(context, body),
             Body::EraseOperatorName(body) => self.erase_operator_name(context, body),
-            Body::RecordSocketUse(body) => self.record_socket_use(context, body),
+            Body::RecordSocketUse(body) => self.record_admin_socket_use(context, body),
             Body::ChangeApprovalRule(body) => self.change_approval_rule(context, body),
             Body::OpenRequest(body) => self.open_request(context, body),
             Body::ApproveAction(body) => self.approve_action(context, body),

@@ -56,7 +56,10 @@ pub fn next_data_key_step(state: &State) -> Option<DataKeyStep> {
         newest.is_some_and(|key| key.version >= version)
     };
     // First of all: a server without the present key could not open what is sealed under it next.
-    if let Some(server) = state.vault_members().find(|server| !has_present(server)) {
+    if let Some(server) = state
+        .servers_with_vault_access()
+        .find(|server| !has_present(server))
+    {
         let node_id = server.node_id;
         return Some(DataKeyStep::WrapForServer { node_id });
     }
@@ -99,7 +102,7 @@ impl State {
     }
 
     /// Servers that stay and are fully admitted: they have a part in the vault.
-    pub fn vault_members(&self) -> impl Iterator<Item = &Server> {
+    pub fn servers_with_vault_access(&self) -> impl Iterator<Item = &Server> {
         self.servers().filter(|server| {
             let is_admitted = !server.peer_certificate.is_empty();
             is_admitted && !server.leaving && !server.vault_public_key.is_empty()
@@ -132,7 +135,10 @@ impl State {
             }
         }
         let given: BTreeSet<u64> = body.keys.iter().map(|key| key.node_id).collect();
-        let members: BTreeSet<u64> = self.vault_members().map(|one| one.node_id).collect();
+        let members: BTreeSet<u64> = self
+            .servers_with_vault_access()
+            .map(|one| one.node_id)
+            .collect();
         if given.is_empty() || given != members {
             let detail = "the data key is not wrapped to the servers that there are now";
             return Err(CommandRefusal::new(Refusal::Stale, detail));

@@ -166,7 +166,7 @@ impl RegistrationEntries {
     /// Stores an entry in place of the one with its id, which is returned.
     pub(super) fn put(&mut self, mut entry: RegistrationEntry) -> Option<RegistrationEntry> {
         let old = self.unlink(&entry.id);
-        if let Some(parent) = self.by_parent.key(&entry.parent_id) {
+        if let Some(parent) = self.by_parent.interned_key(&entry.parent_id) {
             entry.parent_id = parent.clone();
         }
         entry.spiffe_id = entry

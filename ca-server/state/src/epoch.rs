@@ -305,7 +305,7 @@ impl State {
     /// Authorities and data keys of the epoch before are replaced at once, as when a server was removed: nobody knows who else
     /// has a copy of what this state was made from.
     fn mistrust_keys(&mut self, now: Timestamp) {
-        self.servers.last_departure_ms = self.authorities.time_after_preparation(now);
+        self.servers.last_departure_ms = self.authorities.time_later_than_all_prepared_ms(now);
         let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
         self.vault.exposed_data_key_version = data_key
             .unwrap_or(0)

@@ -11,7 +11,7 @@ pub const FORMAT_FIRST: u32 = 1;
 pub const FORMAT_NEWEST: u32 = 5;
 
 /// From this format on a parent or alias that has expired authorises nothing.
-pub(super) const FORMAT_LINK_EXPIRY: u32 = 2;
+pub(super) const FORMAT_PARENT_EXPIRY: u32 = 2;
 
 /// From this format on entries name an agent that has yet to join by the hash of its token.
 pub(super) const FORMAT_PENDING_AGENTS: u32 = 2;

@@ -26,7 +26,7 @@ use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
 use super::authorities::millis;
 use super::delegations::DELEGATED_TOKEN_TTL_MAX;
-use super::format::{FORMAT_LINK_EXPIRY, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_PARENT_EXPIRY, FORMAT_WITHDRAWALS};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Intents of one command. Batches close at 256; an agent's request may bring 500.
@@ -214,7 +214,7 @@ impl State {
             ));
         }
         // Before that format replicas of an older build decide too.
-        let links_end = self.format_version() >= FORMAT_LINK_EXPIRY;
+        let links_end = self.format_version() >= FORMAT_PARENT_EXPIRY;
         if !self.is_entry_under_agent(&agent, entry, links_end.then_some(now)) {
             let detail = format!("entry {id} is not under {agent}");
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));

@@ -151,7 +151,7 @@ impl State {
             token.created_by.clone_from(&context.actor.spiffe_id);
             if !context
                 .roles
-                .scopes_for(Permission::GrantPower)
+                .scopes_for(Permission::GrantPrivileges)
                 .is_everywhere()
             {
                 self.check_modest(&hash, &token.created_by)?;

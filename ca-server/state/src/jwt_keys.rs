@@ -3,7 +3,7 @@
 //! Responsible for: what kind of key the settings ask for, and how long services outside can read it before it signs.
 //! Always holds: a key that such services may know is followed by one that was published for a day, unless somebody else may
 //! have it: then the next one signs at once.
-//! Not here: the steps of a rotation (`rotation`), how long a key lasts (`authority_life`), and what services read
+//! Not here: the steps of a rotation (`rotation`), how long a key lasts (`authority_lifetime`), and what services read
 //! (`mintmark_identity::openid`).
 
 use std::time::Duration;
@@ -13,7 +13,9 @@ use mintmark_identity::jose::jwk::Jwk;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, JwtKey, Settings};
 
 use super::State;
-use super::authority_life::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
+use super::authority_lifetime::{
+    JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime,
+};
 use super::format::FORMAT_WITHDRAWALS;
 
 /// So long services outside can see a key before it signs. Most of them read keys once a day at least, or when they meet

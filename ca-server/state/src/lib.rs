@@ -15,7 +15,7 @@ mod apply_context;
 mod approvals;
 mod audit;
 mod authorities;
-mod authority_life;
+mod authority_lifetime;
 mod authorization;
 mod bundles;
 mod checkpoint;
@@ -93,8 +93,8 @@ pub use approvals::{
 };
 pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
 pub use authorities::authority_kind_name;
-pub use authority_life::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
-pub use authorization::{ENTRY_DEPTH_MAX, RemovedLinks};
+pub use authority_lifetime::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
+pub use authorization::{ENTRY_DEPTH_MAX, RemovedParentLinks};
 pub use command::{COMMAND_VERSION, is_known_command};
 pub use data_key::{DataKeyStep, RESEALED_RECORDS_MAX};
 pub use delegations::{DELEGATED_TOKEN_TTL_MAX, DELEGATIONS_PER_PERSON_MAX};
@@ -133,7 +133,9 @@ pub use token_exchanges::{
     EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
 };
 pub use unknown_agents::UnknownAgentAction;
-pub use witnesses::{MISSING_QUORUM_LIMIT, MissingQuorumEffect, RENEWAL_GRACE, witness_mode_name};
+pub use witnesses::{
+    DEFAULT_QUORUM_OUTAGE_MAX, MissingQuorumEffect, RENEWAL_GRACE, witness_mode_name,
+};
 
 use apply_context::ApplyContext;
 use event::RecentEvents;

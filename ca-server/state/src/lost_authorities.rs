@@ -46,7 +46,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let is_reborn =
-            self.is_epoch_recent(context.now) && self.has_lost_bundle(body.bundle_sequence);
+            self.is_epoch_recent(context.now) && self.may_have_lost_bundle(body.bundle_sequence);
         let lost = self.lost_authorities(&body.authorities, context.now);
         if !is_reborn || lost.is_empty() {
             return Err(CommandRefusal::no_authority_missing());
@@ -74,7 +74,7 @@ impl State {
     /// Whether there was a bundle of this sequence in a time that this state lacks: after the backup, or after now when
     /// its disks were set back.
     #[must_use]
-    pub fn has_lost_bundle(&self, bundle_sequence: u64) -> bool {
+    pub fn may_have_lost_bundle(&self, bundle_sequence: u64) -> bool {
         let known = match &self.epochs.rebirth {
             Some(rebirth) if rebirth.known_bundle_sequence == 0 => return false,
             Some(rebirth) => rebirth.known_bundle_sequence,

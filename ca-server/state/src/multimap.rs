@@ -91,7 +91,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
     }
 
     /// The key as it is held here, whose clones share its memory.
-    pub(super) fn key(&self, key: &K) -> Option<&K> {
+    pub(super) fn interned_key(&self, key: &K) -> Option<&K> {
         self.0.get_key_value(key).map(|(held, _)| held)
     }
 }
@@ -122,7 +122,7 @@ mod tests {
             for key in 0..3 {
                 let values = model.remove(&key).unwrap_or_default();
                 prop_assert_eq!(index.count(&key), values.len());
-                prop_assert_eq!(index.key(&key).is_some(), !values.is_empty());
+                prop_assert_eq!(index.interned_key(&key).is_some(), !values.is_empty());
                 prop_assert!(index.get(&key).eq(&values));
                 values.iter().rev().for_each(|value| anew.insert(&key, value));
             }

@@ -65,7 +65,7 @@ impl State {
     /// What this identity is called in entries now: an agent that joins with a token has its own name only while it is
     /// attested.
     #[must_use]
-    pub fn id_in_entries(&self, id: &SpiffeId) -> SpiffeId {
+    pub fn id_as_stored_in_entries(&self, id: &SpiffeId) -> SpiffeId {
         if self.format_version() < FORMAT_PENDING_AGENTS {
             return id.clone();
         }
@@ -75,8 +75,8 @@ impl State {
 
     /// What these selectors are in entries now.
     #[must_use]
-    pub fn selectors_in_entries(&self, selectors: Selectors) -> Selectors {
-        rename_selectors(selectors, |id| self.id_in_entries(id))
+    pub fn selectors_as_stored_in_entries(&self, selectors: Selectors) -> Selectors {
+        rename_selectors(selectors, |id| self.id_as_stored_in_entries(id))
     }
 
     /// Takes join tokens out of an entry, before it becomes a command. `apply()` names the agents that have joined, so the
@@ -90,7 +90,7 @@ impl State {
     /// Gives agents the names that they have in entries.
     pub(super) fn use_current_agent_ids(&self, entry: &mut RegistrationEntry) {
         if self.format_version() >= FORMAT_PENDING_AGENTS {
-            rename(entry, |id| self.id_in_entries(id));
+            rename(entry, |id| self.id_as_stored_in_entries(id));
         }
     }
 

@@ -94,7 +94,7 @@ impl State {
     }
 
     /// From when on `next_authority` may sign in the place of the active authority, as far as the files of pods are concerned.
-    pub(super) fn trusted_by_pods_from(
+    pub(super) fn earliest_activation_for_pods(
         &self,
         next_authority: &Authority,
         now: Timestamp,

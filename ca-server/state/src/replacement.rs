@@ -43,7 +43,9 @@ impl State {
         }
         let replacement = Replacement {
             kinds: kinds.into_iter().map(i32::from).collect(),
-            started_at_ms: self.authorities.time_after_preparation(context.now),
+            started_at_ms: self
+                .authorities
+                .time_later_than_all_prepared_ms(context.now),
             keep_old: body.keep_old,
             ..Replacement::default()
         };

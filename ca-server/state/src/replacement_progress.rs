@@ -54,7 +54,7 @@ pub struct AuthorityKindProgress {
     /// Agents and servers that have not, the first of them.
     pub waiting_for: Vec<String>,
     /// When the last phase ends, as far as one can tell.
-    pub expected_by: Timestamp,
+    pub expected_completion: Timestamp,
 }
 
 impl State {
@@ -89,7 +89,7 @@ impl State {
             0
         };
         let silent = waiting.iter().filter(|party| party.until.is_some()).count();
-        let expected_by = match scene.phase {
+        let expected_completion = match scene.phase {
             ReplacementPhase::Done => Timestamp::from_unix_millis(replacement.ended_at_ms),
             ReplacementPhase::Taint => self.withdrawn_by(&scene, &waiting, now),
             ReplacementPhase::Prepare | ReplacementPhase::Activate => self
@@ -105,7 +105,7 @@ impl State {
             agents,
             agents_done: agents.saturating_sub(silent),
             waiting_for: names.take(AWAITED_NAMES_MAX).collect(),
-            expected_by,
+            expected_completion,
         }
     }
 
@@ -158,7 +158,7 @@ impl State {
         if published == 0 || waited <= EXPECTED_PHASE_DURATION {
             return now.saturating_add(EXPECTED_PHASE_DURATION / 2);
         }
-        let forced = self.activation_forced_from(scene.kind).unwrap_or(now);
+        let forced = self.forced_activation_time(scene.kind).unwrap_or(now);
         if waiting.iter().any(|party| party.until.is_none()) {
             return forced;
         }

@@ -113,14 +113,14 @@ impl State {
             Body::ChangeSecretAccess(body) if body.allow => (Permission::Register, true),
             Body::ChangeSecretAccess(_) => (Permission::Unregister, true),
             Body::BanAgent(_) | Body::EvictAgent(_) | Body::EndGrant(_) => {
-                (Permission::Restrict, false)
+                (Permission::RevokeAccess, false)
             }
-            Body::SetOperatorState(body) if body.suspended => (Permission::Restrict, false),
+            Body::SetOperatorState(body) if body.suspended => (Permission::RevokeAccess, false),
             Body::RevokeApiKey(_)
             | Body::RemoveTokenIssuer(_)
             | Body::RemoveFederation(_)
             | Body::OpenIncident(_)
-            | Body::ChangeIncident(_) => (Permission::Restrict, false),
+            | Body::ChangeIncident(_) => (Permission::RevokeAccess, false),
             Body::RecordReport(_) | Body::EndDelegation(_) => (Permission::Read, true),
             Body::SetOperatorState(_)
             | Body::PutGrant(_)
@@ -133,7 +133,7 @@ impl State {
             | Body::PutFederation(_)
             | Body::AppendAuthorities(_)
             | Body::ChangeApprovalRule(_)
-            | Body::ChangePolicy(_) => (Permission::GrantPower, false),
+            | Body::ChangePolicy(_) => (Permission::GrantPrivileges, false),
             Body::ApproveAction(_) | Body::AddAuthenticator(_) => (Permission::Approve, false),
             // The request or the authenticator says whose it is.
             Body::OpenRequest(_) | Body::DenyAction(_) | Body::WithdrawAuthenticator(_) => {
@@ -178,7 +178,7 @@ impl State {
     ) -> Decision<()> {
         if context
             .roles
-            .scopes_for(Permission::GrantPower)
+            .scopes_for(Permission::GrantPrivileges)
             .is_everywhere()
         {
             return Ok(());
@@ -233,7 +233,7 @@ impl State {
     ) -> Decision<()> {
         if context
             .roles
-            .scopes_for(Permission::Restrict)
+            .scopes_for(Permission::RevokeAccess)
             .is_everywhere()
         {
             return Ok(());
@@ -250,7 +250,10 @@ impl State {
 
     /// Whether the actor may have nodes join under this alias. Who made a token has to be able to until it is used.
     pub(super) fn check_node_alias(&self, roles: &ScopedRoles, alias: &str) -> Decision<()> {
-        if roles.scopes_for(Permission::GrantPower).is_everywhere() {
+        if roles
+            .scopes_for(Permission::GrantPrivileges)
+            .is_everywhere()
+        {
             return Ok(());
         }
         let reach = roles.scopes_for(Permission::Register);

@@ -14,7 +14,7 @@ use mintmark_identity::rotation::{
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
 
-use crate::authority_life::authority_validity;
+use crate::authority_lifetime::authority_validity;
 use crate::data_key::{DataKeyStep, next_data_key_step};
 use crate::jwt_keys::has_outdated_jwt_key_type;
 use crate::{State, missing_acknowledgements};
@@ -25,7 +25,7 @@ pub const ROTATED_KINDS: [AuthorityKind; 2] = [AuthorityKind::X509, AuthorityKin
 /// How long a prepared authority waits for the proofs of other servers before it is published. Servers without a
 /// proof by then count as missing when it is activated; they hold up nobody when it replaces what a removed server
 /// may know.
-pub const PROOF_WAIT: Duration = Duration::from_secs(10);
+pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 
 /// Agents spread the replacement of what a tainted authority signed over at least this time.
 pub const TAINTED_SVID_REPLACEMENT_MIN: Duration = Duration::from_secs(10);
@@ -263,7 +263,7 @@ fn plan_prepared(
 }
 
 fn has_waited(next: &Authority, now: Timestamp) -> bool {
-    now.since(Timestamp::from_unix_millis(next.prepared_at_ms)) >= PROOF_WAIT
+    now.since(Timestamp::from_unix_millis(next.prepared_at_ms)) >= KEY_POSSESSION_PROOF_WAIT
 }
 
 fn plan_published(
@@ -287,7 +287,7 @@ fn plan_published(
     }
     // So have pods whose files Kubernetes writes.
     if state
-        .trusted_by_pods_from(next, now)
+        .earliest_activation_for_pods(next, now)
         .is_some_and(|end| now < end)
     {
         return None;

@@ -124,7 +124,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn record_socket_use(
+    pub(super) fn record_admin_socket_use(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordSocketUse,

@@ -22,7 +22,7 @@ use mintmark_tlog::note::NoteVerifier;
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::authorities::Authorities;
-use super::authority_life::JWT_KEY_LIFETIME_RANGE;
+use super::authority_lifetime::JWT_KEY_LIFETIME_RANGE;
 use super::bundles::TrustDomainBundle;
 use super::event::Event;
 use super::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};

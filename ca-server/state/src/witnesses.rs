@@ -28,7 +28,7 @@ use super::format::{FORMAT_WITHDRAWALS, FORMAT_WITNESSES};
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 /// How long a quorum may be missing unless operators say otherwise.
-pub const MISSING_QUORUM_LIMIT: Duration = Duration::from_secs(10 * 60);
+pub const DEFAULT_QUORUM_OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How much longer SVIDs are renewed in mode `strict` unless operators say otherwise.
 pub const RENEWAL_GRACE: Duration = Duration::from_secs(24 * 3_600);
 
@@ -208,7 +208,7 @@ impl State {
         self.check_format(FORMAT_WITNESSES)?;
         let before = self.witnesses.record.settings.clone();
         let before = before.unwrap_or_else(|| WitnessSettings {
-            limit_seconds: MISSING_QUORUM_LIMIT.as_secs(),
+            limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
             grace_seconds: RENEWAL_GRACE.as_secs(),
             ..WitnessSettings::default()
         });
@@ -367,7 +367,7 @@ impl State {
             note.with_signatures(|line| {
                 let is_log = line.name == verifier.name() && line.key_id == verifier.key_id();
                 let mut witnesses = policy.witnesses().iter();
-                is_log || witnesses.any(|witness| witness.key.is_named_by(line))
+                is_log || witnesses.any(|witness| witness.key.matches_name_and_key_id(line))
             })
         });
         let note = note.ok_or_else(|| CommandRefusal::invalid("the note has no signature"))?;

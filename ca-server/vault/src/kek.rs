@@ -38,7 +38,7 @@ pub enum KekSource {
     /// A file of 32 bytes, raw or as 64 hexadecimal digits, readable by its owner only.
     File(PathBuf),
     /// The same bytes, handed over by the service manager.
-    Credential(PathBuf),
+    SystemdCredential(PathBuf),
     /// The same bytes, in memory: a command has read them where the service manager does.
     InMemory {
         secret: SecretBytes,
@@ -58,11 +58,11 @@ pub enum KekSource {
 #[derive(Debug, Clone)]
 pub enum PassphraseSource {
     /// In memory: it came from the environment. `None`: it was not set.
-    Value(Option<SecretBytes>),
+    InMemory(Option<SecretBytes>),
     /// In a file, readable by its owner only; a trailing line end is not part of it.
     File(PathBuf),
     /// The same, handed over by the service manager.
-    Credential(PathBuf),
+    SystemdCredential(PathBuf),
 }
 
 /// Parameters of Argon2id.
@@ -159,7 +159,7 @@ impl KekSource {
     fn load(&self, disk: &dyn Disk) -> Result<Option<KekMaterial>, KekError> {
         let (secret, passphrase) = match self {
             Self::File(path) => (read_key(disk, path, true)?, None),
-            Self::Credential(path) => (read_key(disk, path, false)?, None),
+            Self::SystemdCredential(path) => (read_key(disk, path, false)?, None),
             Self::InMemory { secret, from } => {
                 let key = parse_key(secret.expose());
                 let key = key.ok_or_else(|| KekError::KeyLength { path: from.clone() })?;
@@ -242,7 +242,7 @@ fn parse_key(bytes: &[u8]) -> Option<SecretBytes> {
 /// Refuses a file that others than its owner may read: what it holds is no secret.
 fn check_private(disk: &dyn Disk, path: &Path) -> Result<(), KekError> {
     let path = path.to_owned();
-    match disk.exposed_mode(&path) {
+    match disk.mode_if_exposed(&path) {
         Ok(None) => Ok(()),
         Ok(Some(mode)) => Err(KekError::InsecurePermissions { path, mode }),
         Err(source) => Err(KekError::Read { path, source }),
@@ -254,8 +254,8 @@ fn read_passphrase(
     source: &PassphraseSource,
 ) -> Result<Option<SecretBytes>, KekError> {
     let path = match source {
-        PassphraseSource::Value(value) => return Ok(value.clone()),
-        PassphraseSource::File(path) | PassphraseSource::Credential(path) => path,
+        PassphraseSource::InMemory(value) => return Ok(value.clone()),
+        PassphraseSource::File(path) | PassphraseSource::SystemdCredential(path) => path,
     };
     let Some(bytes) = read_optional(disk, path)? else {
         return Ok(None);

@@ -13,8 +13,8 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use tonic::transport::Channel;
 
 use super::{Finding, Severity};
-use crate::agent_sightings::{
-    DuplicateNodeName, fetch_sightings, format_last_seen, format_node_names,
+use crate::agent_presence::{
+    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
 };
 use crate::command::entry::document::spiffe_id_from_wire;
 use crate::connect::RESPONSE_BYTES_MAX;
@@ -51,7 +51,10 @@ pub async fn findings(
     let agents = look(&channel, is_enough).await;
     let shared = DuplicateNodeName::find_among(&agents);
     let shared_names = shared.first().map(|first| {
-        let all: Vec<String> = shared.iter().map(DuplicateNodeName::what).collect();
+        let all: Vec<String> = shared
+            .iter()
+            .map(DuplicateNodeName::problem_description)
+            .collect();
         Finding::new("agent-names", Severity::Warning, all.join(", "))
             .with_reason("each gets the identities of all entries below its name")
             .fix(first.fix())
@@ -82,7 +85,7 @@ async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> V
         let agents = page.agents.iter().filter(|agent| !agent.banned);
         let agents = agents.filter_map(|agent| agent.id.as_ref().map(spiffe_id_from_wire));
         seen.extend(
-            fetch_sightings(channel, agents.collect())
+            fetch_agent_presence(channel, agents.collect())
                 .await
                 .into_values(),
         );

@@ -7,8 +7,8 @@ use std::path::Path;
 use mintmark_runtime::host::Host;
 
 use super::{Finding, Severity};
+use crate::command::dev::existing_cluster::ExistingDevCluster;
 use crate::command::dev::layout::AGENT_NAME;
-use crate::command::dev::presence::ExistingDevCluster;
 use crate::exit_message::read_exit_message;
 use crate::installation::Installation;
 use crate::service::{DaemonRole, is_systemd_service};

@@ -1,7 +1,7 @@
 //! What is different in a cluster that `mintmark dev` runs: it does not have to last, and it starts as a whole.
 
 use super::{Finding, Severity};
-use crate::command::dev::presence::ExistingDevCluster;
+use crate::command::dev::existing_cluster::ExistingDevCluster;
 
 /// Findings about what a cluster needs that is to last. Another server that joins a development cluster would have to run
 /// whenever that starts again.

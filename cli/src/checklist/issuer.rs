@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use super::{Finding, Severity};
 use crate::command::bundle::fetch_bundle;
 use crate::command::entry::document::spiffe_id_from_wire;
-use crate::command::oidc::GOOGLE_SUBJECT_MAX;
+use crate::command::oidc::GOOGLE_SUBJECT_BYTES_MAX;
 use crate::connect::RESPONSE_BYTES_MAX;
 
 /// What is found about the issuer itself, and about the tokens.
@@ -178,7 +178,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
 
 fn subject_finding(longest: &str) -> Finding {
     let length = longest.len();
-    if length <= GOOGLE_SUBJECT_MAX {
+    if length <= GOOGLE_SUBJECT_BYTES_MAX {
         return Finding::ok(TOKENS_FINDING_ID, "services outside accept them");
     }
     let what = format!("{longest} has {length} bytes");

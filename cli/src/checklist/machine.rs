@@ -22,7 +22,7 @@ const PROBE_BYTES: [u8; 4096] = [0; 4096];
 pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
     let mut exposed: Vec<&Path> = Vec::new();
     for path in paths {
-        match disk.exposed_mode(path) {
+        match disk.mode_if_exposed(path) {
             Ok(Some(_)) => exposed.push(path),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let what = format!("{} cannot be looked at", path.display());
@@ -55,7 +55,7 @@ fn open(paths: &[&Path]) -> Finding {
 fn exposed_inside(folder: &Path, disk: &dyn Disk) -> Option<PathBuf> {
     let names = disk.list(folder).ok()?;
     let mut files = names.iter().map(|name| folder.join(name));
-    files.find(|file| disk.is_file(file) && matches!(disk.exposed_mode(file), Ok(Some(_))))
+    files.find(|file| disk.is_file(file) && matches!(disk.mode_if_exposed(file), Ok(Some(_))))
 }
 
 /// Whether the disk of a directory has room, and how long it needs to keep something for good. `start_command` is the command that

@@ -77,14 +77,14 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
                 "put the key back into {key}: the server notices it by itself, without a restart"
             )
         }
-        KekSource::Credential(name)
+        KekSource::SystemdCredential(name)
         | KekSource::InMemory { from: name, .. }
         | KekSource::Passphrase {
-            source: PassphraseSource::Credential(name),
+            source: PassphraseSource::SystemdCredential(name),
             ..
         } => of_systemd(name),
         KekSource::Passphrase {
-            source: PassphraseSource::Value(_),
+            source: PassphraseSource::InMemory(_),
             ..
         } => format!(
             "set the variable with the passphrase, as `kek` in {} names it, and {start}",
@@ -171,7 +171,7 @@ pub fn file_problem_and_fix(
     disk: &dyn Disk,
 ) -> Option<(String, String)> {
     let file = path.display();
-    match disk.exposed_mode(path) {
+    match disk.mode_if_exposed(path) {
         Ok(Some(_)) if is_secret => Some((
             format!("others may read the secret in {file}"),
             format!("chmod 600 {}", quote_path(path)),
@@ -190,7 +190,7 @@ pub fn file_problem_and_fix(
 
 /// Whether this user may not look at a file. The daemon's user may.
 pub fn is_permission_denied(path: &Path, disk: &dyn Disk) -> bool {
-    let mode = disk.exposed_mode(path);
+    let mode = disk.mode_if_exposed(path);
     mode.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 

@@ -7,7 +7,7 @@ mod prune;
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
-use mintmark_consensus::SIGHTING_QUERY_MAX;
+use mintmark_consensus::AGENTS_PER_QUERY_MAX;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::spire::agent as wire;
@@ -22,8 +22,8 @@ use self::lookup::find_agent;
 use self::prune::PruneArgs;
 use super::daemon::{self, RunArgs};
 use super::entry::document::spiffe_id_from_wire;
-use crate::agent_sightings::{
-    DuplicateNodeName, fetch_sightings, format_last_seen, format_node_names,
+use crate::agent_presence::{
+    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
 };
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
@@ -303,7 +303,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
 fn tell_shared_names(agents: &[AgentDocument]) {
     let admitted = agents.iter().filter(|agent| !agent.banned);
     for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
-        let (what, fix) = (shared.what(), shared.fix());
+        let (what, fix) = (shared.problem_description(), shared.fix());
         print_note(&format!(
             "\nwarning: {what}, and all of them get the identities of the entries below this name\nnext: {fix}"
         ));
@@ -348,9 +348,9 @@ async fn list(
 /// The same agents, with the machines that they are.
 async fn with_sights(agents: Vec<AgentDocument>, channel: &Channel) -> Vec<AgentDocument> {
     let mut sights = BTreeMap::new();
-    for page in agents.chunks(SIGHTING_QUERY_MAX) {
+    for page in agents.chunks(AGENTS_PER_QUERY_MAX) {
         let ids = page.iter().map(|agent| agent.id.clone());
-        sights.extend(fetch_sightings(channel, ids.collect()).await);
+        sights.extend(fetch_agent_presence(channel, ids.collect()).await);
     }
     let seen = agents.into_iter().map(|agent| {
         let sight = sights.remove(&agent.id).unwrap_or_default();

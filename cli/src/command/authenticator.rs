@@ -17,7 +17,6 @@ use mintmark_proto::mintmark::approval::v1 as wire;
 use serde::Serialize;
 
 use super::login;
-use crate::answer_time::format_unix_millis;
 use crate::approvals::{connect_approvals, send_with_approval};
 use crate::browser;
 use crate::connect::send_request;
@@ -26,6 +25,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 use crate::remote::callback::BrowserCallback;
 use crate::remote::session::signed_in_identity;
+use crate::time_format::format_unix_millis;
 
 /// How long somebody may take at the browser.
 pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -171,7 +171,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         query("back", &callback.address()),
         query("state", &state)
     );
-    show_page(&url, !args.no_browser);
+    open_or_print_url(&url, !args.no_browser);
     let nothing_came = |why: &str| {
         let what = "no authenticator was added";
         Failure::new("MM-3721", Exit::Denied, what).with_reason(why)
@@ -231,8 +231,8 @@ pub fn no_signing_page_error() -> Failure {
 }
 
 /// Opens a page, and prints its address for those who have to open it themselves.
-pub fn show_page(url: &str, opens_browser: bool) {
-    let how = match opens_browser && browser::open(url) {
+pub fn open_or_print_url(url: &str, should_open_browser: bool) {
+    let how = match should_open_browser && browser::open(url) {
         true => "A browser opens. If it does not, go to",
         false => "Go to",
     };

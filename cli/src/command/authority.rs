@@ -17,7 +17,7 @@ use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
 use crate::failure::{Failure, invalid_response_error};
 use crate::output::TableRow;
-use crate::remote::session::is_signed_by_revoked;
+use crate::remote::session::is_session_signed_by_revoked_authority;
 
 /// Commands about authorities.
 #[derive(Debug, Subcommand)]
@@ -207,7 +207,7 @@ async fn revoke(
         Err(failure) => failure,
     };
     // Whoever waits for others to approve it cannot ask how it ended if the authority signed their own sign-in.
-    match is_signed_by_revoked(&id, context).await {
+    match is_session_signed_by_revoked_authority(&id, context).await {
         Ok(true) => {
             let authority = before.map(|mut authority| {
                 authority.set_state(Life::Revoked);

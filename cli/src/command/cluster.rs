@@ -17,12 +17,12 @@ use self::settings::{SettingsArgs, SettingsDocument};
 use self::witnesses::WitnessesArgs;
 use super::authority;
 use super::backup::LostDenialsArgs;
-use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 use crate::upgrade::UpgradeProgress;
 
 /// Commands about the cluster.

@@ -115,7 +115,7 @@ async fn check_server(
     let refused = |error: StartError| refused(&RunError::from(error));
     let config = ca_server::app::parse_config(content, path);
     let config = config.map_err(|error| refused(error.into()))?;
-    check_filter(&config.log_level).map_err(|error| refused(StartError::Log(error)))?;
+    check_filter(&config.log_level).map_err(|error| refused(StartError::Logging(error)))?;
     let mut findings = check_server_config(&config, path, disk);
     findings.extend(upstream::finding(&config, &context.host).await);
     Ok(findings)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -254,7 +254,7 @@ async fn recognised(
             .next("on a server, run `mintmark context invite`, and paste the line that it prints")
     })?;
     let trust_domain = bundle.trust_domain.clone();
-    let trust = Arc::new(ClusterTrust::trusting_whole_bundle(bundle));
+    let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
     let channel = given.connect_trusted(Some(&own), &trust, host).await?;
     let statement = trust::fetch_pin(channel, &trust_domain, host).await?;
     Ok((trust_domain, statement))

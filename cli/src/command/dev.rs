@@ -26,10 +26,10 @@ pub mod cluster_options;
 mod config;
 pub mod endpoints;
 pub mod exec;
+pub mod existing_cluster;
 pub mod interrupts;
 pub mod layout;
 mod ports;
-pub mod presence;
 mod relocation;
 mod requested_cluster;
 pub mod running;
@@ -215,7 +215,7 @@ async fn start(
     context: &Context,
 ) -> Result<(DevClusterSpec, DevWorkload), Failure> {
     let mut plan = plan(args, layout, &context.host).await?;
-    presence::wait_for_earlier_daemons(layout, &plan, &context.host).await?;
+    existing_cluster::wait_for_previous_daemons_to_exit(layout, &plan, &context.host).await?;
     let mut moves = 0;
     let ready = async {
         loop {
@@ -242,7 +242,7 @@ fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let what = "the cluster does not serve an SVID";
     let failure = Failure::new("MM-3120", Exit::Timeout, what);
     let limit = format!("not within {} s", START_TIMEOUT.as_secs());
-    match running.missing_servers() {
+    match running.awaited_external_servers() {
         Some(missing) => failure.with_reason(format!("{limit}: {missing}")).next(
             "start them again (`mintmark server run --config FILE`), then this cluster; or begin a new one with another --dir",
         ),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::config::daemon_kind;
-use super::dev::presence::ExistingDevCluster;
+use super::dev::existing_cluster::ExistingDevCluster;
 use crate::checklist::{self, CLUSTER_SUBJECT, Finding, Severity, development};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};

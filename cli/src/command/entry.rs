@@ -24,7 +24,7 @@ mod apply;
 pub mod changes;
 pub mod document;
 pub mod export;
-pub mod forms;
+pub mod field_formats;
 pub mod lifetimes;
 pub mod local_selectors;
 pub mod parents;
@@ -32,11 +32,11 @@ pub mod requests;
 mod safeguards;
 pub mod selector_typos;
 mod syntax_errors;
-mod yaml_slips;
+mod yaml_mistakes;
 
 use changes::is_join_token_alias;
 use document::{EntryDocument, SelectorDocument, spiffe_id_to_wire};
-use forms::ExpiryArg;
+use field_formats::ExpiryArg;
 use requests::BatchOutcomes;
 
 /// Commands about entries.

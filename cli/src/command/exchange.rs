@@ -219,7 +219,7 @@ impl TokenExchange<'_> {
             match renewed.and_then(|svid| folder.write(&svid).map(|_| svid)) {
                 Ok(svid) => {
                     until = svid.earliest_expiry;
-                    complaints.end();
+                    complaints.reset();
                 }
                 Err(failure) => {
                     complaints.warn_once(&failure, "trying again; the files stay as they are")

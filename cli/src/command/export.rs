@@ -312,7 +312,7 @@ impl ExportSpec {
             return Err(unusable("it is no regular file"));
         }
         let text = context.read_text(path)?;
-        if matches!(context.host.disk.exposed_mode(path), Ok(Some(_))) {
+        if matches!(context.host.disk.mode_if_exposed(path), Ok(Some(_))) {
             return Err(
                 unusable("others may read it").next(format!("chmod 600 {}", quote_path(path)))
             );

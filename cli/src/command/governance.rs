@@ -1,6 +1,6 @@
 //! `mintmark governance`: whether operators have roles of their own.
 
-use ca_server::request::action_words::describe_rule;
+use ca_server::request::action_description::describe_rule;
 use clap::{Args, Subcommand};
 use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_identity::role::OperatorRole;
@@ -11,13 +11,13 @@ use mintmark_proto::mintmark::governance::v1 as wire;
 use serde::Serialize;
 
 use super::grant::{self, EndTime};
-use crate::answer_time::format_optional_unix_millis;
 use crate::approvals::{connect_approvals, send_with_approval};
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
+use crate::time_format::format_optional_unix_millis;
 
 /// The command that changes the rule.
 const CHANGE_RULE: &str = "mintmark governance approvals";

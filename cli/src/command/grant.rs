@@ -194,7 +194,7 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
 }
 
 async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
-    let wanted = args.read(context)?;
+    let wanted = args.into_grants(context)?;
     let mut client = connect_governance(context).await?;
     let existing = list_grants(&mut client, Consistency::Linearizable).await?;
     let mut documents = Vec::new();

@@ -3,10 +3,10 @@
 //! Always: nothing that is there already is changed, so that repeating a command does nothing; whatever cannot be taken is
 //! told, with the reason.
 //!
-//! Not here: reading from SPIRE (`source`), and what of it can be taken (`obstacles`).
+//! Not here: reading from SPIRE (`source`), and what of it can be taken (`skip_reasons`).
 
-mod obstacles;
 mod report;
+mod skip_reasons;
 mod source;
 
 use std::collections::BTreeMap;
@@ -27,8 +27,8 @@ use mintmark_proto::spire::types;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use self::obstacles::entry_skip_reason;
 use self::report::ImportReport;
+use self::skip_reasons::entry_skip_reason;
 use self::source::SpireRecords;
 use super::bundle::fetch_bundle;
 use super::entry::changes::{DesiredEntry, EntryChanges};

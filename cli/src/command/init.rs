@@ -102,7 +102,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
         context,
     };
     match manner {
-        RunMode::OnlyWrite => {
+        RunMode::WriteFilesOnly => {
             print_start_instructions(DaemonRole::Server, &places.config, context).map(|()| 0)
         }
         RunMode::Foreground => in_foreground(&report, &places).await,

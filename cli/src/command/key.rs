@@ -7,13 +7,13 @@ use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use serde::Serialize;
 
-use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::Failure;
 use crate::output::TableRow;
+use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 /// Commands about API keys.
 #[derive(Debug, Subcommand)]

@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 use serde::Serialize;
 
 use self::relying_parties::OidcTrustParams;
-pub use self::relying_parties::{GOOGLE_SUBJECT_MAX, RelyingParty, role_name};
+pub use self::relying_parties::{GOOGLE_SUBJECT_BYTES_MAX, RelyingParty, role_name};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -121,9 +121,9 @@ fn warnings(
         );
     }
     let length = facts.subject.as_str().len();
-    if service == RelyingParty::Gcp && length > GOOGLE_SUBJECT_MAX {
+    if service == RelyingParty::Gcp && length > GOOGLE_SUBJECT_BYTES_MAX {
         warnings.push(format!(
-            "Google accepts subjects of at most {GOOGLE_SUBJECT_MAX} bytes, and this one has {length}"
+            "Google accepts subjects of at most {GOOGLE_SUBJECT_BYTES_MAX} bytes, and this one has {length}"
         ));
     }
     warnings

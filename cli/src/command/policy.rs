@@ -10,7 +10,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use ca_server::site_policy::{
-    OWN_PROGRAM, PolicyEvaluator, PolicyEvent, PolicyQuestion, PolicyVerdict,
+    CURRENT_EXECUTABLE_PATH, PolicyEvaluator, PolicyEvent, PolicyQuestion, PolicyVerdict,
 };
 use ca_server::state::POLICY_BYTES_MAX;
 use clap::{Args, Subcommand};
@@ -220,7 +220,7 @@ impl TableRow for PolicyObjection {
 async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let policy = read_policy(&args.file, context)?;
     let wrong = |why: String| unusable(&args.file.display().to_string()).with_reason(why);
-    let evaluator = PolicyEvaluator::new(Path::new(OWN_PROGRAM));
+    let evaluator = PolicyEvaluator::new(Path::new(CURRENT_EXECUTABLE_PATH));
     evaluator.check(&policy).await.map_err(wrong)?;
     let now = context.now();
     let mut events = Vec::new();

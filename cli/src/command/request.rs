@@ -12,7 +12,7 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use ca_server::code;
-use ca_server::request::action_words::describe_action;
+use ca_server::request::action_description::describe_action;
 use clap::{Args, Subcommand};
 use mintmark_identity::approval::{ActionStatement, RequestId, short_action_code, sign_approval};
 use mintmark_identity::clock::Timestamp;
@@ -25,16 +25,16 @@ use mintmark_proto::mintmark::approval::v1::action_request::State as RequestStat
 use mintmark_proto::mintmark::state::v1::Role;
 use serde::Serialize;
 
-use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, show_page};
+use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, open_or_print_url};
 use super::grant::EndTime;
 use super::login;
-use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::{APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::{TableRow, print_note, to_one_line};
 use crate::remote::session::signed_in_identity;
+use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 1_000;
@@ -374,7 +374,7 @@ async fn approve_in_browser(
     print_note(&format!(
         "Approve it on the page below, with your authenticator. The page has to show the code {code}."
     ));
-    show_page(&format!("{page}/approve/{}", request.id), !args.no_browser);
+    open_or_print_url(&format!("{page}/approve/{}", request.id), !args.no_browser);
     let own = signed_in_identity(context)?.svid.spiffe_id().to_string();
     let signed = async {
         loop {

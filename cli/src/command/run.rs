@@ -63,7 +63,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<u8, Failure> {
     }
     let mut session = OpenBaoSession::log_in(&args.openbao, context).await?;
     let ended = run_with_secrets(&args, Some(&mut session), context).await;
-    session.end().await;
+    session.log_out().await;
     ended
 }
 

@@ -13,8 +13,8 @@ use mintmark_proto::spire::types::JoinToken;
 use serde::Serialize;
 use tonic::transport::Channel;
 
+use super::dev::existing_cluster::ExistingDevCluster;
 use super::dev::layout::AGENT_NAME;
-use super::dev::presence::ExistingDevCluster;
 use super::entry::document::spiffe_id_to_wire;
 use crate::approvals::send_with_approval;
 use crate::context::Context;

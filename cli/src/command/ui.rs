@@ -6,13 +6,13 @@
 //! Not here: the page that each server has for its own machine (`ca_server::status_page`).
 
 mod access;
-mod answer;
 mod changes;
 mod document;
 mod home;
 mod identities;
 mod leaf;
 mod operator;
+mod page_content;
 mod reasons;
 mod routes;
 
@@ -82,11 +82,12 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     let access = PageAccess::new(&*context.host.entropy);
     let origin = format!("http://{}", listener.local_address());
     let printed = UiAddress {
-        address: format!("{origin}{}", access.link()),
+        address: format!("{origin}{}", access.login_link()),
     };
     let fields = [("open", printed.address.clone())];
     context.output.print_item(&printed, &fields)?;
-    let opened = !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_link()));
+    let opened =
+        !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_login_link()));
     print_note(match opened {
         true => "Your browser opens it. Ctrl-C ends the page.",
         false => "Open this address in a browser on this machine. Ctrl-C ends the page.",

@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(contexts.get(&name).unwrap(), cluster(1));
         assert_eq!(contexts.current(), Some(name.clone()));
         let file = contexts.folder_of(&name).join(CONTEXT_FILE);
-        assert_eq!(contexts.disk.exposed_mode(&file).unwrap(), None);
+        assert_eq!(contexts.disk.mode_if_exposed(&file).unwrap(), None);
         contexts.make_current(None).unwrap();
         contexts.make_current(None).unwrap();
         assert_eq!(contexts.current(), None);

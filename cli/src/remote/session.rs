@@ -341,7 +341,10 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
 
 /// Whether this authority signed the sign-in, and the cluster does not obey it any more. Then nobody answers this context, but
 /// everybody hears which authorities there are.
-pub async fn is_signed_by_revoked(authority_id: &str, context: &Context) -> Result<bool, Failure> {
+pub async fn is_session_signed_by_revoked_authority(
+    authority_id: &str,
+    context: &Context,
+) -> Result<bool, Failure> {
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let remote = remote.ok_or_else(no_context_error)?;
     let named = remote.cluster.as_ref().ok_or_else(no_context_error)?;

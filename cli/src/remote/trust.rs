@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::tls::unverified_client::unverified_client_config;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -100,7 +100,7 @@ pub async fn fetch_pin(
 /// What servers are verified with, and whether it was asked for just now.
 pub struct CurrentTrust {
     /// The authorities that the cluster obeys.
-    pub trust: Arc<ClusterTrust>,
+    pub trust: Arc<ClusterAuthorities>,
     /// Asking again would say nothing new.
     pub is_fresh: bool,
 }
@@ -122,7 +122,8 @@ pub async fn load_or_fetch_trust(
     let asked_at = Timestamp::from_unix_secs(trusted.asked_at);
     let is_recent = asked_at <= now && now < asked_at.saturating_add(BUNDLE_CACHE_TTL);
     if is_recent && !force_refresh {
-        let read = ClusterTrust::from_document(&cluster.trust_domain, trusted.bundle.as_bytes());
+        let read =
+            ClusterAuthorities::from_document(&cluster.trust_domain, trusted.bundle.as_bytes());
         if let Ok((trust, _)) = read {
             let trust = Arc::new(trust);
             let is_fresh = false;

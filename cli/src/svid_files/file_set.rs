@@ -80,7 +80,7 @@ pub fn replace_file_set(
         let target = location.through(&file.name);
         // Whatever else is there would stay as it is while the others change.
         if context.link_target(&path)?.as_ref() != Some(&target) {
-            context.link(&path, &target)?;
+            context.replace_with_symlink(&path, &target)?;
         }
         paths.push(path.display().to_string());
     }
@@ -124,14 +124,15 @@ fn put_in_force(
     context: &Context,
 ) -> Result<(), Failure> {
     let current_link_name = location.directory.join(location.current_link_name);
-    let link = || context.link(&current_link_name, Path::new(folder));
-    let Err(failure) = link() else {
+    let replace_with_symlink =
+        || context.replace_with_symlink(&current_link_name, Path::new(folder));
+    let Err(failure) = replace_with_symlink() else {
         return Ok(());
     };
     // `cp -rL` turns the link into a folder.
     if matches!(context.link_target(&current_link_name), Ok(None))
         && remove_folder(location, location.current_link_name, context).is_ok()
-        && link().is_ok()
+        && replace_with_symlink().is_ok()
     {
         return Ok(());
     }
@@ -154,7 +155,7 @@ impl FileSetLocation<'_> {
         let disk = &context.host.disk;
         let directory = std::path::absolute(self.directory);
         let directory = directory.unwrap_or_else(|_| self.directory.to_owned());
-        let mut foreign = disk.find_foreign_folder(&directory);
+        let mut foreign = disk.find_insecure_folder(&directory);
         let mut is_private = true;
         if let Some(found) = &foreign
             && found.path == directory
@@ -164,7 +165,7 @@ impl FileSetLocation<'_> {
             is_private = false;
             foreign = directory
                 .parent()
-                .and_then(|above| disk.find_foreign_folder(above));
+                .and_then(|above| disk.find_insecure_folder(above));
         }
         let Some(foreign) = foreign else {
             return Ok(is_private);
@@ -226,7 +227,11 @@ fn take_over(
     for file in files {
         let path = location.directory.join(&file.name);
         // A link may lead to what is not for whoever reads the files.
-        if let Ok(found) = context.host.disk.read_foreign(&path, READ_LEN_MAX, false) {
+        if let Ok(found) = context
+            .host
+            .disk
+            .read_untrusted_file(&path, READ_LEN_MAX, false)
+        {
             old.push(FileSetEntry {
                 name: file.name.clone(),
                 content: found.content,
@@ -241,7 +246,7 @@ fn take_over(
     put_in_force(location, &folder, context)?;
     for file in &old {
         let path = location.directory.join(&file.name);
-        context.link(&path, &location.through(&file.name))?;
+        context.replace_with_symlink(&path, &location.through(&file.name))?;
     }
     Ok(())
 }

@@ -94,8 +94,8 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     let shown = pid_file.display();
     let folder = pid_file.parent().unwrap_or(Path::new("/"));
     let is_root = Uid::effective().is_root();
-    let is_foreign = |folder: &Path| is_root && disk.find_foreign_folder(folder).is_some();
-    let file = disk.read_foreign(pid_file, PID_FILE_MAX, !is_foreign(folder));
+    let is_foreign = |folder: &Path| is_root && disk.find_insecure_folder(folder).is_some();
+    let file = disk.read_untrusted_file(pid_file, PID_FILE_MAX, !is_foreign(folder));
     let file = file.map_err(|error| {
         (
             format!("{shown} cannot be read: {error}"),

@@ -57,7 +57,7 @@ enum WantedFiles {
 /// One target, and what is left to do for it.
 pub struct SvidFileUpdater<'a> {
     target: &'a ExportTarget,
-    report: &'a OnFilesWritten<'a>,
+    on_files_written: &'a OnFilesWritten<'a>,
     context: &'a Context,
     wanted_files: WantedFiles,
     /// What the files were written from, as long as they are there.
@@ -73,12 +73,12 @@ impl<'a> SvidFileUpdater<'a> {
     /// A keeper that has done nothing yet.
     pub fn new(
         target: &'a ExportTarget,
-        report: &'a OnFilesWritten<'a>,
+        on_files_written: &'a OnFilesWritten<'a>,
         context: &'a Context,
     ) -> Self {
         Self {
             target,
-            report,
+            on_files_written,
             context,
             wanted_files: WantedFiles::Nothing,
             in_force: None,
@@ -204,16 +204,16 @@ impl<'a> SvidFileUpdater<'a> {
                     self.complaints.warn_once(&missing, "waiting for it");
                     self.withdraw()?;
                 }
-                Ok(digest) if self.in_force == Some(digest) => self.complaints.end(),
+                Ok(digest) if self.in_force == Some(digest) => self.complaints.reset(),
                 Ok(digest) => {
                     let files = target.layout.files(&update, context)?;
                     let paths = file_set::replace_file_set(place, &files, context)?;
                     self.in_force = Some(digest);
                     self.written = true;
                     self.untold = true;
-                    self.complaints.end();
+                    self.complaints.reset();
                     // The files are what was asked for, whoever has stopped reading along.
-                    let _ = (self.report)(&update, &paths);
+                    let _ = (self.on_files_written)(&update, &paths);
                 }
             }
         } else if matches!(self.wanted_files, WantedFiles::Removed) {

@@ -13,7 +13,9 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DistinguishedName, Error, OtherError};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{Authorizer, BundleTrustPolicy, ClientAuth, ClusterTrustPolicy, TrustDomainKeySource};
+use super::{
+    Authorizer, BundleTrustPolicy, ClientAuth, ClusterAuthoritiesPolicy, TrustDomainKeySource,
+};
 use crate::bundle::BundleSet;
 use crate::clock::Timestamp;
 use crate::spiffe_id::SpiffeId;
@@ -45,7 +47,7 @@ pub enum PeerVerification {
     /// As workloads judge each other.
     Bundles(BundleTrustPolicy),
     /// As servers, agents and operators' tools judge each other.
-    Cluster(ClusterTrustPolicy),
+    Cluster(ClusterAuthoritiesPolicy),
     /// As servers judge their peers in the cluster.
     TrustDomainKey {
         /// What their certificates lead up to.

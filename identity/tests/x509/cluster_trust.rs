@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use mintmark_identity::clock::ManualClock;
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
-use mintmark_identity::tls::{Authorizer, ClusterTrustPolicy, tls_client_config};
+use mintmark_identity::tls::{Authorizer, ClusterAuthoritiesPolicy, tls_client_config};
 use rustls::{CertificateError, Error};
 
 use crate::handshake::{any_server, handshake};
@@ -47,13 +47,13 @@ impl World {
         [leaf, authority.sign_by(&self.root)]
     }
 
-    fn trust(&self, own: &[u8]) -> ClusterTrust {
-        ClusterTrust::new(Arc::new(self.root.bundle()), [own])
+    fn trust(&self, own: &[u8]) -> ClusterAuthorities {
+        ClusterAuthorities::new(Arc::new(self.root.bundle()), [own])
     }
 }
 
 fn verify(
-    trust: &ClusterTrust,
+    trust: &ClusterAuthorities,
     certificates: &[Vec<u8>],
 ) -> Result<VerifiedX509Svid, X509SvidError> {
     let certificates: Vec<&[u8]> = certificates.iter().map(Vec::as_slice).collect();
@@ -72,7 +72,7 @@ fn another_authority_below_the_same_root_lets_nobody_in() {
         Err(X509SvidError::ForeignAuthority { .. })
     ));
     // Whoever does not know the list trusts the root, as workloads do.
-    let unlisted = ClusterTrust::trusting_whole_bundle(Arc::new(world.root.bundle()));
+    let unlisted = ClusterAuthorities::trusting_whole_bundle(Arc::new(world.root.bundle()));
     assert!(verify(&unlisted, &theirs).is_ok());
     assert!(verify(&world.trust(b"another"), &ours).is_err());
 }
@@ -117,7 +117,7 @@ fn without_an_upstream_the_authority_stands_in_the_bundle_itself() {
         let authority = Authority::new("example.org", hybrid);
         let key = p256();
         let leaf = [authority.issue("/admins/ann", &key)];
-        let trust = |own: &[u8]| ClusterTrust::new(Arc::new(authority.bundle()), [own]);
+        let trust = |own: &[u8]| ClusterAuthorities::new(Arc::new(authority.bundle()), [own]);
         let own = authority.certificate.certificate_der();
         assert_eq!(verify(&trust(own), &leaf).unwrap().hybrid, hybrid);
         assert!(verify(&trust(b"another"), &leaf).is_err());
@@ -129,7 +129,7 @@ fn a_server_with_a_certificate_of_another_authority_is_a_stranger() {
     let world = World::new();
     let (ours, theirs) = (world.svid(&world.ours), world.svid(&world.theirs));
     let trust = Arc::new(world.trust(&ours[1]));
-    let peers = ClusterTrustPolicy {
+    let peers = ClusterAuthoritiesPolicy {
         trust: Arc::new(trust),
         authorizer: Authorizer::any(),
     };

@@ -42,7 +42,7 @@ impl AgentSvidManager {
         let key = self.key_for_next_request(identity)?;
         let mut refused = None;
         // A server may have certified a new key although its answer was lost, so it may know any of these.
-        for last in self.store.known_keys()? {
+        for last in self.store.current_and_next_keys()? {
             let asked = self
                 .servers
                 .call(|address| self.ask(address, identity, &last, &key));

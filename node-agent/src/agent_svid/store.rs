@@ -33,7 +33,7 @@ pub struct IdentityStore {
     record: PathBuf,
     denial_path: PathBuf,
     key: PathBuf,
-    load_or_create_next_key: PathBuf,
+    next_key_path: PathBuf,
 }
 
 /// The agent's SVID and when to renew it.
@@ -133,7 +133,7 @@ impl IdentityStore {
             record: data_dir.join("agent.json"),
             denial_path: data_dir.join("denied.json"),
             key: keys_dir.join("agent.key"),
-            load_or_create_next_key: keys_dir.join("agent.next.key"),
+            next_key_path: keys_dir.join("agent.next.key"),
         })
     }
 
@@ -203,13 +203,13 @@ impl IdentityStore {
             .map(|der| CertificateDer::from(der.clone()))
             .collect();
         let mut problem = "its key is missing".to_owned();
-        for path in [&self.key, &self.load_or_create_next_key] {
+        for path in [&self.key, &self.next_key_path] {
             let Some(key) = self.read(path)? else {
                 continue;
             };
             match X509Svid::new(certificates.clone(), SecretBytes::new(key)) {
                 Ok(svid) => {
-                    if path == &self.load_or_create_next_key {
+                    if path == &self.next_key_path {
                         self.promote()?;
                     } else {
                         self.drop_promoted()?;
@@ -238,13 +238,10 @@ impl IdentityStore {
     /// When it can neither be read nor written.
     pub fn next_key(&self, id: Option<&SpiffeId>) -> Result<KeyWithCsr, IdentityStoreError> {
         let damaged = |reason: String| IdentityStoreError::Damaged {
-            path: self.load_or_create_next_key.clone(),
+            path: self.next_key_path.clone(),
             reason,
         };
-        if let Some(bytes) = self
-            .read(&self.load_or_create_next_key)?
-            .map(SecretBytes::new)
-        {
+        if let Some(bytes) = self.read(&self.next_key_path)?.map(SecretBytes::new) {
             match KeyWithCsr::from_pkcs8(bytes.expose(), id) {
                 Ok(key) => return Ok(key),
                 Err(error) => tracing::warn!(%error, "the next key is damaged: making another"),
@@ -255,7 +252,7 @@ impl IdentityStore {
             None => KeyWithCsr::without_id(),
         };
         let fresh = fresh.map_err(|error| damaged(error.to_string()))?;
-        self.write(&self.load_or_create_next_key, &fresh.pkcs8, MODE_SECRET)?;
+        self.write(&self.next_key_path, &fresh.pkcs8, MODE_SECRET)?;
         Ok(fresh)
     }
 
@@ -264,9 +261,9 @@ impl IdentityStore {
     ///
     /// # Errors
     /// When they cannot be read.
-    pub fn known_keys(&self) -> Result<Vec<SecretBytes>, IdentityStoreError> {
+    pub fn current_and_next_keys(&self) -> Result<Vec<SecretBytes>, IdentityStoreError> {
         let mut keys = Vec::new();
-        for path in [&self.key, &self.load_or_create_next_key] {
+        for path in [&self.key, &self.next_key_path] {
             keys.extend(self.read(path)?.map(SecretBytes::new));
         }
         Ok(keys)
@@ -314,24 +311,20 @@ impl IdentityStore {
     /// A crash in the middle of [`Self::promote`] leaves the present key as the next one too, which
     /// would then be certified again.
     fn drop_promoted(&self) -> Result<(), IdentityStoreError> {
-        let [present, next] =
-            [&self.key, &self.load_or_create_next_key].map(|path| self.read(path));
+        let [present, next] = [&self.key, &self.next_key_path].map(|path| self.read(path));
         let (present, next) = (present?.map(SecretBytes::new), next?.map(SecretBytes::new));
         if let (Some(present), Some(next)) = (present, next)
             && present.expose() == next.expose()
         {
-            self.remove(&self.load_or_create_next_key)?;
+            self.remove(&self.next_key_path)?;
         }
         Ok(())
     }
 
     fn promote(&self) -> Result<(), IdentityStoreError> {
-        if let Some(key) = self
-            .read(&self.load_or_create_next_key)?
-            .map(SecretBytes::new)
-        {
+        if let Some(key) = self.read(&self.next_key_path)?.map(SecretBytes::new) {
             self.write(&self.key, key.expose(), MODE_SECRET)?;
-            self.remove(&self.load_or_create_next_key)?;
+            self.remove(&self.next_key_path)?;
         }
         Ok(())
     }
@@ -341,10 +334,9 @@ impl IdentityStore {
     ///
     /// # Errors
     /// When a file cannot be written or removed.
-    pub fn delete(&self, denied: Option<&DenialRecord>) -> Result<(), IdentityStoreError> {
-        let noted = denied.map_or(Ok(()), |denied| self.note(denied));
-        let removed =
-            [&self.record, &self.load_or_create_next_key, &self.key].map(|path| self.remove(path));
+    pub fn delete(&self, denial: Option<&DenialRecord>) -> Result<(), IdentityStoreError> {
+        let noted = denial.map_or(Ok(()), |denial| self.note(denial));
+        let removed = [&self.record, &self.next_key_path, &self.key].map(|path| self.remove(path));
         noted?;
         removed.into_iter().collect::<Result<(), _>>()?;
         Ok(())

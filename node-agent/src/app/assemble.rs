@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mintmark_identity::{entropy::draw_u64, tls::ClusterTrustSource};
+use mintmark_identity::{entropy::draw_u64, tls::ClusterAuthoritiesSource};
 use mintmark_runtime::{
     Host,
     backoff::Backoff,
@@ -56,7 +56,7 @@ impl AgentContext {
     ) -> Result<(Self, PendingLogChecks), StartError> {
         let metrics = Arc::new(Metrics::default());
         let (cache, own) = (AgentCache::new(opened.state.clone()), OwnSvid::default());
-        let trust: Arc<dyn ClusterTrustSource> = Arc::new(opened.trust.clone());
+        let trust: Arc<dyn ClusterAuthoritiesSource> = Arc::new(opened.trust.clone());
         let clock = Arc::clone(&host.clock);
         let tls = server_tls::verified_server_tls(clock, own.clone(), trust, &config.trust_domain)?;
         let servers = ServerClient::new(
@@ -308,8 +308,8 @@ impl AgentContext {
             }
         };
         let warning = async {
-            let is_outdated =
-                heard.wait_for(|state| pinned_trust_domain_key.is_outdated(&told(state)));
+            let is_outdated = heard
+                .wait_for(|state| pinned_trust_domain_key.is_configured_pin_outdated(&told(state)));
             let Ok(pin) = is_outdated.await.map(|state| hex::encode(told(&state))) else {
                 return;
             };

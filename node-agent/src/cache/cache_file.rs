@@ -80,7 +80,7 @@ impl std::fmt::Debug for CacheFile {
 pub fn load_or_create_cache_key(host: &Host, path: &Path) -> io::Result<Zeroizing<[u8; KEY_LEN]>> {
     match host.disk.read(path).map(Zeroizing::new) {
         Ok(bytes) => match <[u8; KEY_LEN]>::try_from(bytes.as_slice()) {
-            Ok(key) if host.disk.exposed_mode(path)?.is_none() => {
+            Ok(key) if host.disk.mode_if_exposed(path)?.is_none() => {
                 return Ok(Zeroizing::new(key));
             }
             Ok(_) => {

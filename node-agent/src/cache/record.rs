@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use mintmark_identity::{
     bundle::{Bundle, BundleSet},
     clock::Timestamp,
-    cluster_trust::ClusterTrust,
+    cluster_trust::ClusterAuthorities,
     entry::{EntryId, RegistrationEntry},
     secret::SecretBytes,
     spiffe_id::SpiffeId,
@@ -40,7 +40,7 @@ pub struct CacheFrame {
     #[prost(string, repeated, tag = "6")]
     removed_svids: Vec<String>,
     #[prost(message, optional, tag = "7")]
-    general: Option<GeneralRecord>,
+    general: Option<StateMetadataRecord>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -102,7 +102,7 @@ impl std::fmt::Debug for SvidRecord {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct GeneralRecord {
+struct StateMetadataRecord {
     #[prost(uint64, tag = "1")]
     epoch: u64,
     #[prost(uint64, tag = "2")]
@@ -112,7 +112,7 @@ struct GeneralRecord {
     #[prost(uint64, tag = "4")]
     bundle_sequence: u64,
     #[prost(btree_map = "string, int64", tag = "5")]
-    tainted: BTreeMap<String, i64>,
+    tainted_authorities: BTreeMap<String, i64>,
     #[prost(uint64, tag = "6")]
     x509_svid_ttl_seconds: u64,
     #[prost(uint64, tag = "7")]
@@ -171,8 +171,8 @@ impl CacheFrame {
         if !Arc::ptr_eq(&before.svids, &after.svids) {
             frame.diff_svids(before, after);
         }
-        let general = GeneralRecord::of(after);
-        if GeneralRecord::of(before) != general {
+        let general = StateMetadataRecord::of(after);
+        if StateMetadataRecord::of(before) != general {
             frame.general = Some(general);
         }
         (frame != Self::default()).then_some(frame)
@@ -258,7 +258,7 @@ fn replay_bundles(frame: &CacheFrame, state: &mut AgentState) -> Result<(), Reco
     for record in &frame.bundles {
         let domain =
             TrustDomain::parse(&record.trust_domain).map_err(|_| RecordError("trust domain"))?;
-        let (trust, _skipped) = ClusterTrust::from_document(&domain, &record.document)
+        let (trust, _skipped) = ClusterAuthorities::from_document(&domain, &record.document)
             .map_err(|_| RecordError("bundle"))?;
         bundles.insert(Arc::clone(trust.bundle()));
         if domain == state.trust_domain {
@@ -324,7 +324,7 @@ impl SvidRecord {
     }
 }
 
-impl GeneralRecord {
+impl StateMetadataRecord {
     fn of(state: &AgentState) -> Self {
         let position = state.position.unwrap_or_default();
         Self {
@@ -332,8 +332,8 @@ impl GeneralRecord {
             index: position.index,
             last_update_ms: state.last_update.map_or(0, Timestamp::unix_millis),
             bundle_sequence: state.bundle_sequence,
-            tainted: state
-                .tainted
+            tainted_authorities: state
+                .tainted_authorities
                 .iter()
                 .map(|(id, at)| (id.clone(), at.unix_millis()))
                 .collect(),
@@ -359,9 +359,9 @@ impl GeneralRecord {
         });
         state.last_update = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
         state.bundle_sequence = self.bundle_sequence;
-        let tainted = self.tainted.into_iter();
-        state.tainted = Arc::new(
-            tainted
+        let tainted_authorities = self.tainted_authorities.into_iter();
+        state.tainted_authorities = Arc::new(
+            tainted_authorities
                 .map(|(id, at)| (id, Timestamp::from_unix_millis(at)))
                 .collect(),
         );

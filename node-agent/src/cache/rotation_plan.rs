@@ -23,7 +23,7 @@ use super::{
 /// Over how long an agent spreads the renewal of SVIDs under a newly tainted authority, so that
 /// a fleet does not ask at the same instant. Short: the authority is suspect. When it is only replaced,
 /// servers may name a longer time.
-pub const TAINT_SPREAD: Duration = Duration::from_secs(10);
+pub const TAINT_RENEWAL_WINDOW: Duration = Duration::from_secs(10);
 /// First wait after a failed attempt.
 pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
 /// Longest wait between attempts.
@@ -290,14 +290,14 @@ fn tell_ends(inputs: &PlanInputs<'_>, plan: &mut RotationPlan) {
 /// comes.
 fn heard(inputs: &PlanInputs<'_>, at: Timestamp) -> Timestamp {
     match at.since(inputs.now) {
-        ahead if ahead > TAINT_SPREAD => Timestamp::UNIX_EPOCH,
+        ahead if ahead > TAINT_RENEWAL_WINDOW => Timestamp::UNIX_EPOCH,
         _ => at,
     }
 }
 
 /// When an SVID of a tainted authority is to be replaced.
 fn replaced_at(inputs: &PlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> {
-    let since = *inputs.state.tainted.get(&svid.authority_id)?;
+    let since = *inputs.state.tainted_authorities.get(&svid.authority_id)?;
     if heard(inputs, since) != since {
         return Some(Timestamp::UNIX_EPOCH);
     }

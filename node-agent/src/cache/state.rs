@@ -15,7 +15,7 @@ use std::{
 use mintmark_identity::{
     bundle::{Bundle, BundleCertificate, BundleSet, JwtAuthority},
     clock::Timestamp,
-    cluster_trust::ClusterTrust,
+    cluster_trust::ClusterAuthorities,
     entry::{EntryId, RegistrationEntry},
     secret::SecretBytes,
     selector::Selectors,
@@ -28,7 +28,7 @@ use mintmark_runtime::backoff::random_fraction;
 
 use super::{
     entries::{CachedEntries, CachedEntry},
-    rotation_plan::TAINT_SPREAD,
+    rotation_plan::TAINT_RENEWAL_WINDOW,
 };
 
 /// How many keys are remembered after they left the bundle. All tokens of the oldest have expired by then.
@@ -111,7 +111,7 @@ pub struct TrustDomainDefaults {
 
 /// What this machine is called beside the agent's own ID.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct NodeNames {
+pub struct NodeAliases {
     /// Permanent names, for entries.
     pub names: Vec<String>,
     /// Agents of other machines that joined with such a name.
@@ -149,28 +149,28 @@ pub struct ServerUpdate {
     /// New and changed bundles.
     pub bundles: Vec<BundleChange>,
     /// The authorities that the cluster obeys, if the own bundle changed. Servers of release 0.2 do not send them.
-    pub cluster_trust: Option<Arc<ClusterTrust>>,
+    pub cluster_trust: Option<Arc<ClusterAuthorities>>,
     /// Trust domains whose bundle is gone.
     pub removed_bundles: Vec<TrustDomain>,
-    pub tainted: BTreeSet<String>,
+    pub tainted_authorities: BTreeSet<String>,
     /// Over how long to replace what some of them signed.
     pub taint_spreads: BTreeMap<String, Duration>,
     /// Set when they changed.
     pub defaults: Option<TrustDomainDefaults>,
     /// Set when the names of this node changed.
-    pub node: Option<NodeNames>,
+    pub node: Option<NodeAliases>,
 }
 
 /// Why an update was refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UpdateError {
     /// It is older than what the agent has seen.
-    #[error("the update is at position {}/{}, before {}/{}", at.epoch, at.index, seen.epoch, seen.index)]
+    #[error("the update is at position {}/{}, before {}/{}", update_position.epoch, update_position.index, current_position.epoch, current_position.index)]
     Stale {
         /// Position of the update.
-        at: ServerPosition,
+        update_position: ServerPosition,
         /// Position of the agent.
-        seen: ServerPosition,
+        current_position: ServerPosition,
     },
     /// It changes what the agent does not have.
     #[error("the first update is not complete")]
@@ -194,16 +194,16 @@ pub struct AgentState {
     /// Bundles, the own and the foreign.
     pub bundles: Arc<BundleSet>,
     /// Whom the cluster obeys, as servers said with the own bundle.
-    pub cluster_trust: Option<Arc<ClusterTrust>>,
+    pub cluster_trust: Option<Arc<ClusterAuthorities>>,
     pub bundle_sequence: u64,
     /// Tainted authorities, and when the agent learned of each.
-    pub tainted: Arc<BTreeMap<String, Timestamp>>,
+    pub tainted_authorities: Arc<BTreeMap<String, Timestamp>>,
     /// Over how long to replace what some of them signed.
     pub taint_spreads: Arc<BTreeMap<String, Duration>>,
     /// What the trust domain tells every agent.
     pub defaults: TrustDomainDefaults,
     /// What this machine is called; not kept on disk, because servers say it again.
-    pub node: NodeNames,
+    pub node: NodeAliases,
     /// X.509-SVIDs by entry.
     pub svids: Arc<BTreeMap<EntryId, Arc<CachedSvid>>>,
     /// Set when this agent may serve nothing any more.
@@ -236,10 +236,10 @@ impl AgentState {
             bundles: Arc::default(),
             cluster_trust: None,
             bundle_sequence: 0,
-            tainted: Arc::default(),
+            tainted_authorities: Arc::default(),
             taint_spreads: Arc::default(),
             defaults: TrustDomainDefaults::default(),
-            node: NodeNames::default(),
+            node: NodeAliases::default(),
             svids: Arc::default(),
             denied: None,
             expiry_notified_until: Timestamp::UNIX_EPOCH,
@@ -265,7 +265,7 @@ impl AgentState {
     /// verifier accepts them.
     #[must_use]
     pub fn is_jwt_authority_withdrawn(&self, jwt_authority: &str) -> bool {
-        self.tainted.contains_key(jwt_authority)
+        self.tainted_authorities.contains_key(jwt_authority)
             || self.left_keys.iter().any(|kid| kid == jwt_authority)
     }
 
@@ -276,17 +276,18 @@ impl AgentState {
         authority_id: &str,
         jitter_seed: u64,
     ) -> Option<Timestamp> {
-        let since = self.tainted.get(authority_id)?;
+        let since = self.tainted_authorities.get(authority_id)?;
         let spread = self.taint_spreads.get(authority_id);
-        let spread = spread.copied().unwrap_or(TAINT_SPREAD);
+        let spread = spread.copied().unwrap_or(TAINT_RENEWAL_WINDOW);
         Some(since.saturating_add(random_fraction(spread, jitter_seed)))
     }
 
     /// Whether it holds no SVID of a tainted authority for any workload.
     #[must_use]
     pub fn is_free_of_tainted_svids(&self) -> bool {
-        let is_tainted = |svid: &Arc<CachedSvid>| self.tainted.contains_key(&svid.authority_id);
-        self.tainted.is_empty() || !self.svids.values().any(is_tainted)
+        let is_tainted =
+            |svid: &Arc<CachedSvid>| self.tainted_authorities.contains_key(&svid.authority_id);
+        self.tainted_authorities.is_empty() || !self.svids.values().any(is_tainted)
     }
 
     /// Epoch and sequence of the agent's own bundle: no statement that is older is believed.
@@ -339,10 +340,10 @@ impl AgentState {
     /// has changed then, and another server should be asked.
     pub fn apply(&mut self, update: ServerUpdate, now: Timestamp) -> Result<(), UpdateError> {
         match self.position {
-            Some(seen) if update.position < seen => {
+            Some(current_position) if update.position < current_position => {
                 return Err(UpdateError::Stale {
-                    at: update.position,
-                    seen,
+                    update_position: update.position,
+                    current_position,
                 });
             }
             None if !update.complete => return Err(UpdateError::FirstUpdateIncomplete),
@@ -358,7 +359,7 @@ impl AgentState {
         {
             self.bundle_sequence = change.sequence;
             let unlisted = || {
-                Arc::new(ClusterTrust::trusting_whole_bundle(Arc::clone(
+                Arc::new(ClusterAuthorities::trusting_whole_bundle(Arc::clone(
                     &change.bundle,
                 )))
             };
@@ -369,7 +370,7 @@ impl AgentState {
         if *self.taint_spreads != update.taint_spreads {
             self.taint_spreads = Arc::new(update.taint_spreads);
         }
-        self.change_tainted(update.tainted, now);
+        self.change_tainted(update.tainted_authorities, now);
         if let Some(defaults) = update.defaults {
             self.defaults = defaults;
         }
@@ -432,14 +433,17 @@ impl AgentState {
         }
     }
 
-    fn change_tainted(&mut self, tainted: BTreeSet<String>, now: Timestamp) {
-        if tainted.iter().eq(self.tainted.keys()) {
+    fn change_tainted(&mut self, tainted_authorities: BTreeSet<String>, now: Timestamp) {
+        if tainted_authorities
+            .iter()
+            .eq(self.tainted_authorities.keys())
+        {
             return;
         }
         // A known taint keeps its time, or every update would put off the replacement.
-        let since = |id: &String| self.tainted.get(id).copied().unwrap_or(now);
-        self.tainted = Arc::new(
-            tainted
+        let since = |id: &String| self.tainted_authorities.get(id).copied().unwrap_or(now);
+        self.tainted_authorities = Arc::new(
+            tainted_authorities
                 .into_iter()
                 .map(|id| (id.clone(), since(&id)))
                 .collect(),

@@ -72,13 +72,13 @@ struct VolumeFile {
 }
 
 /// The agent's public socket and those of pods as one: their clients share its limits.
-pub struct PublicListener {
+pub struct MergedWorkloadListener {
     shared_listener: Box<dyn Listener>,
     of_pods: mpsc::Receiver<AcceptedConnection>,
 }
 
 #[async_trait]
-impl Listener for PublicListener {
+impl Listener for MergedWorkloadListener {
     async fn accept(&mut self) -> io::Result<AcceptedConnection> {
         tokio::select! {
             accepted = self.shared_listener.accept() => accepted,
@@ -104,7 +104,7 @@ impl PodSockets {
         shared_listener: Box<dyn Listener>,
         tasks: &Tasks,
         drain: &DrainWatch,
-    ) -> (Self, PublicListener) {
+    ) -> (Self, MergedWorkloadListener) {
         // Others wait in the queues of their sockets.
         let (accepted, of_pods) = mpsc::channel(1);
         let sockets = Self {
@@ -117,7 +117,7 @@ impl PodSockets {
         };
         (
             sockets,
-            PublicListener {
+            MergedWorkloadListener {
                 shared_listener,
                 of_pods,
             },
@@ -191,7 +191,7 @@ impl PodSockets {
         }
         let network = &self.host.network;
         let listener = network
-            .listen_unix_in_volume(&socket, UnixMode::PUBLIC)
+            .listen_unix_in_existing_directory(&socket, UnixMode::PUBLIC)
             .await?;
         open.insert(volume.clone(), self.accept(listener, volume.pod_uid()));
         Ok(())

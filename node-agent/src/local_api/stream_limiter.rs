@@ -36,14 +36,14 @@ impl StreamLimiter {
     /// # Errors
     /// `ResourceExhausted` when the user has its share.
     pub fn open(&self, uid: u32) -> Result<StreamSlot, Status> {
-        self.open_for(&format!("uid {uid}"))
+        self.open_for_owner(&format!("uid {uid}"))
     }
 
     /// Takes a place for a stream of whoever is called so.
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub fn open_for(&self, owner: &str) -> Result<StreamSlot, Status> {
+    pub fn open_for_owner(&self, owner: &str) -> Result<StreamSlot, Status> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let count = open.entry(owner.to_owned()).or_insert(0);
         if *count >= self.max_streams_per_owner {

@@ -189,7 +189,7 @@ impl SdsStream {
             type_url: Secret::type_url(),
             nonce: nonce.clone(),
         };
-        self.local_api.metrics.pushes.inc();
+        self.local_api.metrics.stream_messages_sent.inc();
         self.sent = Some(SentResponse {
             nonce,
             wanted_secrets: wanted,

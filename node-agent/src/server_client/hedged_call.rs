@@ -46,13 +46,13 @@ pub enum CallFailure {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ServerObservation {
     /// It is asked although another has not answered yet.
-    Hedged,
+    HedgedRequestSent,
     /// It answered, and took so long.
     Answered(Duration),
     /// It cannot answer.
     Failed,
     /// Another was quicker, although this one was asked before.
-    Overtaken,
+    SlowerThanOtherServer,
 }
 
 /// Asks `servers` in their order; see the module.
@@ -63,7 +63,7 @@ pub(super) enum ServerObservation {
 pub(super) async fn call_with_hedging<T, E, F>(
     servers: Vec<Address>,
     mut hedge_delays: HedgeDelays,
-    ask: impl Fn(Address) -> F,
+    send_request: impl Fn(Address) -> F,
     classify_failure: impl Fn(&Address, &E) -> CallFailure,
     observe: impl Fn(&Address, ServerObservation),
 ) -> Result<T, E>
@@ -75,7 +75,7 @@ where
     let mut failures = Failures::of(servers.len());
     let mut round = CallRound::new(servers);
     let mut due = Instant::now() + hedge_delays.next_delay();
-    round.ask_next(&ask);
+    round.ask_next(&send_request);
     while !round.asked.is_empty() {
         tokio::select! {
             biased;
@@ -83,7 +83,7 @@ where
             (asked, answer) = round.answered() => match answer {
                 Ok(answer) => {
                     for earlier in round.asked_before(&asked) {
-                        observe(&earlier.server, ServerObservation::Overtaken);
+                        observe(&earlier.server, ServerObservation::SlowerThanOtherServer);
                     }
                     observe(&asked.server, ServerObservation::Answered(asked.since.elapsed()));
                     return Ok(answer);
@@ -103,10 +103,10 @@ where
                     if failures.most_agree() {
                         break;
                     }
-                    if !failures.is_final() && round.ask_next(&ask) {
+                    if !failures.is_final() && round.ask_next(&send_request) {
                         due = Instant::now() + hedge_delays.next_delay();
                         // A dead server must not keep the others from contradicting.
-                        while failures.denial.is_some() && round.ask_next(&ask) {}
+                        while failures.denial.is_some() && round.ask_next(&send_request) {}
                     }
                 }
             },
@@ -114,8 +114,8 @@ where
                 if due >= end || failures.ends_after_patience(&round) {
                     break;
                 }
-                if let Some(given_up) = round.ask_too(&ask, &observe) {
-                    observe(&given_up, ServerObservation::Overtaken);
+                if let Some(given_up) = round.ask_too(&send_request, &observe) {
+                    observe(&given_up, ServerObservation::SlowerThanOtherServer);
                     round.again.push_back(given_up);
                 }
                 hedge_delays.double();
@@ -124,7 +124,7 @@ where
         }
     }
     for silent in &round.asked {
-        observe(&silent.server, ServerObservation::Overtaken);
+        observe(&silent.server, ServerObservation::SlowerThanOtherServer);
     }
     Err(failures.into_error(!round.asked.is_empty()))
 }
@@ -178,7 +178,7 @@ impl<F> CallRound<F> {
         let next = self.fresh.pop_front().or_else(|| self.again.pop_front())?;
         let given_up =
             (self.asked.len() >= CONCURRENT_CALLS_MAX).then(|| self.asked.remove(0).server);
-        observe(&next, ServerObservation::Hedged);
+        observe(&next, ServerObservation::HedgedRequestSent);
         self.ask(next, ask);
         given_up
     }

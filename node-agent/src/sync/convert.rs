@@ -8,14 +8,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mintmark_identity::{
-    cluster_trust::ClusterTrust,
+    cluster_trust::ClusterAuthorities,
     entry::{EntryId, RegistrationEntry},
     trust_domain::TrustDomain,
 };
 use mintmark_proto::mintmark::{agent::v1 as pb, state::v1::PqMode};
 
 use crate::{
-    cache::state::{BundleChange, NodeNames, ServerPosition, ServerUpdate, TrustDomainDefaults},
+    cache::state::{BundleChange, NodeAliases, ServerPosition, ServerUpdate, TrustDomainDefaults},
     code,
 };
 
@@ -59,10 +59,10 @@ pub fn parse_update(
             index: position.index,
         },
         complete: wire.complete,
-        tainted: wire.tainted_authorities.into_iter().collect(),
+        tainted_authorities: wire.tainted_authorities.into_iter().collect(),
         taint_spreads: taint_spreads(wire.taint_spreads),
         defaults: wire.defaults.map(defaults),
-        node: wire.node.map(|node| NodeNames {
+        node: wire.node.map(|node| NodeAliases {
             names: node.names,
             conflicting_agents: node.namesakes,
         }),
@@ -119,7 +119,7 @@ fn bundle(
         );
         return Ok(());
     };
-    match ClusterTrust::from_document(&domain, &wire.document) {
+    match ClusterAuthorities::from_document(&domain, &wire.document) {
         Ok((trust, skipped)) => {
             for key in skipped {
                 tracing::warn!(trust_domain = %domain, ?key, "a key of a bundle is not understood");

@@ -64,8 +64,8 @@ fn own(trust: &ServerTrust) -> Bundle {
     trust.present().bundle().as_ref().clone()
 }
 
-fn in_bundle(bundle: &Bundle) -> Arc<ClusterTrust> {
-    Arc::new(ClusterTrust::trusting_whole_bundle(Arc::new(
+fn in_bundle(bundle: &Bundle) -> Arc<ClusterAuthorities> {
+    Arc::new(ClusterAuthorities::trusting_whole_bundle(Arc::new(
         bundle.clone(),
     )))
 }
@@ -164,7 +164,7 @@ async fn which_authorities_are_the_clusters_own_is_kept_with_the_bundle() {
     let trust = open(&disk, true, false, 100).unwrap();
     let listing = |authority: &[u8]| {
         let bundle = Arc::clone(in_bundle(&root).bundle());
-        Arc::new(ClusterTrust::new(bundle, [authority]))
+        Arc::new(ClusterAuthorities::new(bundle, [authority]))
     };
     assert_eq!(trust.update(listing(b"first")), BundleOutcome::New);
     assert_eq!(

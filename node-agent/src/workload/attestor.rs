@@ -22,7 +22,7 @@ pub struct UnreadableSelector {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct AttestedProcess {
     /// Effective user and group id under which it runs, when the attestor saw them.
-    pub runs_as: Option<(u32, u32)>,
+    pub uid_and_gid: Option<(u32, u32)>,
     /// The digits of the UID of the pod that it is in, when the attestor saw one.
     pub pod: Option<String>,
     pub selectors: Selectors,
@@ -63,7 +63,7 @@ pub enum AttestError {
     #[error(
         "the socket belongs to another pod than the calling process: each pod has to mount a volume of its own"
     )]
-    OtherPod,
+    SocketOfOtherPod,
     /// Other looks at it, or at others of its user, have not ended.
     #[error(
         "the calling process could not be checked in time: other processes of its user are being checked"

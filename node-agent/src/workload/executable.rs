@@ -42,7 +42,7 @@ pub enum NoExecutablePath {
          select it by unix:sha256 and its user",
         path.display()
     )]
-    OtherFile {
+    DifferentFileAtPath {
         /// The path that the process sees.
         path: PathBuf,
     },
@@ -120,7 +120,7 @@ impl ExecutablePaths {
         }
         let path = path.to_owned();
         if before.is_none() {
-            return Err(NoExecutablePath::OtherFile { path });
+            return Err(NoExecutablePath::DifferentFileAtPath { path });
         }
         // It was opened through a mount that the agent has as well, on this way: so the kernel tells its path as the
         // agent knows it, and only who may write there can have put it there. And only of a file without any name is

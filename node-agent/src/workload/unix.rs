@@ -175,7 +175,7 @@ impl ProcessInspector {
         let ids = self.process_info.ids(pid)?;
         let mut found = UnixFindings::new(self.process_info.overflow_ids()?);
         let ProcessIds { uid, gid, groups } = ids.clone();
-        found.process.runs_as = Some((uid, gid));
+        found.process.uid_and_gid = Some((uid, gid));
         self.user(uid, &mut found);
         self.groups(gid, &groups, &mut found);
         if self.options.discover_path {

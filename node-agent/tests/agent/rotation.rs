@@ -120,7 +120,7 @@ async fn a_tainted_authority_has_everything_under_it_renewed() {
         serial(&first.svids[0].x509_svid)
     );
     bed.world.taint(&old);
-    wait_state(&agent, |state| state.tainted.contains_key(&old)).await;
+    wait_state(&agent, |state| state.tainted_authorities.contains_key(&old)).await;
     // Renewals are spread over ten seconds from the taint; nobody waits for that here.
     bed.clock.advance(Duration::from_secs(11));
     bed.world.push(pb::Update::default());

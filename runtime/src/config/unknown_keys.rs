@@ -21,14 +21,14 @@ const KEYS_MAX: usize = 20;
 pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
     text: &str,
     format: ConfigFormat,
-    first: &SyntaxFault,
+    first_fault: &SyntaxFault,
 ) -> Vec<SyntaxFault> {
     match format {
         ConfigFormat::Toml => {
             let Ok(mut table) = DeTable::parse(text) else {
                 return Vec::new();
             };
-            collect(first, |last| {
+            collect(first_fault, |last| {
                 if !correct_key(table.get_mut(), last.span.as_ref()?, last.meant()) {
                     return None;
                 }
@@ -37,7 +37,7 @@ pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
         }
         ConfigFormat::Yaml => {
             let mut text = text.to_owned();
-            collect(first, |last| {
+            collect(first_fault, |last| {
                 // The right key may be there too, and none may be there twice.
                 let renamed = last.meant().and_then(|name| renamed(&text, last, name));
                 let changed = [renamed, without_key(&text, last)];

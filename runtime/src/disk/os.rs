@@ -18,8 +18,8 @@ use nix::sys::statvfs::statvfs;
 use rustix::fs::{XattrFlags, setxattr};
 
 use super::{
-    Disk, DiskLock, DiskSpace, FileOwner, ForeignFile, InsecureFolder, MODE_PARENT_DIRECTORY,
-    MODE_SECRET, READ_LEN_MAX, StoreBackend,
+    Disk, DiskLock, DiskSpace, FileOwner, InsecureFolder, MODE_PARENT_DIRECTORY, MODE_SECRET,
+    READ_LEN_MAX, StoreBackend, UntrustedFile,
 };
 
 /// Bits of a mode that let others than the owner write.
@@ -138,7 +138,7 @@ impl Disk for OsDisk {
         }
     }
 
-    fn find_foreign_folder(&self, path: &Path) -> Option<InsecureFolder> {
+    fn find_insecure_folder(&self, path: &Path) -> Option<InsecureFolder> {
         // The way as it was written has the owners of links, the real one those of what they lead to.
         let real = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut folders = path.ancestors().chain(real.ancestors());
@@ -151,10 +151,15 @@ impl Disk for OsDisk {
         device(folder).is_some() && device(folder) != above.and_then(|above| device(&above))
     }
 
-    fn read_foreign(&self, path: &Path, length_max: u64, follow: bool) -> io::Result<ForeignFile> {
+    fn read_untrusted_file(
+        &self,
+        path: &Path,
+        length_max: u64,
+        follow_symlinks: bool,
+    ) -> io::Result<UntrustedFile> {
         // Opening a pipe would wait for whoever writes to it.
         let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
-        let flags = if follow {
+        let flags = if follow_symlinks {
             flags
         } else {
             flags | OFlag::O_NOFOLLOW
@@ -169,7 +174,7 @@ impl Disk for OsDisk {
         let mut content = Vec::new();
         file.take(length_max).read_to_end(&mut content)?;
         let owner = found.uid();
-        Ok(ForeignFile { content, owner })
+        Ok(UntrustedFile { content, owner })
     }
 
     fn owner(&self, path: &Path) -> io::Result<FileOwner> {
@@ -541,7 +546,7 @@ mod tests {
                 group: 62_001,
             };
             OsDisk.write_atomic_for(owner, &key, b"x", mode).unwrap();
-            let found = OsDisk.exposed_mode_of_shared_key(&key).unwrap();
+            let found = OsDisk.shared_key_mode_if_exposed(&key).unwrap();
             assert_eq!(found, exposed, "{mode:o} of {user}");
         }
     }

@@ -59,7 +59,7 @@ impl CallMemoryReservation {
         slot: &Arc<ConnectionSlot>,
         headers: &HeaderMap,
         limits: MessageLimits,
-        open: Option<OpenCall>,
+        open_call: Option<OpenCall>,
     ) -> Result<Arc<Self>, Status> {
         let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
             name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES
@@ -75,7 +75,7 @@ impl CallMemoryReservation {
             slot: Arc::clone(slot),
             limits,
             metrics,
-            _open: open,
+            _open: open_call,
         }))
     }
 

@@ -78,7 +78,10 @@ mod tests {
     async fn sent(reads: bool) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().into();
-        let (mut stream, arrival) = OsNetwork.connect_with_delivery(&address).await.unwrap();
+        let (mut stream, arrival) = OsNetwork
+            .connect_with_delivery_tracker(&address)
+            .await
+            .unwrap();
         let (mut accepted, _) = listener.accept().unwrap();
         if !reads {
             drop(accepted);

@@ -42,7 +42,7 @@ impl Network for OsNetwork {
         Ok(Box::new(stream))
     }
 
-    async fn connect_with_delivery(
+    async fn connect_with_delivery_tracker(
         &self,
         address: &Address,
     ) -> io::Result<(BoxStream, DeliveryTracker)> {
@@ -98,12 +98,12 @@ impl Network for OsNetwork {
         Ok(Box::new(listener))
     }
 
-    async fn listen_unix_in_volume(
+    async fn listen_unix_in_existing_directory(
         &self,
         path: &Path,
         mode: UnixMode,
     ) -> io::Result<Box<dyn Listener>> {
-        let listener = unix::UnixListener::bind_in_volume(path, mode)
+        let listener = unix::UnixListener::bind_in_existing_directory(path, mode)
             .await
             .map_err(|error| io::Error::new(error.kind(), error))?;
         Ok(Box::new(listener))

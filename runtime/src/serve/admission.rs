@@ -290,7 +290,7 @@ pub(crate) struct ConnectionSlot {
 impl ConnectionSlot {
     /// Returns when a handshake has lasted long while others wait for places, so that slow ones keep
     /// nobody out.
-    pub(super) async fn wait_until_crowded_out(&self) {
+    pub(super) async fn wait_until_evicted(&self) {
         tokio::time::sleep(HANDSHAKE_GRACE).await;
         while !self.is_crowded() {
             tokio::time::sleep(HANDSHAKE_CHECK_INTERVAL).await;

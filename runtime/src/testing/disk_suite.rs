@@ -51,20 +51,20 @@ fn whole_files(disk: &dyn Disk, root: &Path) {
         .unwrap();
     assert!(disk.exists(&file).unwrap());
     assert_eq!(disk.metadata_mode(&file).unwrap(), MODE_SECRET);
-    assert_eq!(disk.exposed_mode(&file).unwrap(), None);
+    assert_eq!(disk.mode_if_exposed(&file).unwrap(), None);
     let mut old = disk.open_read(&file).unwrap();
     // Replacing changes content and mode, and a reader keeps the file that it opened.
     disk.write_atomic(&file, b"second", MODE_PUBLIC).unwrap();
     assert_eq!(disk.read(&file).unwrap(), b"second");
     assert_eq!(disk.metadata_mode(&file).unwrap(), MODE_PUBLIC);
-    assert_eq!(disk.exposed_mode(&file).unwrap(), Some(MODE_PUBLIC));
+    assert_eq!(disk.mode_if_exposed(&file).unwrap(), Some(MODE_PUBLIC));
     let mut content = String::new();
     old.read_to_string(&mut content).unwrap();
     assert_eq!(content, "first, and longer");
 
     for (mode, exposed) in [(0o640, None), (0o660, Some(0o660)), (0o604, Some(0o604))] {
         disk.write_atomic(&file, b"a key", mode).unwrap();
-        let found = disk.exposed_mode_of_shared_key(&file).unwrap();
+        let found = disk.shared_key_mode_if_exposed(&file).unwrap();
         assert_eq!(found, exposed, "{mode:o}");
     }
 

@@ -53,10 +53,10 @@ async fn a_socket_in_a_volume_has_a_path_of_any_length_and_needs_its_folder() {
     let folder = folder();
     let volume = folder.path().join("x".repeat(SOCKET_PATH_LEN_MAX));
     let path = volume.join("api.sock");
-    let missing = UnixListener::bind_in_volume(&path, UnixMode::PUBLIC).await;
+    let missing = UnixListener::bind_in_existing_directory(&path, UnixMode::PUBLIC).await;
     assert_eq!(missing.unwrap_err().kind(), io::ErrorKind::NotFound);
     std::fs::create_dir(&volume).unwrap();
-    let mut listener = UnixListener::bind_in_volume(&path, UnixMode::PUBLIC)
+    let mut listener = UnixListener::bind_in_existing_directory(&path, UnixMode::PUBLIC)
         .await
         .unwrap();
     // As a container has it.
@@ -66,7 +66,7 @@ async fn a_socket_in_a_volume_has_a_path_of_any_length_and_needs_its_folder() {
         tokio::net::UnixStream::connect(seen.join("api.sock"))
             .await
             .unwrap();
-        let again = UnixListener::bind_in_volume(&path, UnixMode::PUBLIC).await;
+        let again = UnixListener::bind_in_existing_directory(&path, UnixMode::PUBLIC).await;
         assert_eq!(again.unwrap_err().kind(), io::ErrorKind::AddrInUse);
     };
     while_accepting(&mut listener, client).await;

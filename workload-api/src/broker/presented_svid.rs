@@ -17,7 +17,7 @@ pub(crate) struct PresentedSvid {
 }
 
 impl RefusedSvid {
-    pub(super) fn is(&self, serial: &Option<String>) -> bool {
+    pub(super) fn matches_serial(&self, serial: &Option<String>) -> bool {
         *self.lock() == *serial
     }
 
@@ -28,7 +28,7 @@ impl RefusedSvid {
 
 impl PresentedSvid {
     /// Does not show it again.
-    pub(crate) fn refuse(&self) {
+    pub(crate) fn mark_refused(&self) {
         self.refused.lock().clone_from(&self.serial);
     }
 }

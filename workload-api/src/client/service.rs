@@ -164,7 +164,7 @@ impl BrokerService {
         if let Err(status) = &answer
             && status.code() == tonic::Code::Unauthenticated
         {
-            self.presented_svid.refuse();
+            self.presented_svid.mark_refused();
         }
         let answer = answer?;
         self.workload.check_unchanged()?;

@@ -21,7 +21,7 @@ use mintmark_identity::tls;
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
 
-use super::{Feed, Running, Settings, Watch};
+use super::{Feed, Settings, SourceTask, Watch};
 use crate::client::x509::X509BundlesStream;
 use crate::client::{Client, X509Authorities};
 use crate::error::{ClientError, SourceError};
@@ -58,7 +58,7 @@ impl X509Bundles {
     }
 
     /// The same for an SVID of this process, which may begin in a moment.
-    pub(super) fn verify_own(
+    pub(super) fn verify_own_svid(
         &self,
         chain: &[CertificateDer<'_>],
         now: Timestamp,
@@ -172,7 +172,7 @@ fn jwt_bundle(domain: &TrustDomain, jwks: &[u8], limits: &Limits) -> Result<Bund
 
 /// X.509 bundles that keep themselves current, for verifiers without an identity. Clones share it.
 #[derive(Debug, Clone)]
-pub struct BundleSource(Arc<Running<X509Bundles>>);
+pub struct BundleSource(Arc<SourceTask<X509Bundles>>);
 
 impl BundleSource {
     /// Starts following the agent, and waits for the first bundles.
@@ -181,7 +181,7 @@ impl BundleSource {
     /// [`SourceError::Refused`] when the agent will never answer this, [`SourceError::NotReady`] when it
     /// has not in time.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
-        Ok(Self(Arc::new(Running::start(Bundles, settings).await?)))
+        Ok(Self(Arc::new(SourceTask::start(Bundles, settings).await?)))
     }
 
     /// The bundles that count now.

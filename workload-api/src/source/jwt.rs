@@ -12,7 +12,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{Audience, VerifiedJwtSvid};
 
 use super::bundles::JwtBundles;
-use super::{Feed, Running, Settings, Watch};
+use super::{Feed, Settings, SourceTask, Watch};
 use crate::client::Client;
 use crate::client::jwt::{JwtBundlesStream, JwtToken, ValidatedJwt};
 use crate::error::{ClientError, Error, SourceError};
@@ -35,7 +35,7 @@ pub struct JwtSource(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    bundles: Running<JwtBundles>,
+    bundles: SourceTask<JwtBundles>,
     /// The connection for single calls, once there is one.
     client: Mutex<Option<Client>>,
 }
@@ -56,7 +56,7 @@ impl JwtSource {
     /// [`SourceError::Refused`] when the agent will never answer this, [`SourceError::NotReady`] when it
     /// has not in time.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
-        let bundles = Running::start(Bundles, settings).await?;
+        let bundles = SourceTask::start(Bundles, settings).await?;
         let client = Mutex::new(None);
         Ok(Self(Arc::new(Inner { bundles, client })))
     }

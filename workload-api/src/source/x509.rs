@@ -18,7 +18,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
 
 use super::bundles::X509Bundles;
-use super::{Feed, Running, Settings, Watch};
+use super::{Feed, Settings, SourceTask, Watch};
 use crate::client::x509::{X509Identity, X509Stream, X509Update};
 use crate::client::{Client, X509Authorities};
 use crate::error::{ClientError, Error, SourceError};
@@ -167,7 +167,7 @@ fn checked(
         ));
     }
     bundles
-        .verify_own(svid.chain(), now)
+        .verify_own_svid(svid.chain(), now)
         .map_err(|error| wrong(&error))?;
     Ok(HeldIdentity {
         svid: Arc::new(svid),
@@ -192,7 +192,7 @@ fn checked(
 /// ```
 #[derive(Debug, Clone)]
 pub struct X509Source {
-    running: Arc<Running<X509Context>>,
+    running: Arc<SourceTask<X509Context>>,
     /// Which identity is the own one; `None` is the default.
     hint: Option<Arc<str>>,
 }
@@ -213,17 +213,17 @@ impl X509Source {
     /// [`SourceError::Refused`] when the agent will never answer this, [`SourceError::NotReady`] when it
     /// has not in time.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
-        Ok(Self::over(Running::start(Svids, settings).await?))
+        Ok(Self::over(SourceTask::start(Svids, settings).await?))
     }
 
     /// Starts following the agent and does not wait: for who [watches](Self::watch) what happens from the
     /// first connection on.
     #[must_use]
     pub fn spawn(settings: Settings) -> Self {
-        Self::over(Running::spawn(Svids, settings))
+        Self::over(SourceTask::spawn(Svids, settings))
     }
 
-    fn over(running: Running<X509Context>) -> Self {
+    fn over(running: SourceTask<X509Context>) -> Self {
         Self {
             running: Arc::new(running),
             hint: None,
@@ -237,7 +237,7 @@ impl X509Source {
     /// [`SourceError::NoSuchHint`] when no identity has the label.
     pub async fn with_hint(&self, hint: &str) -> Result<Self, SourceError> {
         let has_it = |context: &X509Context| context.identity_with_hint(hint).is_some();
-        match self.running.until(has_it).await {
+        match self.running.wait_for_value(has_it).await {
             Err(SourceError::NotReady { .. }) if self.context().is_ok() => {
                 Err(SourceError::NoSuchHint(hint.to_owned()))
             }

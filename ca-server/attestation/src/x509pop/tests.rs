@@ -89,19 +89,19 @@ impl PublicKeyData for HugeKey {
 
 /// The trust of a cluster that has this authority.
 #[derive(Debug)]
-struct FixedClusterTrust(Option<Arc<ClusterTrust>>);
+struct FixedClusterAuthorities(Option<Arc<ClusterAuthorities>>);
 
-impl FixedClusterTrust {
+impl FixedClusterAuthorities {
     fn with(authority: &CertificateDer<'_>) -> Self {
         let mut bundle = Bundle::empty(domain());
         bundle.x509 = vec![BundleCertificate::parse(authority).unwrap()];
-        let trust = ClusterTrust::new(Arc::new(bundle), [authority.as_ref()]);
+        let trust = ClusterAuthorities::new(Arc::new(bundle), [authority.as_ref()]);
         Self(Some(Arc::new(trust)))
     }
 }
 
-impl ClusterTrustSource for FixedClusterTrust {
-    fn cluster_trust(&self) -> Option<Arc<ClusterTrust>> {
+impl ClusterAuthoritiesSource for FixedClusterAuthorities {
+    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
         self.0.clone()
     }
 }
@@ -130,7 +130,7 @@ fn spiffe() -> RawX509Pop {
     }
 }
 
-fn attestor(raw: &RawX509Pop, cluster: FixedClusterTrust) -> X509PopAttestor {
+fn attestor(raw: &RawX509Pop, cluster: FixedClusterAuthorities) -> X509PopAttestor {
     let host = MemoryHost::new(Timestamp::from_unix_secs(NOW), 1).host();
     let folder = std::path::Path::new("/etc/pki");
     host.disk.create_dir_all(folder, MODE_DIRECTORY).unwrap();
@@ -170,7 +170,7 @@ async fn it_conforms() {
     let root = Authority::new("root");
     let key = KeyPair::generate().unwrap();
     let leaf = root.issue(&machine(&[]), &key);
-    let attestor = attestor(&external(), FixedClusterTrust(None));
+    let attestor = attestor(&external(), FixedClusterAuthorities(None));
     trust(&attestor, &[&root.der]);
     let good = ValidEvidence {
         payload: write_payload(&[leaf]).unwrap(),
@@ -201,7 +201,7 @@ async fn agents_have_spires_paths_and_selectors() {
         (with_template, "/spire/agent/x509pop/cn/web-1"),
     ];
     for (raw, path) in cases {
-        let attestor = attestor(&raw, FixedClusterTrust(None));
+        let attestor = attestor(&raw, FixedClusterAuthorities(None));
         trust(&attestor, &[&root.der]);
         let shown = attest(&attestor, &[leaf.clone(), cross.clone()], &key).await;
         let shown = shown.unwrap();
@@ -226,7 +226,7 @@ async fn an_authority_that_is_taken_out_of_the_file_vouches_for_nobody_from_then
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let key = KeyPair::generate().unwrap();
     let leaf = [old.issue(&machine(&[]), &key)];
-    let attestor = attestor(&external(), FixedClusterTrust(None));
+    let attestor = attestor(&external(), FixedClusterAuthorities(None));
     let unread = attest(&attestor, &leaf, &key).await;
     assert!(matches!(
         unread,
@@ -249,7 +249,7 @@ async fn the_certificate_alone_is_no_evidence_and_the_key_of_another_one_neither
     let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let leaf = root.issue(&machine(&[]), &key);
     let own = root.issue(&machine(&[]), &other);
-    let attestor = attestor(&external(), FixedClusterTrust(None));
+    let attestor = attestor(&external(), FixedClusterAuthorities(None));
     trust(&attestor, &[&root.der]);
     // What was verified has to be what is used: neither the first nor any other certificate lends its name to a key.
     for chain in [vec![leaf.clone()], vec![leaf, own]] {
@@ -263,7 +263,7 @@ async fn long_chains_and_huge_keys_cost_nothing() {
     let root = Authority::new("root");
     let key = KeyPair::generate().unwrap();
     let leaf = root.issue(&machine(&[]), &key);
-    let attestor = attestor(&external(), FixedClusterTrust(None));
+    let attestor = attestor(&external(), FixedClusterAuthorities(None));
     trust(&attestor, &[&root.der]);
     let long = vec![leaf.clone(); INTERMEDIATES_MAX + 2];
 
@@ -283,7 +283,7 @@ async fn long_chains_and_huge_keys_cost_nothing() {
 async fn an_svid_is_exchanged_only_below_the_prefix_and_if_the_cluster_itself_issued_it() {
     let (own, other) = (Authority::new("own"), Authority::new("other"));
     let key = KeyPair::generate().unwrap();
-    let attestor = attestor(&spiffe(), FixedClusterTrust::with(&own.der));
+    let attestor = attestor(&spiffe(), FixedClusterAuthorities::with(&own.der));
     let svid = |issuer: &Authority, path: &str| {
         let id = format!("spiffe://example.org{path}");
         [issuer.issue(&machine(&[&id]), &key)]

@@ -72,7 +72,7 @@ pub struct Threshold {
     pub count: usize,
     pub window: Duration,
     /// Only different values of this field count.
-    pub distinct: Option<String>,
+    pub distinct_field: Option<String>,
 }
 
 /// The detection of one document: selections, and how they are joined.
@@ -292,8 +292,8 @@ impl RuleDocument {
 
 impl Correlation {
     fn threshold(&self) -> Result<Threshold, String> {
-        let distinct = self.condition.field.clone();
-        if (self.r#type == CorrelationType::ValueCount) != distinct.is_some() {
+        let distinct_field = self.condition.field.clone();
+        if (self.r#type == CorrelationType::ValueCount) != distinct_field.is_some() {
             return Err("value_count needs a field, and event_count has none".to_owned());
         }
         // What is counted is kept in memory.
@@ -304,7 +304,7 @@ impl Correlation {
         Ok(Threshold {
             count: self.condition.gte,
             window: self.timespan.0,
-            distinct,
+            distinct_field,
         })
     }
 }

@@ -109,7 +109,7 @@ async fn what_a_sink_or_another_server_lacks_is_kept() {
         ..Settings::default()
     };
     let next = Arc::new(AtomicU64::new(0));
-    let delivery_progress = DeliveryProgress::of(&next);
+    let delivery_progress = DeliveryProgress::for_single_sink(&next);
     let retention = retention(&log, &disk, delivery_progress).await;
     assert_eq!(
         retention.erase(&settings, at(20), ALL).await.unwrap().count,

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use mintmark_consensus::store::StoreError;
 use mintmark_consensus::store::database::{
-    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, OpenCheck,
+    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification,
 };
 use mintmark_consensus::store::record::RecordDamage;
 use mintmark_runtime::disk::Disk;
@@ -108,7 +108,7 @@ impl IndexFile {
             &self.path,
             SEARCH_FILE,
             CommitMode::TwoPhase,
-            OpenCheck::WhenRead,
+            PageVerification::WhenRead,
         )?;
         Ok(Arc::clone(self.database.insert(Arc::new(opened))))
     }

@@ -17,7 +17,7 @@ use mintmark_runtime::testing::disk::{DiskFaults, DiskOperation, Latency, SimDis
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use super::view::SinkView;
+use super::view::SinkRecordFormatter;
 use super::{AuditSink, BATCH_LEAVES_MAX, SinkMetrics, SinkTask};
 use crate::tail::CommittedLeaves;
 use crate::tail::fake::FakeLog;
@@ -55,14 +55,14 @@ const LEAVES: u64 = 60;
 const TWO_BATCHES: u64 = BATCH_LEAVES_MAX + 5;
 
 /// A server's machine and what its sinks lead to.
-struct SinkTestSite {
+struct SinkTestEnvironment {
     machine: MemoryHost,
     /// The disk with the copy in a file.
     copies: SimDisk,
     receivers: TestReceivers,
 }
 
-impl SinkTestSite {
+impl SinkTestEnvironment {
     fn new(seed: u64) -> Self {
         let start = Timestamp::from_unix_secs(1_790_000_000);
         let machine = MemoryHost::new(start, seed);
@@ -89,12 +89,12 @@ impl SinkTestSite {
             None => Box::new(super::file::FileSink::new(
                 Arc::new(self.copies.clone()),
                 Path::new(COPY),
-                SinkView::default(),
+                SinkRecordFormatter::default(),
             )),
             Some(receiver) => Box::new(super::remote::RemoteSink::new(
                 format!("{kind:?}"),
                 receiver,
-                SinkView::default(),
+                SinkRecordFormatter::default(),
                 disk,
                 Path::new("/data"),
                 self.machine.host().clock,
@@ -171,7 +171,7 @@ fn lines(disk: &SimDisk) -> Vec<u64> {
     leaves.map(|leaf| leaf.index).collect()
 }
 
-fn start(site: &SinkTestSite, log: &Arc<FakeLog>, kind: ReceiverKind) -> Tasks {
+fn start(site: &SinkTestEnvironment, log: &Arc<FakeLog>, kind: ReceiverKind) -> Tasks {
     let tasks = Tasks::new();
     let leaves: Arc<dyn CommittedLeaves> = Arc::<FakeLog>::clone(log);
     let entropy = Arc::new(SeededEntropy::new(1));
@@ -187,7 +187,7 @@ async fn end(tasks: Tasks) {
 #[tokio::test(start_paused = true)]
 async fn an_hour_of_trouble_loses_nothing_and_holds_up_no_other_sink() {
     for trouble in RECEIVER_FAULTS {
-        let site = SinkTestSite::new(1);
+        let site = SinkTestEnvironment::new(1);
         let log = FakeLog::new(LEAVES);
         let running = ReceiverKind::ALL.map(|kind| start(&site, &log, kind));
         for kind in ReceiverKind::ALL {
@@ -221,7 +221,7 @@ async fn an_hour_of_trouble_loses_nothing_and_holds_up_no_other_sink() {
 #[tokio::test(start_paused = true)]
 async fn a_restart_goes_on_where_the_last_life_ended() {
     for kind in ReceiverKind::ALL {
-        let site = SinkTestSite::new(1);
+        let site = SinkTestEnvironment::new(1);
         let log = FakeLog::new(10);
         let tasks = start(&site, &log, kind);
         site.gets(kind, 10, Duration::from_secs(5)).await;
@@ -241,12 +241,12 @@ async fn a_restart_goes_on_where_the_last_life_ended() {
 #[tokio::test(start_paused = true)]
 async fn power_that_goes_at_any_operation_loses_nothing() {
     for kind in ReceiverKind::ALL {
-        let mut whole = SinkTestSite::new(1);
+        let mut whole = SinkTestEnvironment::new(1);
         let tasks = start(&whole, &FakeLog::new(TWO_BATCHES), kind);
         whole.gets(kind, TWO_BATCHES, Duration::from_secs(20)).await;
         end(tasks).await;
         for operation in 0..whole.disk(kind).operations().total() {
-            let mut site = SinkTestSite::new(operation);
+            let mut site = SinkTestEnvironment::new(operation);
             let log = FakeLog::new(TWO_BATCHES);
             site.disk(kind).cut_power_at_operation(operation);
             let tasks = start(&site, &log, kind);

@@ -181,7 +181,7 @@ pub(super) fn load_root_certificates(
 /// When it cannot be read, or others can.
 pub(super) fn load_secret(disk: &dyn Disk, path: &Path) -> Result<SecretBytes, SinkError> {
     let exposed = disk
-        .exposed_mode(path)
+        .mode_if_exposed(path)
         .map_err(|error| failed(path, error))?;
     if let Some(mode) = exposed.filter(|_| !path.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY)) {
         let problem = format!("its mode is {mode:o}; it must be 0600");

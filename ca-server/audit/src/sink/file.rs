@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use mintmark_runtime::disk::{Disk, DiskLock, MODE_SECRET};
 use serde::{Deserialize, Serialize};
 
-use super::view::SinkView;
+use super::view::SinkRecordFormatter;
 use super::{
     AuditSink, BATCH_LEAVES_MAX, LastLeaf, SinkError, SinkLeaf, SinkPosition, failed, present,
 };
@@ -48,7 +48,7 @@ struct FileCursor {
 pub struct FileSink {
     name: String,
     files: Arc<SinkFiles>,
-    view: SinkView,
+    view: SinkRecordFormatter,
     origin: String,
     /// The leaf on the last line.
     last_line: Option<u64>,
@@ -67,7 +67,7 @@ struct SinkFiles {
 impl FileSink {
     /// A sink that appends to `path` what `view` shows.
     #[must_use]
-    pub fn new(disk: Arc<dyn Disk>, path: &Path, view: SinkView) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, path: &Path, view: SinkRecordFormatter) -> Self {
         let beside = |suffix: &str| {
             let mut name = path.as_os_str().to_owned();
             name.push(suffix);

@@ -23,7 +23,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::file::is_restored_as;
-use super::view::{SinkRecord, SinkView};
+use super::view::{SinkRecord, SinkRecordFormatter};
 use super::{
     AuditSink, LastLeaf, RETRY_PERIOD, SinkError, SinkLeaf, SinkPosition, failed, present,
 };
@@ -89,7 +89,7 @@ struct RejectedLeaf {
 pub struct RemoteSink {
     name: String,
     receiver: Box<dyn RecordReceiver>,
-    view: SinkView,
+    view: SinkRecordFormatter,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     cursor: PathBuf,
@@ -119,7 +119,7 @@ impl RemoteSink {
     pub fn new(
         name: String,
         receiver: Box<dyn RecordReceiver>,
-        view: SinkView,
+        view: SinkRecordFormatter,
         disk: Arc<dyn Disk>,
         data_folder: &Path,
         clock: Arc<dyn Clock>,
@@ -202,7 +202,7 @@ impl RemoteSink {
 
     /// Offers a leaf as it is, and then as one of now: some receivers refuse what is old. Whether one of them was taken.
     async fn insist(&mut self, leaf: &SinkRecord, times: usize) -> Result<bool, SinkError> {
-        let late = leaf.with_time(self.clock.now());
+        let late = leaf.with_send_time(self.clock.now());
         for (record, times) in [(leaf, 1), (&late, times.saturating_sub(1))] {
             if self.offer(record, times).await?.is_none() {
                 self.note(from_ref(record));

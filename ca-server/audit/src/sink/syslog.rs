@@ -87,7 +87,7 @@ impl SyslogReceiver {
         let (stream, arrival) = self
             .host
             .network
-            .connect_with_delivery(&self.address)
+            .connect_with_delivery_tracker(&self.address)
             .await?;
         let name = self.name.clone();
         let mut stream = tls::connect(stream, Arc::new(config), name, TIMEOUT)

@@ -79,7 +79,7 @@ impl fmt::Debug for CommitmentSecret {
 
 /// What a sink shows.
 #[derive(Debug, Clone, Default)]
-pub struct SinkView {
+pub struct SinkRecordFormatter {
     /// Actions whose leaves are sent.
     pub actions: ActionFilter,
     /// Hides SPIFFE IDs with this.
@@ -119,7 +119,7 @@ struct Placeholder<'a> {
     omitted: &'a str,
 }
 
-impl SinkView {
+impl SinkRecordFormatter {
     /// The records of those leaves of `log_origin` that the sink gets.
     ///
     /// # Errors
@@ -183,7 +183,7 @@ impl SinkRecord {
     /// The same as if it had happened when it is sent, for a receiver that refuses what is old. The document still has the
     /// leaf's time.
     #[must_use]
-    pub fn with_time(&self, now: Timestamp) -> Self {
+    pub fn with_send_time(&self, now: Timestamp) -> Self {
         Self {
             time: now.to_string(),
             ..self.clone()
@@ -208,7 +208,7 @@ impl SinkRecord {
         Self {
             // Texts and a number: this cannot fail.
             json: serde_json::to_string(&placeholder).unwrap_or_default(),
-            ..self.with_time(now)
+            ..self.with_send_time(now)
         }
     }
 }

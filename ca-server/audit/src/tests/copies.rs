@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::sink::file::FileSink;
-use crate::sink::view::SinkView;
+use crate::sink::view::SinkRecordFormatter;
 use crate::tail::{LeafChunk, TailRequest};
 
 const SINK: &str = "/data/audit.jsonl";
@@ -18,7 +18,11 @@ const SINK: &str = "/data/audit.jsonl";
 /// Starts a server that copies its log to a file.
 async fn start(machine: &MemoryHost) -> Server {
     let (server, host) = (Server::start(machine).await, machine.host());
-    let sink = FileSink::new(Arc::clone(&host.disk), Path::new(SINK), SinkView::default());
+    let sink = FileSink::new(
+        Arc::clone(&host.disk),
+        Path::new(SINK),
+        SinkRecordFormatter::default(),
+    );
     let metrics = SinkMetrics::default();
     server
         .audit

@@ -15,19 +15,19 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{Consensus, Inner};
-use crate::agent_sightings::AgentSightings;
+use crate::agent_presence::AgentPresenceCollector;
 use crate::auth::PeerAuth;
 use crate::backfill::LeafBackfill;
 use crate::compare::{MemberComparison, step_down_on_clock_skew};
 use crate::config::RaftConfig;
 use crate::formats::MemberFormats;
+use crate::leaf_retention::LeafRetentionTracker;
 use crate::log_store::LogStore;
 use crate::lost_leaves::LostLeaves;
 use crate::member_addresses::MemberAddresses;
 use crate::member_health::MemberHealth;
 use crate::member_search;
 use crate::membership::MembershipChanges;
-use crate::needed_leaves::NeededLeaves;
 use crate::network::PeerLinks;
 use crate::open::{OpenError, open_stores};
 use crate::peers::PeerClients;
@@ -111,7 +111,7 @@ impl<S: ReplicatedState> Consensus<S> {
             raft,
             machine,
             log,
-            agent_sightings: AgentSightings::new(peers.clone(), status.clone()),
+            agent_presence: AgentPresenceCollector::new(peers.clone(), status.clone()),
             peers,
             quorum,
             clocks,
@@ -119,7 +119,7 @@ impl<S: ReplicatedState> Consensus<S> {
             formats: MemberFormats::new(Arc::clone(&host.clock)),
             presence: MemberPresence::new(config.node_id, Arc::clone(&host.clock)),
             sinks: SharedSinkProgress::default(),
-            needed_leaves: NeededLeaves::default(),
+            needed_leaves: LeafRetentionTracker::default(),
             member_health: MemberHealth::default(),
             lost_leaves: watch::Sender::default(),
             leaf_hashes: Arc::default(),
@@ -290,7 +290,11 @@ fn peers(
         Arc::clone(auth),
         Arc::clone(&host.clock),
         PeerSessions::new(own, log.clone()),
-        MemberAddresses::new(config.node_id, &config.address, config.known_host.clone()),
+        MemberAddresses::new(
+            config.node_id,
+            &config.address,
+            config.fallback_member_host.clone(),
+        ),
     )
 }
 

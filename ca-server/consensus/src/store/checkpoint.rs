@@ -15,7 +15,9 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::StoreError;
-use super::database::{ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, OpenCheck};
+use super::database::{
+    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification,
+};
 use super::record::RecordDamage;
 
 /// Name of the file in errors.
@@ -55,7 +57,7 @@ impl CheckpointStore {
             path,
             STATE_FILE,
             CommitMode::TwoPhase,
-            OpenCheck::EveryPage,
+            PageVerification::AllAtOpen,
         )?;
         Ok(Self {
             database: Arc::new(database),

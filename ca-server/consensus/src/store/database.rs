@@ -40,10 +40,10 @@ pub enum CommitMode {
 
 /// How far a file is trusted when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OpenCheck {
+pub enum PageVerification {
     /// Every page is checked. For files in which something that is gone is not missed: a
     /// flipped bit can hide records, and a record that is hidden has no checksum to fail.
-    EveryPage,
+    AllAtOpen,
     /// Pages are read when they are wanted. For files of any size whose readers know
     /// which records have to be there.
     WhenRead,
@@ -95,7 +95,7 @@ impl ChecksummedDatabase {
         path: &Path,
         file: &'static str,
         commit: CommitMode,
-        open_check: OpenCheck,
+        open_check: PageVerification,
     ) -> Result<Self, StoreError> {
         let io = |source| StoreError::io(file, redb::StorageError::Io(source));
         if is_half_created(disk, path).map_err(io)? {
@@ -108,7 +108,7 @@ impl ChecksummedDatabase {
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
             Builder::new()
                 .set_cache_size(CACHE_BYTES)
-                .set_check_integrity_on_open(open_check == OpenCheck::EveryPage)
+                .set_check_integrity_on_open(open_check == PageVerification::AllAtOpen)
                 .create_with_backend(backend)
         }));
         let database = opened

@@ -21,7 +21,9 @@ use prost::Message;
 use thiserror::Error;
 
 use super::StoreError;
-use super::database::{ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, OpenCheck};
+use super::database::{
+    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification,
+};
 use super::erased::{is_lost, stored_hash};
 use super::ranges::RangeSet;
 use super::record::RecordDamage;
@@ -98,7 +100,7 @@ impl LeafStore {
             path,
             LEAVES_FILE,
             CommitMode::TwoPhase,
-            OpenCheck::WhenRead,
+            PageVerification::WhenRead,
         )?;
         let manifest = match database.read()?.get_named(META, MANIFEST)? {
             Some(bytes) => Manifest::decode(&bytes).ok_or_else(|| StoreError::Damaged {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::harness::{Cluster, PATIENCE, Strangers, address, admin, has, status_is};
 use super::state::{Names, add};
-use crate::store::database::{ChecksummedDatabase, CommitMode, IndexedTable, OpenCheck};
+use crate::store::database::{ChecksummedDatabase, CommitMode, IndexedTable, PageVerification};
 use crate::store::leaves::ReadLeavesError;
 use crate::testing::CrashableDisk as _;
 use crate::{
@@ -809,7 +809,7 @@ async fn leaves_of_a_peer_that_lies_are_thrown_away() {
         path,
         "leaves.redb",
         CommitMode::TwoPhase,
-        OpenCheck::WhenRead,
+        PageVerification::WhenRead,
     )
     .unwrap();
     let table = IndexedTable::new("leaves");

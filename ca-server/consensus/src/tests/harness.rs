@@ -274,7 +274,7 @@ impl Cluster {
         RaftConfig {
             snapshot_every: self.snapshot_every,
             entries_kept_after_snapshot: self.snapshot_every / 10,
-            known_host: (self.moved && node != 1).then(|| "node-11".to_owned()),
+            fallback_member_host: (self.moved && node != 1).then(|| "node-11".to_owned()),
             ..RaftConfig::new(node, CLUSTER, self.address(node), folder)
         }
     }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, Health};
 
 use super::harness::{Cluster, PATIENCE};
-use crate::AgentSightingSource;
+use crate::AgentPresenceSource;
 
 /// Saw every agent that is called like the member.
 #[derive(Debug)]
 struct Witness(String);
 
-impl AgentSightingSource for Witness {
-    fn sightings(&self, agents: &[String]) -> Vec<AgentSight> {
+impl AgentPresenceSource for Witness {
+    fn agent_presence(&self, agents: &[String]) -> Vec<AgentSight> {
         let own = agents.iter().filter(|agent| **agent == self.0);
         let sight = own.map(|agent| AgentSight {
             agent_id: agent.clone(),
@@ -37,7 +37,7 @@ async fn what_a_member_says_of_itself_is_known_everywhere_also_when_it_has_gone(
         .set_own(health.clone());
     let first = cluster.nodes[&1].consensus.clone();
     let is_heard = async {
-        while first.member_health().others().get(&3) != Some(&health) {
+        while first.member_health().other_members_health().get(&3) != Some(&health) {
             tokio::time::sleep(PATIENCE / 600).await;
         }
     };
@@ -47,7 +47,10 @@ async fn what_a_member_says_of_itself_is_known_everywhere_also_when_it_has_gone(
     assert!(first.unreachable_among(&all).await.is_empty());
     cluster.stop(3).await;
     assert_eq!(first.unreachable_among(&all).await, BTreeSet::from([3]));
-    assert_eq!(first.member_health().others().get(&3), Some(&health));
+    assert_eq!(
+        first.member_health().other_members_health().get(&3),
+        Some(&health)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,18 +58,20 @@ async fn agents_are_found_wherever_they_are_connected() {
     let cluster = Cluster::of(3).await;
     for (node, member) in &cluster.nodes {
         let witness = Witness(format!("agent-{node}"));
-        member.consensus.set_sighting_source(Arc::new(witness));
+        member
+            .consensus
+            .set_agent_presence_source(Arc::new(witness));
     }
     let asked: Vec<String> = (0..5).map(|number| format!("agent-{number}")).collect();
     let first = &cluster.nodes[&1].consensus;
-    let (seen, silent) = first.agent_sightings(&asked).await;
+    let (seen, silent) = first.collect_agent_presence(&asked).await;
     let mut seen: Vec<_> = seen.into_iter().map(|sight| sight.agent_id).collect();
     seen.sort_unstable();
     assert_eq!(seen, ["agent-1", "agent-2", "agent-3"]);
     assert!(silent.is_empty());
 
     cluster.cut(2);
-    let (seen, silent) = first.agent_sightings(&asked).await;
+    let (seen, silent) = first.collect_agent_presence(&asked).await;
     assert_eq!(seen.len(), 2, "{seen:?}");
     assert_eq!(silent, BTreeSet::from([2]));
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use mintmark_consensus::SIGHTING_QUERY_MAX;
+use mintmark_consensus::AGENTS_PER_QUERY_MAX;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -28,10 +28,10 @@ pub(super) async fn locate_agents(
     permit: &Permit,
     request: &wire::LocateAgentsRequest,
 ) -> Result<wire::LocateAgentsResponse, ApiError> {
-    if request.agent_ids.len() > SIGHTING_QUERY_MAX {
+    if request.agent_ids.len() > AGENTS_PER_QUERY_MAX {
         return Err(ApiError::TooLarge {
             what: "the list of agents",
-            limit: SIGHTING_QUERY_MAX,
+            limit: AGENTS_PER_QUERY_MAX,
         });
     }
     let ids = request.agent_ids.iter().map(|id| SpiffeId::parse(id));
@@ -46,7 +46,7 @@ pub(super) async fn locate_agents(
         by_id.collect::<BTreeMap<_, _>>()
     });
     let names: Vec<String> = agents.keys().cloned().collect();
-    let (seen, silent) = guard.consensus.agent_sightings(&names).await;
+    let (seen, silent) = guard.consensus.collect_agent_presence(&names).await;
     for sight in seen {
         if let Some(agent) = agents.get_mut(&sight.agent_id) {
             agent.connected |= sight.connected;

@@ -60,7 +60,7 @@ impl From<CreateBackupError> for ApiError {
     fn from(error: CreateBackupError) -> Self {
         match error {
             CreateBackupError::InvalidRecipientCount => Self::invalid("recipients", error),
-            CreateBackupError::Log(error) => error,
+            CreateBackupError::RecordInAuditLog(error) => error,
             CreateBackupError::Keyring(error) => Self::Keyring(error),
             error => Self::Backup(describe_with_causes(&error)),
         }

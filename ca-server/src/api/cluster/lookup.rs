@@ -94,7 +94,7 @@ impl EntrySearch {
                 self.fill(&mut page, &entries);
                 next
             };
-            after = guard.read_in_turn(caller, step).await;
+            after = guard.read_with_query_slot(caller, step).await;
             if after.is_none() || page.has_next {
                 return page.into_response();
             }
@@ -181,7 +181,7 @@ pub(super) async fn list_expiring(
         since => since,
     };
     let mut items = guard
-        .read_in_turn(caller, |state| {
+        .read_with_query_slot(caller, |state| {
             let view = permit.view(state);
             let mut items = expiring_entries(&view, since, limit);
             items.extend(expiring_tokens(&view, since, limit));
@@ -201,7 +201,7 @@ pub(super) async fn list_expiring(
             );
             last
         };
-        after = guard.read_in_turn(caller, step).await;
+        after = guard.read_with_query_slot(caller, step).await;
         agents.sort();
         agents.truncate(limit);
         if after.is_none() {
@@ -214,7 +214,7 @@ pub(super) async fn list_expiring(
         let shown = agents.map(|(end, id)| expiring_agent(&view, *end, id));
         shown.collect::<Vec<_>>()
     };
-    items.extend(guard.read_in_turn(caller, named).await);
+    items.extend(guard.read_with_query_slot(caller, named).await);
     items.sort_by(|one, other| (one.ends_at_ms, &one.id).cmp(&(other.ends_at_ms, &other.id)));
     items
 }

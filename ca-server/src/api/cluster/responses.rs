@@ -233,7 +233,7 @@ fn part(part: AuthorityKindProgress) -> wire::replacement::Part {
         agents: part.agents as u64,
         agents_done: part.agents_done as u64,
         waiting_for: part.waiting_for,
-        expected_by_ms: part.expected_by.unix_millis(),
+        expected_by_ms: part.expected_completion.unix_millis(),
     }
 }
 

@@ -148,7 +148,7 @@ impl EntryService {
     pub(super) async fn propose_items<T: Message>(
         &self,
         actor: &Actor,
-        key: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
         asked: Vec<Result<T, ApiError>>,
         body: impl Fn(Vec<T>) -> command::Body + Send,
     ) -> Result<Vec<ItemOutcome>, ApiError> {
@@ -158,11 +158,16 @@ impl EntryService {
         let mut decided = Vec::new();
         for (number, part) in parts.into_iter().enumerate() {
             let count = part.len();
-            let key = match number {
-                0 => key,
-                _ => key.map(|key| derived(&key, "part of a batch", number)),
+            let idempotency_key = match number {
+                0 => idempotency_key,
+                _ => idempotency_key
+                    .map(|idempotency_key| derived(&idempotency_key, "part of a batch", number)),
             };
-            match self.0.propose(actor.clone(), body(part), key).await {
+            match self
+                .0
+                .propose(actor.clone(), body(part), idempotency_key)
+                .await
+            {
                 Ok(proposed) => {
                     let items = proposed.result.items.into_iter().map(Box::new);
                     decided.extend(items.map(ItemOutcome::Decided));

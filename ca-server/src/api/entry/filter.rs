@@ -82,10 +82,10 @@ impl EntryFilter {
     /// The same filter with the names that agents have in entries now.
     pub(super) fn with_current_agent_ids(mut self, view: &StateView<'_>) -> Self {
         let parent = self.parent_id.as_ref();
-        self.parent_id = parent.map(|parent| view.id_in_entries(parent));
+        self.parent_id = parent.map(|parent| view.id_as_stored_in_entries(parent));
         let selectors = self.selectors.take();
-        self.selectors =
-            selectors.map(|(mode, selectors)| (mode, view.selectors_in_entries(selectors)));
+        self.selectors = selectors
+            .map(|(mode, selectors)| (mode, view.selectors_as_stored_in_entries(selectors)));
         self
     }
 

@@ -58,9 +58,9 @@ pub(super) fn sync_authorized_entries(
         }
         let mask = first.output_mask;
         // The turn lasts until the agent has read the answer: it has one at a time.
-        let mut turn = guard.wait_for_turn(&caller).await;
+        let mut turn = guard.acquire_query_slot(&caller).await;
         guard.check_fresh()?;
-        let look = |state: &State, now| turn.measure(|| authorized_entries(state, &agent, now));
+        let look = |state: &State, now| turn.run_timed(|| authorized_entries(state, &agent, now));
         let found = stream_caller.read(&guard, look).await?;
         for page in opening(found, mask) {
             // The one before may have waited for a slow reader.
@@ -72,11 +72,11 @@ pub(super) fn sync_authorized_entries(
             if request.output_mask.is_some() {
                 Err(ApiError::invalid("output_mask", "is for the first message"))?;
             }
-            let mut turn = guard.wait_for_turn(&caller).await;
+            let mut turn = guard.acquire_query_slot(&caller).await;
             guard.check_fresh()?;
             let mut found = Vec::new();
             for ids in each_once(request.ids).chunks(FULL_ENTRIES_MAX) {
-                let look = |state: &State, now| turn.measure(|| wanted(state, &agent, ids, now));
+                let look = |state: &State, now| turn.run_timed(|| wanted(state, &agent, ids, now));
                 found.extend(stream_caller.read(&guard, look).await?);
             }
             for page in entry_pages(found, mask) {

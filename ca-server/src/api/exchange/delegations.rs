@@ -18,7 +18,7 @@ impl ExchangeService {
         &self,
         permit: &Permit,
         request: wire::CreateDelegationRequest,
-        key: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<wire::CreateDelegationResponse, ApiError> {
         self.guard.check_format(FORMAT_WITHDRAWALS)?;
         let actor = permit.actor();
@@ -27,7 +27,9 @@ impl ExchangeService {
             audience: request.audience.clone(),
             until_ms: request.until_ms,
         });
-        self.guard.propose(actor.clone(), body, key).await?;
+        self.guard
+            .propose(actor.clone(), body, idempotency_key)
+            .await?;
         let is_new = |one: &wire::Delegation| {
             one.program == request.program && one.audience == request.audience
         };
@@ -55,12 +57,15 @@ impl ExchangeService {
         &self,
         permit: &Permit,
         request: wire::EndDelegationRequest,
-        key: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<(), ApiError> {
         self.guard.check_format(FORMAT_WITHDRAWALS)?;
         let wire::EndDelegationRequest { program, audience } = request;
         let body = command::Body::EndDelegation(EndDelegation { program, audience });
         let actor = permit.actor().clone();
-        self.guard.propose(actor, body, key).await.map(drop)
+        self.guard
+            .propose(actor, body, idempotency_key)
+            .await
+            .map(drop)
     }
 }

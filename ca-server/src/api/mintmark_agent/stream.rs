@@ -47,9 +47,9 @@ pub fn serve_push_stream(
         let resume_from = resume_position(&begin);
         // Registered before the state is read, so that nothing falls between.
         let subscription = subscribe(&service.push_streams, &agent, &begin)?;
-        let mut turn = gate.wait_for_turn(&caller).await;
+        let mut turn = gate.acquire_query_slot(&caller).await;
         let begin_at = |state: &State, now| AgentSyncState::resume(state, &agent.id, resume_from, now);
-        let open = |state: &State, now| turn.measure(|| begin_at(state, now));
+        let open = |state: &State, now| turn.run_timed(|| begin_at(state, now));
         let opened = match stream_caller.read(gate, open).await {
             Ok(opened) => opened.map_err(|_| ApiError::ServerBehind)?,
             Err(error) => {
@@ -98,8 +98,8 @@ pub fn serve_push_stream(
                     }
                 }
             }
-            let mut turn = gate.wait_for_turn(&caller).await;
-            let look = |state: &State, now| turn.measure(|| told.next_update(state, &agent.id, now));
+            let mut turn = gate.acquire_query_slot(&caller).await;
+            let look = |state: &State, now| turn.run_timed(|| told.next_update(state, &agent.id, now));
             let looked = stream_caller.read(gate, look).await;
             drop(turn);
             match looked {

@@ -28,7 +28,7 @@ fn draw(
         let problem = "must be given, and at most 90 days";
         return Err(ApiError::invalid("life_seconds", problem));
     }
-    let secret = ApiKeySecret::draw(id, &*guard.host.entropy);
+    let secret = ApiKeySecret::generate(id, &*guard.host.entropy);
     let now = guard.host.clock.now();
     // The state counts from the time of the command, which may be a moment earlier.
     let longest = now.saturating_add(SECRET_LIFETIME_MAX.saturating_sub(CLOCK_SKEW_MAX));

@@ -164,7 +164,7 @@ impl SignInVerifier {
     ///
     /// # Errors
     /// When the caller asks too often, or the key is not valid.
-    pub async fn verify_by_key(
+    pub async fn verify_by_api_key(
         &self,
         caller: &Caller,
         request: &wire::SignInByKeyRequest,

@@ -78,7 +78,7 @@ impl DiskAuthority {
     fn key(&self) -> Result<SigningKey, UpstreamError> {
         let path = self.files.key.display();
         let failed = |problem: String| self.unusable(format!("{path}: {problem}"));
-        let mode = self.disk.exposed_mode(&self.files.key);
+        let mode = self.disk.mode_if_exposed(&self.files.key);
         let mode = mode.map_err(|error| failed(error.to_string()))?;
         // systemd and Kubernetes let the group of a service read what they put there for it.
         let is_given = self.files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);

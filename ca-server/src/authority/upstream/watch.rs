@@ -114,12 +114,12 @@ pub fn expires_soon(validity: Validity, now: Timestamp) -> bool {
 
 fn note_end(job_failures: &JobFailures, name: &str, present: &CaCertificate, now: Timestamp) {
     if !expires_soon(present.validity(), now) {
-        return job_failures.clear_failure(ServerJob::UpstreamExpires);
+        return job_failures.clear_failure(ServerJob::UpstreamExpiryCheck);
     }
     let end = present.validity().not_after;
     let word = if end <= now { "expired" } else { "expires" };
     let what = format!("the certificate of the upstream authority {name} {word} at {end}");
-    job_failures.record_failure(ServerJob::UpstreamExpires, what);
+    job_failures.record_failure(ServerJob::UpstreamExpiryCheck, what);
 }
 
 /// Whether the newest authority stands below another certificate, or below none.

@@ -110,7 +110,7 @@ fn one_kek_source_is_taken_and_two_are_refused() {
         |name: &str| (name == "MINTMARK_PASSPHRASE").then(|| "correct horse".to_owned());
     match raw.check(&environment).unwrap().kek {
         KekSource::Passphrase {
-            source: PassphraseSource::Value(Some(value)),
+            source: PassphraseSource::InMemory(Some(value)),
             ..
         } => {
             assert_eq!(value.expose(), b"correct horse");
@@ -129,7 +129,7 @@ fn credentials_come_from_the_service_manager() {
         |name: &str| (name == "CREDENTIALS_DIRECTORY").then(|| "/run/cred".to_owned());
     let config = raw.check(&environment).unwrap();
     let path = Path::new("/run/cred/mintmark-kek");
-    assert!(matches!(config.kek, KekSource::Credential(at) if at == path));
+    assert!(matches!(config.kek, KekSource::SystemdCredential(at) if at == path));
     raw.kek.credential = Some("../etc/shadow".to_owned());
     assert_eq!(keys_of(&raw), ["kek"]);
 }

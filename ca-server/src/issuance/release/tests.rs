@@ -152,7 +152,7 @@ async fn a_server_whose_clock_is_not_known_to_be_good_does_not_sign() {
 
 fn denied(outcome: Result<(), ReleaseError>) -> &'static str {
     match outcome {
-        Err(error @ ReleaseError::DeniedMeanwhile(why)) => {
+        Err(error @ ReleaseError::DeniedAfterCommit(why)) => {
             assert_eq!(told(error), code::DENIED_MEANWHILE);
             why
         }

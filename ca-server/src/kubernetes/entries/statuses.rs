@@ -40,8 +40,8 @@ struct ResourceCounts<'a> {
 impl<'a> ResourceCounts<'a> {
     fn add(&mut self, outcome: &'a EntryOutcome) {
         let (count, problem) = match outcome {
-            EntryOutcome::Wanted => (&mut self.wanted, None),
-            EntryOutcome::Masked => (&mut self.masked, None),
+            EntryOutcome::Desired => (&mut self.wanted, None),
+            EntryOutcome::MaskedByOtherResource => (&mut self.masked, None),
             EntryOutcome::Failed(problem) => (&mut self.failed, Some(problem)),
             EntryOutcome::Refused(problem) => (&mut self.refused, Some(problem)),
         };

@@ -37,9 +37,9 @@ pub enum ViewChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryOutcome {
     /// There is to be an entry.
-    Wanted,
+    Desired,
     /// Another resource gives the same.
-    Masked,
+    MaskedByOtherResource,
     /// Why there can be none.
     Failed(String),
     /// Why the cluster does not accept it.
@@ -328,10 +328,10 @@ impl DesiredEntries {
                         && other.selectors == entry.selectors
                 };
                 if self.entries.iter().any(is_same) {
-                    EntryOutcome::Masked
+                    EntryOutcome::MaskedByOtherResource
                 } else {
                     self.entries.push(entry);
-                    EntryOutcome::Wanted
+                    EntryOutcome::Desired
                 }
             }
         };

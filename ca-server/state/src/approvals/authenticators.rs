@@ -115,7 +115,7 @@ impl State {
         self.check_governance_enabled()?;
         let withdraws = context
             .roles
-            .scopes_for(Permission::Restrict)
+            .scopes_for(Permission::RevokeAccess)
             .is_everywhere();
         let known = self.approvals.authenticators.get_mut(&body.id);
         let known = known.filter(|one| withdraws || one.operator == context.actor.spiffe_id);

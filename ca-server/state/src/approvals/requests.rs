@@ -2,7 +2,7 @@
 //!
 //! Responsible for: who may ask, for what, and how long a request lasts.
 //! Always holds: whoever asks could do the action alone if there were no rule, or asks for a role that only admins give.
-//! Not here: who may approve (`signatures`), and what follows from the last approval (`performing`).
+//! Not here: who may approve (`signatures`), and what follows from the last approval (`execution`).
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ impl State {
         if !self.needs_approval(context.actor, &action) {
             return Err(CommandRefusal::invalid("this needs no approval"));
         }
-        let by_admins_only = self.check_requester(context.actor, &action, context.now)?;
+        let by_admins_only = self.check_may_request(context.actor, &action, context.now)?;
         self.check_room(&context.actor.spiffe_id)?;
         let requester = SpiffeId::parse(&context.actor.spiffe_id).ok();
         let operator = requester.and_then(|id| self.operator(&id.operator()?));
@@ -150,7 +150,7 @@ impl State {
     }
 
     /// Whether somebody may ask for an action. `true`: for a role that only admins can give them.
-    pub(super) fn check_requester(
+    pub(super) fn check_may_request(
         &self,
         actor: &Actor,
         action: &Body,
@@ -172,7 +172,10 @@ impl State {
             };
         }
         let roles = self.roles_ignoring_session(&id, now);
-        if roles.scopes_for(Permission::GrantPower).is_everywhere() {
+        if roles
+            .scopes_for(Permission::GrantPrivileges)
+            .is_everywhere()
+        {
             return Ok(false);
         }
         let has_role = !roles.scopes_for(Permission::Read).is_nowhere();

@@ -4,7 +4,7 @@
 //! Always holds: nobody approves what they asked for; an approval is by a person who had the right before the request was
 //! made, and has it still; it is signed for this request alone, by the key of a sign-in a moment ago or by an authenticator
 //! that asked who was there.
-//! Not here: whose authenticators count (`authenticators`), and what follows from the last approval (`performing`).
+//! Not here: whose authenticators count (`authenticators`), and what follows from the last approval (`execution`).
 
 use mintmark_identity::approval::{RequestId, verify_approval};
 use mintmark_identity::clock::Timestamp;
@@ -184,7 +184,7 @@ impl State {
         }
         let opened_at = Timestamp::from_unix_millis(request.opened_at_ms);
         let permission = match request.by_admins_only {
-            true => Permission::GrantPower,
+            true => Permission::GrantPrivileges,
             false => Permission::Approve,
         };
         let id = SpiffeId::parse(approver).ok();

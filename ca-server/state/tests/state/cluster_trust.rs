@@ -1,6 +1,6 @@
 //! Whom the cluster obeys, below an authority of somebody else's, where the bundle does not show it.
 
-use mintmark_identity::cluster_trust::ClusterTrust;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RevokeAuthority, TaintAuthority};
@@ -46,8 +46,8 @@ fn obeyed(cluster: &TestCluster) -> Vec<usize> {
     sets.iter().find(is_this).unwrap().to_vec()
 }
 
-fn trust_in(present: &ClusterTrust, certificates: Vec<&[u8]>) -> ClusterTrust {
-    ClusterTrust::new(present.bundle().clone(), certificates)
+fn trust_in(present: &ClusterAuthorities, certificates: Vec<&[u8]>) -> ClusterAuthorities {
+    ClusterAuthorities::new(present.bundle().clone(), certificates)
 }
 
 #[test]

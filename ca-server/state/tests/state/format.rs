@@ -250,7 +250,7 @@ fn an_agent_that_has_yet_to_join_is_named_by_the_hash_of_its_token() {
             (&entry.parent_id, &entry.selectors)
         );
         let parent = SpiffeId::parse(&entry.parent_id).unwrap();
-        assert_eq!(cluster.state.id_in_entries(&parent), parent);
+        assert_eq!(cluster.state.id_as_stored_in_entries(&parent), parent);
     }
     let serves = cluster
         .state
@@ -280,10 +280,12 @@ fn an_agent_that_has_yet_to_join_is_named_by_the_hash_of_its_token() {
     let web = cluster.state.entry(&"web".parse().unwrap()).unwrap();
     assert_eq!(
         web.parent_id,
-        cluster.state.id_in_entries(&test_spiffe_id(&agent))
+        cluster
+            .state
+            .id_as_stored_in_entries(&test_spiffe_id(&agent))
     );
     let alias = Selectors::from([Selector::parse(&own).unwrap()]);
-    let alias = cluster.state.selectors_in_entries(alias);
+    let alias = cluster.state.selectors_as_stored_in_entries(alias);
     let node = cluster.state.entry(&"node".parse().unwrap()).unwrap();
     assert!(alias.is_subset(&node.selectors));
     let twin = Entry {

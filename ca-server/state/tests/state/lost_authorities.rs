@@ -87,7 +87,7 @@ fn one_that_was_revoked_in_the_lost_time_stays_away() {
 fn what_was_forgotten_on_purpose_does_not_come_back() {
     let (mut cluster, lost) = restored(FORMAT_NEWEST, &[]);
     let known = cluster.state.epoch_start().unwrap().known_bundle_sequence;
-    assert!(known > 1 << 40 && !cluster.state.has_lost_bundle(known));
+    assert!(known > 1 << 40 && !cluster.state.may_have_lost_bundle(known));
     let before = AdoptAuthorities {
         authorities: lost,
         bundle_sequence: known,

@@ -591,7 +591,9 @@ impl World {
                 key: Some(wrap(1, version.max(1))),
             }),
             1 => {
-                let members = state.vault_members().map(|server| server.node_id);
+                let members = state
+                    .servers_with_vault_access()
+                    .map(|server| server.node_id);
                 let keys = members.map(|node| wrap(node, version + 1)).collect();
                 Body::ReplaceDataKey(ReplaceDataKey { keys })
             }

@@ -162,7 +162,7 @@ fn an_agent_that_is_gone_holds_nothing_up_for_longer_than_its_svid_lives() {
     let mut cluster = tainted();
     cluster.sleep(20 * SECOND);
     assert_eq!(due(&cluster), []);
-    let expected = cluster.state.replacement_progress(cluster.timestamp())[0].expected_by;
+    let expected = cluster.state.replacement_progress(cluster.timestamp())[0].expected_completion;
     let ends = cluster.node(AGENT).svid_not_after_ms;
     assert!(expected.unix_millis() <= ends, "{expected}");
     cluster.now = ends + 1;

@@ -53,7 +53,7 @@ impl Place {
 }
 
 fn passphrase(text: &str) -> KekSource {
-    let value = PassphraseSource::Value(Some(SecretBytes::from(text.as_bytes().to_vec())));
+    let value = PassphraseSource::InMemory(Some(SecretBytes::from(text.as_bytes().to_vec())));
     KekSource::Passphrase {
         source: value,
         cost: CHEAP,
@@ -110,7 +110,7 @@ fn an_absent_kek_is_no_error_and_a_wrong_one_is() {
     );
     assert!(
         place
-            .open(&KekSource::Credential(place.path("nowhere")))
+            .open(&KekSource::SystemdCredential(place.path("nowhere")))
             .unwrap()
             .is_none()
     );
@@ -140,7 +140,7 @@ fn a_passphrase_opens_with_the_stored_cost_and_a_wrong_one_does_not() {
         Err(KekError::EmptyPassphrase)
     ));
     let unset = KekSource::Passphrase {
-        source: PassphraseSource::Value(None),
+        source: PassphraseSource::InMemory(None),
         cost: CHEAP,
     };
     assert!(place.open(&unset).unwrap().is_none());
@@ -171,7 +171,7 @@ fn key_files_of_wrong_length_or_open_to_others_are_refused() {
         made,
         Err(KekError::InsecurePermissions { mode: 0o644, .. })
     ));
-    let credential = KekSource::Credential(place.write("credential", &[1; 32], 0o440));
+    let credential = KekSource::SystemdCredential(place.write("credential", &[1; 32], 0o440));
     assert!(SealedKeyPair::create(place.disk(), &path, &credential, &entropy).is_ok());
 }
 

@@ -120,7 +120,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
         context.write_secret(&places.state, &places.token(), token)?;
     }
     match manner {
-        RunMode::OnlyWrite => {
+        RunMode::WriteFilesOnly => {
             print_start_instructions(DaemonRole::Agent, &places.config, context).map(|()| 0)
         }
         RunMode::Foreground => {

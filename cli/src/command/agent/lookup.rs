@@ -7,7 +7,7 @@ use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 
 use super::{AgentDocument, list, with_sights};
-use crate::agent_sightings::strip_trust_domain;
+use crate::agent_presence::strip_trust_domain;
 use crate::command::entry::document::spiffe_id_to_wire;
 use crate::connect::RESPONSE_BYTES_MAX;
 use crate::consistency::Consistency;

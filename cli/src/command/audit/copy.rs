@@ -160,7 +160,7 @@ impl LogCopier<'_> {
         log.read(lowest, wanted, |stretch| {
             let id = TileId {
                 level: TileLevel::Hashes(0),
-                index: stretch.number,
+                index: stretch.tile_index,
                 width: stretch.hashes.len() as u16,
             };
             let level = TileLevel::Entries;
@@ -173,7 +173,7 @@ impl LogCopier<'_> {
                     self.write(&name, &bundle)?;
                 }
                 Some(_) => self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?,
-                None if self.with_leaves => not_shown.push(stretch.number),
+                None if self.with_leaves => not_shown.push(stretch.tile_index),
                 None => {}
             }
             self.write(&id.to_string(), &encode_hashes(stretch.hashes))
@@ -186,9 +186,9 @@ impl LogCopier<'_> {
             }
         }
         let log = &*log;
-        let asked = stream::iter(not_shown).map(|number| async move {
-            let is_erased = log.is_marked_erased(number).await;
-            is_erased.map(|is_erased| (log.entry_tile_id(number).to_string(), is_erased))
+        let asked = stream::iter(not_shown).map(|tile_index| async move {
+            let is_erased = log.is_marked_erased(tile_index).await;
+            is_erased.map(|is_erased| (log.entry_tile_id(tile_index).to_string(), is_erased))
         });
         let mut asked = asked.buffered(MAX_CONCURRENT_FETCHES);
         while let Some((name, is_erased)) = asked.try_next().await? {

@@ -167,7 +167,7 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
         let bundle = encode_bundle(&leaves).map_err(|e| tampered_log_error(e.to_string()))?;
         let id = TileId {
             level: TileLevel::Entries,
-            index: stretch.number,
+            index: stretch.tile_index,
             width: leaves.len() as u16,
         };
         files.insert(id.to_string(), bundle);
@@ -175,7 +175,7 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
     })
     .await?;
     let mut proving: Vec<TileId> = edge_tiles(size).collect();
-    for leaf in tiles.map(|number| number.saturating_mul(TILE_WIDTH)) {
+    for leaf in tiles.map(|tile_index| tile_index.saturating_mul(TILE_WIDTH)) {
         // The tile itself, and those above it.
         let levels = (0..=LEVEL_MAX).map(|level| level.saturating_mul(TILE_HEIGHT));
         proving.extend(levels.filter_map(|level| tile_with_node(level, leaf >> level, size)));

@@ -75,11 +75,11 @@ impl LogSource {
     /// The log at a URL or in a folder.
     pub fn open(
         url_or_path: &str,
-        roots: Option<&Path>,
+        ca_file: Option<&Path>,
         context: &Context,
     ) -> Result<Self, Failure> {
         if url_or_path.starts_with("http://") || url_or_path.starts_with("https://") {
-            return Ok(Self::Web(WebLog::parse(url_or_path, roots, context)?));
+            return Ok(Self::Web(WebLog::parse(url_or_path, ca_file, context)?));
         }
         Ok(Self::Folder(LogFolder {
             disk: Arc::clone(&context.host.disk),

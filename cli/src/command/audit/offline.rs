@@ -24,11 +24,11 @@ use super::log_source::LogSource;
 use super::logged_svid::LoggedSvid;
 use super::signed_log::{LeafContents, SignedLog, tampered_log_error, verify_checkpoint};
 use super::witness_quorum::{Cosigner, WitnessQuorum, cosigner_field};
-use crate::answer_time::format_unix_millis;
 use crate::command::report;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
+use crate::time_format::format_unix_millis;
 
 /// How leaves name the text of an incident, where they name the kind of a report.
 pub const INCIDENT_KIND: &str = "incident";

@@ -15,7 +15,7 @@ use mintmark_runtime::config::DurationText;
 use tonic::Code;
 
 use super::{Client, leaf};
-use crate::command::entry::forms::ExpiryTime;
+use crate::command::entry::field_formats::ExpiryTime;
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::Failure;

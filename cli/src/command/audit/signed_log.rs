@@ -50,7 +50,7 @@ pub enum LeafContents {
 /// Up to 256 leaves in a row.
 pub struct TileLeaves<'a> {
     /// Number of the tile.
-    pub number: u64,
+    pub tile_index: u64,
     /// The hash of each leaf.
     pub hashes: &'a [Hash],
     /// The leaves, where they are shown.
@@ -60,7 +60,7 @@ pub struct TileLeaves<'a> {
 impl TileLeaves<'_> {
     /// The leaves with their places in the log.
     pub fn leaves(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let first = self.number.saturating_mul(TILE_WIDTH);
+        let first = self.tile_index.saturating_mul(TILE_WIDTH);
         let leaves = self.leaves.iter().flatten();
         (first..).zip(leaves.map(Vec::as_slice))
     }
@@ -146,10 +146,10 @@ impl<'a> SignedLog<'a> {
             .await
     }
 
-    fn width(&self, number: u64) -> u16 {
+    fn width(&self, tile_index: u64) -> u16 {
         let left = self
             .size()
-            .saturating_sub(number.saturating_mul(TILE_WIDTH));
+            .saturating_sub(tile_index.saturating_mul(TILE_WIDTH));
         left.min(TILE_WIDTH) as u16
     }
 
@@ -184,10 +184,10 @@ impl<'a> SignedLog<'a> {
             .into_iter()
             .map(|n| (n, self.width(n)))
             .collect();
-        let fetch = |(number, width)| async move {
+        let fetch = |(tile_index, width)| async move {
             let id = TileId {
                 level: TileLevel::Hashes(0),
-                index: number,
+                index: tile_index,
                 width,
             };
             // A partial tile is at the end of the log, which is here.
@@ -197,7 +197,7 @@ impl<'a> SignedLog<'a> {
             };
             let leaves = match leaves != LeafContents::Omitted {
                 true => {
-                    let found = source.leaves(number, width).await?;
+                    let found = source.leaves(tile_index, width).await?;
                     if found.is_none() && leaves == LeafContents::Required {
                         let level = TileLevel::Entries;
                         let name = TileId { level, ..id }.to_string();
@@ -226,7 +226,7 @@ impl<'a> SignedLog<'a> {
             let hashes =
                 hashes.ok_or_else(|| tampered_log_error(format!("{id} is beyond the log")))?;
             let stretch = TileLeaves {
-                number: id.index,
+                tile_index: id.index,
                 hashes,
                 leaves,
             };
@@ -299,7 +299,7 @@ impl TileLeaves<'_> {
         let Some(leaves) = &self.leaves else {
             return Ok(());
         };
-        let first = self.number.saturating_mul(TILE_WIDTH);
+        let first = self.tile_index.saturating_mul(TILE_WIDTH);
         for (index, (leaf, hash)) in (first..).zip(leaves.iter().zip(self.hashes)) {
             if held.contains(&index) && stored_hash(leaf) != *hash {
                 return Err(tampered_log_error(format!(

@@ -12,11 +12,11 @@ use serde::Serialize;
 
 use super::Client;
 use super::search::{SearchStart, search_leaves};
-use crate::answer_time::format_unix_millis;
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{TableRow, print_note};
+use crate::time_format::format_unix_millis;
 
 /// What the log calls it when an SVID is issued.
 const ISSUANCE_ACTIONS: [&str; 2] = ["x509.issue", "jwt.issue"];

@@ -60,13 +60,17 @@ impl WitnessQuorum {
     }
 
     /// The witnesses that cosigned a checkpoint of this log; `None` without a policy.
-    pub fn check(&self, note: &str, log: &NoteVerifier) -> Result<Option<Vec<Cosigner>>, Failure> {
+    pub fn check(
+        &self,
+        note: &str,
+        log_verifier: &NoteVerifier,
+    ) -> Result<Option<Vec<Cosigner>>, Failure> {
         let Some(policy) = &self.0 else {
             return Ok(None);
         };
         let mut logs = policy.logs().iter();
-        if !policy.logs().is_empty() && !logs.any(|one| one.key == *log) {
-            let what = format!("the policy does not accept the log {}", log.name());
+        if !policy.logs().is_empty() && !logs.any(|one| one.key == *log_verifier) {
+            let what = format!("the policy does not accept the log {}", log_verifier.name());
             return Err(Failure::new("MM-3567", Exit::Unhealthy, what));
         }
         let wrong = |error: &dyn std::error::Error| {

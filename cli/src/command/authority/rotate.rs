@@ -14,12 +14,12 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::kind_name;
-use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::approvals::{send_and_report_approval, send_with_approval};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::print_note;
+use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 /// No server answers, although the replacement continues.
 const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";

@@ -12,9 +12,9 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::passphrase::PassphraseFileArgs;
-use crate::answer_time::format_unix_millis;
 use crate::context::{Context, decode_text};
 use crate::failure::{Exit, Failure};
+use crate::time_format::format_unix_millis;
 
 /// A backup, and the key that opens it.
 #[derive(Debug, Args)]

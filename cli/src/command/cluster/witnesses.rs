@@ -13,12 +13,12 @@ use mintmark_proto::mintmark::state::v1::{WitnessMode, WitnessReport};
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::answer_time::format_optional_unix_millis;
 use crate::approvals::send_with_approval;
 use crate::context::Context;
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
+use crate::time_format::format_optional_unix_millis;
 
 /// What is to change.
 #[derive(Debug, Args)]

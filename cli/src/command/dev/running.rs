@@ -43,7 +43,7 @@ pub struct RunningDaemons {
     /// Since when one waits for its directories.
     waits_since: Option<Instant>,
     /// Servers of the cluster that are not started here, while it has no quorum.
-    missing_servers: Option<String>,
+    awaited_external_servers: Option<String>,
 }
 
 impl RunningDaemons {
@@ -54,13 +54,13 @@ impl RunningDaemons {
     }
 
     /// Which servers the cluster waits for that somebody else has to start.
-    pub fn missing_servers(&self) -> Option<&str> {
-        self.missing_servers.as_deref()
+    pub fn awaited_external_servers(&self) -> Option<&str> {
+        self.awaited_external_servers.as_deref()
     }
 
     /// Notes them, and tells of them once.
-    pub fn set_missing_servers(&mut self, names: &[String]) {
-        if self.missing_servers.is_some() {
+    pub fn set_awaited_external_servers(&mut self, names: &[String]) {
+        if self.awaited_external_servers.is_some() {
             return;
         }
         let missing = format!(
@@ -68,7 +68,7 @@ impl RunningDaemons {
             names.join(" and ")
         );
         print_note(&format!("waiting: {missing}"));
-        self.missing_servers = Some(missing);
+        self.awaited_external_servers = Some(missing);
     }
 
     /// How many servers were started.

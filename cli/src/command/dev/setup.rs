@@ -210,7 +210,7 @@ impl StartedCluster<'_> {
                         && !others.is_empty()
                         && began.elapsed() > ELECTION_TIMEOUT
                     {
-                        running.set_missing_servers(&others);
+                        running.set_awaited_external_servers(&others);
                     }
                 }
             }

@@ -113,7 +113,7 @@ fn open_to_all(entry: &EntryDocument) -> Option<String> {
 mod tests {
     use super::*;
     use crate::command::entry::document::SelectorDocument;
-    use crate::command::entry::forms::ExpiryTime;
+    use crate::command::entry::field_formats::ExpiryTime;
 
     #[test]
     fn only_an_entry_that_names_nothing_but_files_is_warned_about() {

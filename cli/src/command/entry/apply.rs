@@ -109,8 +109,8 @@ pub async fn run(
         };
         applied.print(context)?;
         let planned = applied.created.iter().chain(&applied.updated);
-        parents::warn_about_foreign_ids(planned, trust_domain, context).await;
-        parents::warn_about_parents_of_planned(&applied.created, context).await;
+        parents::warn_about_ids_outside_trust_domain(planned, trust_domain, context).await;
+        parents::warn_about_unknown_parents_of_planned_entries(&applied.created, context).await;
         return refused.map_or(Ok(()), Err);
     }
     if let Some(refused) = refused {
@@ -183,9 +183,10 @@ pub async fn diff(
     context.output.diff(&documents, &text)?;
     let updated = changes.update.iter().map(|one| &one.entry);
     let planned = changes.create.iter().map(|one| &one.entry).chain(updated);
-    parents::warn_about_foreign_ids(planned, changes.trust_domain.clone(), context).await;
+    parents::warn_about_ids_outside_trust_domain(planned, changes.trust_domain.clone(), context)
+        .await;
     let planned = changes.create.iter().map(|one| one.entry.clone());
-    parents::warn_about_parents_of_planned(&Vec::from_iter(planned), context).await;
+    parents::warn_about_unknown_parents_of_planned_entries(&Vec::from_iter(planned), context).await;
     let what = match all.len() {
         1 => "one entry differs from the files".to_owned(),
         count => format!("{count} entries differ from the files"),
@@ -325,7 +326,7 @@ async fn make(
     }
     if !changes.update.is_empty() {
         let updates = changes.update.iter();
-        let wire = updates.map(|one| one.entry.to_update(one.from_revision));
+        let wire = updates.map(|one| one.entry.to_update(one.expected_revision));
         let wire = wire.collect::<Result<_, _>>()?;
         let outcomes = requests::update(client, wire, ALL_FIELDS, context).await;
         let entries: Vec<_> = changes.update.into_iter().map(|one| one.entry).collect();

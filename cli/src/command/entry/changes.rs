@@ -17,7 +17,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 
 use super::document::EntryDocument;
-use super::forms::ExpiryTime;
+use super::field_formats::ExpiryTime;
 use crate::failure::{Exit, Failure};
 
 /// An entry that files describe.
@@ -41,7 +41,7 @@ pub struct EntryUpdate {
     /// Its fields that differ: name, old value, new value.
     pub fields: Vec<(&'static str, String, String)>,
     /// The revision that is to be changed; 0: whichever there is.
-    pub from_revision: i64,
+    pub expected_revision: i64,
     /// The revision that the cluster has.
     pub revision: i64,
 }
@@ -49,7 +49,7 @@ pub struct EntryUpdate {
 impl EntryUpdate {
     /// Whether somebody has changed the entry since the file was written.
     pub fn is_stale(&self) -> bool {
-        self.from_revision > 0 && self.from_revision < self.revision
+        self.expected_revision > 0 && self.expected_revision < self.revision
     }
 
     /// Whether other processes, or those of another node, get the identity afterwards.
@@ -275,7 +275,7 @@ impl EntryChanges {
     }
 
     /// Notes whether an entry has to change: from the revision that the file names, else from this one.
-    fn compare(&mut self, old: &EntryDocument, wanted: DesiredEntry, from_revision: i64) {
+    fn compare(&mut self, old: &EntryDocument, wanted: DesiredEntry, expected_revision: i64) {
         let fields = differences(old, &wanted.entry);
         if fields.is_empty() {
             self.unchanged = self.unchanged.saturating_add(1);
@@ -288,8 +288,8 @@ impl EntryChanges {
         self.update.push(EntryUpdate {
             entry,
             fields,
-            from_revision: match wanted.revision {
-                0 => from_revision,
+            expected_revision: match wanted.revision {
+                0 => expected_revision,
                 given => given,
             },
             revision: old.revision,

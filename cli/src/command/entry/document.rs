@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::entries_file::parse_entries;
 pub use self::selector_document::SelectorDocument;
 use self::selector_document::selectors;
-use super::forms::{self, ExpiryTime, or_default};
+use super::field_formats::{self, ExpiryTime, or_default};
 use crate::failure::{Exit, Failure};
 use crate::output::TableRow;
 
@@ -30,19 +30,19 @@ pub struct EntryDocument {
     #[serde(default, alias = "entry_id", deserialize_with = "or_default")]
     pub id: String,
     /// The identity it gives.
-    #[serde(deserialize_with = "forms::spiffe_id")]
+    #[serde(deserialize_with = "field_formats::spiffe_id")]
     pub spiffe_id: String,
     /// The agent, node alias or server that may hand it out.
-    #[serde(deserialize_with = "forms::spiffe_id")]
+    #[serde(deserialize_with = "field_formats::spiffe_id")]
     pub parent_id: String,
     /// What a workload must have, all of it.
     #[serde(alias = "selector", deserialize_with = "selectors")]
     pub selectors: Vec<SelectorDocument>,
     /// Lifetime of X.509-SVIDs, in seconds or as `10m`; 0: the cluster's.
-    #[serde(default, alias = "ttl", deserialize_with = "forms::ttl")]
+    #[serde(default, alias = "ttl", deserialize_with = "field_formats::ttl")]
     pub x509_svid_ttl: u32,
     /// Lifetime of JWT-SVIDs, in seconds or as `10m`; 0: the cluster's.
-    #[serde(default, deserialize_with = "forms::ttl")]
+    #[serde(default, deserialize_with = "field_formats::ttl")]
     pub jwt_svid_ttl: u32,
     /// Trust domains whose bundles the workload gets.
     #[serde(default, deserialize_with = "or_default")]
@@ -73,13 +73,13 @@ pub struct EntryDocument {
     pub jwt_svid_include_jti: bool,
     /// Goes up with each change, and begins above those of deleted entries. A file that has it was written when the entry was
     /// like that, and undoes no later change.
-    #[serde(default, deserialize_with = "forms::number")]
+    #[serde(default, deserialize_with = "field_formats::number")]
     pub revision: i64,
     /// What a server of SPIRE counted, which says nothing about the entry here; not read.
-    #[serde(default, skip_serializing, deserialize_with = "forms::number")]
+    #[serde(default, skip_serializing, deserialize_with = "field_formats::number")]
     pub revision_number: i64,
     /// When it was made, seconds since 1970; not read.
-    #[serde(default, deserialize_with = "forms::number")]
+    #[serde(default, deserialize_with = "field_formats::number")]
     pub created_at: i64,
     /// Where SPIRE's exports have the two fields before these.
     #[serde(default, skip_serializing)]

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::changes::is_join_token_alias;
 use super::document::EntryDocument;
-use super::forms::ExpiryTime;
+use super::field_formats::ExpiryTime;
 use crate::failure::Failure;
 use crate::output::{Output, OutputFormat};
 

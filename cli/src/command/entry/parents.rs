@@ -14,7 +14,7 @@ use mintmark_runtime::config::closest_word;
 use tonic::transport::Channel;
 
 use super::document::{EntryDocument, spiffe_id_from_wire};
-use crate::agent_sightings::{fetch_sightings, strip_trust_domain};
+use crate::agent_presence::{fetch_agent_presence, strip_trust_domain};
 use crate::connect::RESPONSE_BYTES_MAX;
 use crate::context::Context;
 use crate::output::print_note;
@@ -68,7 +68,10 @@ pub async fn warn_about_unknown_parents(entries: &[EntryDocument], context: &Con
 }
 
 /// Tells of parents that no node has as its name, before there are entries below them.
-pub async fn warn_about_parents_of_planned(planned: &[EntryDocument], context: &Context) {
+pub async fn warn_about_unknown_parents_of_planned_entries(
+    planned: &[EntryDocument],
+    context: &Context,
+) {
     let mut parents = by_parent(planned);
     // The same files may name the node.
     let new: BTreeSet<&str> = planned.iter().map(|entry| &*entry.spiffe_id).collect();
@@ -106,7 +109,7 @@ pub async fn warn_about_parents_of_planned(planned: &[EntryDocument], context: &
 
 /// Tells of planned SPIFFE IDs that the cluster will refuse, because they are of another trust domain. If no entry has
 /// shown the cluster's own, the names of its nodes do.
-pub async fn warn_about_foreign_ids<'a>(
+pub async fn warn_about_ids_outside_trust_domain<'a>(
     planned: impl Iterator<Item = &'a EntryDocument>,
     cluster_trust_domain: Option<TrustDomain>,
     context: &Context,
@@ -173,7 +176,7 @@ async fn node_names(channel: &Channel) -> Vec<String> {
     };
     let agents = listed.into_inner().agents;
     let ids = agents.iter().filter_map(|agent| agent.id.as_ref());
-    let sights = fetch_sightings(channel, ids.map(spiffe_id_from_wire).collect()).await;
+    let sights = fetch_agent_presence(channel, ids.map(spiffe_id_from_wire).collect()).await;
     sights.into_values().flat_map(|sight| sight.names).collect()
 }
 

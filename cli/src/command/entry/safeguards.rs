@@ -23,7 +23,7 @@ pub fn find_unsafe_change(changes: &EntryChanges, prune_max: Option<usize>) -> O
 fn stale(update: &EntryUpdate) -> Failure {
     let EntryUpdate {
         entry,
-        from_revision,
+        expected_revision,
         revision,
         ..
     } = update;
@@ -34,7 +34,7 @@ fn stale(update: &EntryUpdate) -> Failure {
     );
     Failure::new("MM-3655", Exit::Conflict, what)
         .with_reason(format!(
-            "the file has revision {from_revision} of entry {id}, and the cluster has {revision}"
+            "the file has revision {expected_revision} of entry {id}, and the cluster has {revision}"
         ))
         .next(format!(
             "see what it is now with `mintmark entry show {id}`, and put into the file what should stay of it. Then write \

@@ -9,10 +9,10 @@ use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
-use crate::answer_time::format_unix_millis;
 use crate::command::entry::local_selectors::join_reasons;
 use crate::command::entry::selector_typos::describe_problem;
 use crate::output::to_one_line;
+use crate::time_format::format_unix_millis;
 
 /// Which identities somebody gets, and why.
 #[derive(Debug, Default, Serialize)]

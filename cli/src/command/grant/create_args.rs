@@ -69,7 +69,7 @@ struct File {
 
 impl CreateArgs {
     /// The grants that are asked for, each with an id of its own.
-    pub fn read(self, context: &Context) -> Result<Vec<Grant>, Failure> {
+    pub fn into_grants(self, context: &Context) -> Result<Vec<Grant>, Failure> {
         let (now, entropy) = (context.now(), &*context.host.entropy);
         let Some(path) = &self.file else {
             let written = GrantFileEntry {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use mintmark_identity::clock::Timestamp;
 use serde::{Deserialize, Deserializer};
 
-use crate::command::entry::forms::{ExpiryArg, ExpiryTime};
+use crate::command::entry::field_formats::{ExpiryArg, ExpiryTime};
 
 /// An end, as people write it. Unlike an entry's, it cannot be never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

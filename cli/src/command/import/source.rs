@@ -3,7 +3,7 @@
 //! Always: a file may have a byte order mark, Windows line ends, and one JSON document or several; whatever is in it is
 //! taken or named in an error, and nothing is passed over.
 //!
-//! Not here: what can be taken of it (`obstacles`).
+//! Not here: what can be taken of it (`skip_reasons`).
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +27,7 @@ use tonic::transport::Channel;
 
 use super::unless_unknown;
 use crate::command::entry::document::EntryDocument;
-use crate::command::entry::forms::{number, or_default};
+use crate::command::entry::field_formats::{number, or_default};
 use crate::command::entry::requests;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request, socket_channel};
 use crate::consistency::Consistency;

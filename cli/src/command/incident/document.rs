@@ -4,8 +4,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty};
 use serde::Serialize;
 
-use crate::answer_time::{format_optional_unix_millis, format_unix_millis};
 use crate::output::TableRow;
+use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 #[derive(Debug, Serialize)]
 pub struct IncidentDocument {

@@ -64,7 +64,7 @@ pub fn write_server_config(
     run_mode: RunMode,
     context: &Context,
 ) -> Result<(), Failure> {
-    let is_unit = run_mode == RunMode::OnlyWrite && is_systemd_service(&paths.config);
+    let is_unit = run_mode == RunMode::WriteFilesOnly && is_systemd_service(&paths.config);
     let kek = (run_mode == RunMode::Systemd || is_unit).then_some(Kek {
         credential: CREDENTIAL,
     });

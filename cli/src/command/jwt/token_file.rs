@@ -71,7 +71,7 @@ impl TokenRequest<'_> {
                 Ok(token) => match write_token(&token, path, context) {
                     Ok(until) => {
                         is_written = true;
-                        complaints.end();
+                        complaints.reset();
                         pauses.reset();
                         // The agent hands out tokens with at least half of their life ahead.
                         until

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use mintmark_identity::spiffe_id::SpiffeId;
 
 /// Bytes of a subject that Google accepts.
-pub const GOOGLE_SUBJECT_MAX: usize = 127;
+pub const GOOGLE_SUBJECT_BYTES_MAX: usize = 127;
 
 /// A service that can trust JWT-SVIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -160,6 +160,7 @@ async fn last_checkpoint(
 /// Nobody who checks a report looks at the signatures of witnesses, and what nobody looks at could be changed.
 fn own_signature_only(note: &str, verifier: &NoteVerifier) -> String {
     let parsed = SignedNote::parse(note).ok();
-    let own = parsed.and_then(|note| note.with_signatures(|line| verifier.is_named_by(line)));
+    let own =
+        parsed.and_then(|note| note.with_signatures(|line| verifier.matches_name_and_key_id(line)));
     own.map_or_else(|| note.to_owned(), |own| own.to_string())
 }

@@ -2,7 +2,7 @@
 //!
 //! Always: a query has a name, which `controls.toml` uses; a gap says what to do about it.
 
-use ca_server::request::action_words::describe_rule;
+use ca_server::request::action_description::describe_rule;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::Grant;
 use mintmark_identity::role::OperatorRole;

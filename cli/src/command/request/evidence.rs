@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use ca_server::request::action_words::describe_action;
+use ca_server::request::action_description::describe_action;
 use mintmark_identity::approval::{ActionStatement, RequestId, verify_approval};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::webauthn::Assertion;

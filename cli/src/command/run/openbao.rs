@@ -208,7 +208,7 @@ impl OpenBaoSession {
             match self.renew(lease).await {
                 Ok(renewed) => {
                     left = renewed;
-                    complaints.end();
+                    complaints.reset();
                 }
                 Err(failure) => {
                     left = left.checked_div(3).unwrap_or_default();
@@ -249,7 +249,7 @@ impl OpenBaoSession {
     }
 
     /// Ends the session, and with it all credentials that were made in it.
-    pub async fn end(self) {
+    pub async fn log_out(self) {
         let (path, nothing) = ("auth/token/revoke-self", json!({}));
         let answer = self
             .server

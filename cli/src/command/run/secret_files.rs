@@ -100,7 +100,7 @@ impl SecretFile {
         loop {
             let next = stream.next().await;
             let Err(failure) = next.and_then(|value| write(&self.path, &value, context)) else {
-                complaints.end();
+                complaints.reset();
                 pauses.reset();
                 continue;
             };

@@ -20,7 +20,7 @@ const COOKIE: &str = "mintmark";
 
 /// The secrets of one page.
 pub struct PageAccess {
-    folder: String,
+    secret_path_prefix: String,
     cookie: String,
     key: String,
     /// For the browser that this command opens: others can see the arguments of a process.
@@ -39,7 +39,7 @@ fn is_same(secret: &str, shown: &str) -> bool {
 impl PageAccess {
     pub fn new(entropy: &dyn Entropy) -> Self {
         Self {
-            folder: draw_secret(entropy),
+            secret_path_prefix: draw_secret(entropy),
             cookie: draw_secret(entropy),
             key: draw_secret(entropy),
             key_for_once: Mutex::new(Some(draw_secret(entropy))),
@@ -47,17 +47,17 @@ impl PageAccess {
     }
 
     /// Where the page is, without a slash at the end.
-    pub fn folder(&self) -> String {
-        format!("/{}", self.folder)
+    pub fn secret_path_prefix(&self) -> String {
+        format!("/{}", self.secret_path_prefix)
     }
 
     /// The path that lets a browser in, as long as this command runs.
-    pub fn link(&self) -> String {
+    pub fn login_link(&self) -> String {
         format!("/?key={}", self.key)
     }
 
     /// The same for one browser.
-    pub fn one_time_link(&self) -> String {
+    pub fn one_time_login_link(&self) -> String {
         let key = self.key_for_once.lock();
         let key = key.unwrap_or_else(PoisonError::into_inner).clone();
         format!("/?key={}", key.unwrap_or_default())
@@ -76,7 +76,7 @@ impl PageAccess {
         Some(format!(
             "{COOKIE}={}; Path={}/; HttpOnly; SameSite=Lax",
             self.cookie,
-            self.folder()
+            self.secret_path_prefix()
         ))
     }
 
@@ -129,7 +129,7 @@ mod tests {
     fn an_address_lets_a_browser_in_and_the_one_for_once_only_once() {
         let access = PageAccess::new(&SeededEntropy::new(1));
         let key = |link: String| link.strip_prefix("/?key=").unwrap().to_owned();
-        let (printed, once) = (key(access.link()), key(access.one_time_link()));
+        let (printed, once) = (key(access.login_link()), key(access.one_time_login_link()));
         assert!(access.exchange_key_for_cookie(&once).is_some());
         assert!(
             access.exchange_key_for_cookie(&once).is_none(),
@@ -139,7 +139,10 @@ mod tests {
         assert!(access.exchange_key_for_cookie(&printed).is_some());
         let cookie = access.exchange_key_for_cookie(&printed).unwrap();
         let (cookie, rest) = cookie.split_once(';').unwrap();
-        let path = format!("Path={}/; HttpOnly; SameSite=Lax", access.folder());
+        let path = format!(
+            "Path={}/; HttpOnly; SameSite=Lax",
+            access.secret_path_prefix()
+        );
         assert_eq!(rest.trim(), path);
 
         let has_valid_cookie =

@@ -9,8 +9,8 @@ use mintmark_proto::mintmark::signin::v1::ListNamesRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use tonic::transport::Channel;
 
-use super::answer::{Cell, PageContent, Table, address, short_id};
 use super::operator::OperatorConnection;
+use super::page_content::{Cell, PageContent, Table, page_url, short_id};
 use crate::command::audit::{CHANGE_ACTIONS, audit_client, parse_serial, search_leaves};
 use crate::failure::Failure;
 
@@ -26,7 +26,7 @@ pub struct ChangesQuery {
     /// Whether issued SVIDs are shown too.
     pub with_issuances: bool,
     /// The time and number of the last leaf on the page before.
-    pub before: Option<(i64, u64)>,
+    pub older_than: Option<(i64, u64)>,
 }
 
 impl ChangesQuery {
@@ -35,14 +35,16 @@ impl ChangesQuery {
             true => Vec::new(),
             false => CHANGE_ACTIONS.map(str::to_owned).to_vec(),
         };
-        let limit = match self.before {
+        let limit = match self.older_than {
             Some(_) => PAGE_SIZE.saturating_add(SAME_TIME_MAX),
             None => PAGE_SIZE,
         };
         let search = SearchRequest {
             actions,
             // What has the same time may be on the next page.
-            until_ms: self.before.map_or(0, |(time, _)| time.saturating_add(1)),
+            until_ms: self
+                .older_than
+                .map_or(0, |(time, _)| time.saturating_add(1)),
             limit: u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1),
             from_end: true,
             ..SearchRequest::default()
@@ -72,7 +74,7 @@ pub async fn list_changes(
     query: &ChangesQuery,
 ) -> Result<PageContent, Failure> {
     let mut search = query.to_search();
-    let mut leaves = find(cluster, channel, &search, query.before).await?;
+    let mut leaves = find(cluster, channel, &search, query.older_than).await?;
     let serial = parse_serial(&query.about);
     if leaves.is_empty()
         && !search.entry_id.is_empty()
@@ -84,35 +86,35 @@ pub async fn list_changes(
             serial,
             ..search
         };
-        leaves = find(cluster, channel, &search, query.before).await?;
+        leaves = find(cluster, channel, &search, query.older_than).await?;
     }
     let next = leaves.get(PAGE_SIZE).is_some();
     leaves.truncate(PAGE_SIZE);
     let names = operator_names(channel).await;
     let rows = leaves.iter().map(|leaf| row(leaf, &names)).collect();
     let mut links = Vec::new();
-    let all = |with: &str, before: &str| {
+    let all = |with: &str, older_than: &str| {
         let parameters = [
             ("about", query.about.as_str()),
             ("issued", with),
-            ("before", before),
+            ("before", older_than),
         ];
         let given = parameters
             .into_iter()
             .filter(|(_, value)| !value.is_empty());
-        address("changes", &given.collect::<Vec<_>>())
+        page_url("changes", &given.collect::<Vec<_>>())
     };
     let issued = if query.with_issuances { "yes" } else { "" };
     if let Some(last) = leaves.last().filter(|_| next) {
-        let before = format!("{}-{}", last.time_ms, last.index);
-        links.push(("Older", all(issued, &before)));
+        let older_than = format!("{}-{}", last.time_ms, last.index);
+        links.push(("Older", all(issued, &older_than)));
     }
     links.push(match query.with_issuances {
         true => ("Without issued SVIDs", all("", "")),
         false => ("With issued SVIDs", all("yes", "")),
     });
     Ok(PageContent {
-        sentence: String::new(),
+        summary: String::new(),
         tables: vec![Table {
             heading: "",
             columns: vec!["What", "When", "By", "In the log"],
@@ -129,11 +131,11 @@ async fn find(
     cluster: &OperatorConnection,
     channel: &Channel,
     search: &SearchRequest,
-    before: Option<(i64, u64)>,
+    older_than: Option<(i64, u64)>,
 ) -> Result<Vec<Leaf>, Failure> {
     let mut leaves = Vec::new();
     let take = |leaf: Leaf| {
-        if leaves.len() <= PAGE_SIZE && before.is_none_or(|(_, number)| leaf.index < number) {
+        if leaves.len() <= PAGE_SIZE && older_than.is_none_or(|(_, number)| leaf.index < number) {
             leaves.push(leaf);
         }
         Ok(())
@@ -180,14 +182,14 @@ fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
     }
     let what = Cell::from(what).needs_attention_if(is_denied);
     let what = match SpiffeId::parse(subject) {
-        Ok(id) if !id.is_reserved() => what.with_link(address("identity", &[("id", id.as_str())])),
+        Ok(id) if !id.is_reserved() => what.with_link(page_url("identity", &[("id", id.as_str())])),
         _ => what,
     };
     vec![
         what,
         Cell::from(Timestamp::from_unix_millis(leaf.time_ms)),
         Cell::from(describe_actor(&leaf.actor, names)),
-        Cell::from(format!("leaf {number}")).with_link(address("leaf", &[("number", &number)])),
+        Cell::from(format!("leaf {number}")).with_link(page_url("leaf", &[("number", &number)])),
     ]
 }
 
@@ -245,7 +247,7 @@ mod tests {
     #[test]
     fn the_next_page_begins_where_the_last_one_ended() {
         let query = ChangesQuery {
-            before: Some((5_000, 70)),
+            older_than: Some((5_000, 70)),
             ..ChangesQuery::default()
         };
         let search = query.to_search();

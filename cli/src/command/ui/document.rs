@@ -7,8 +7,8 @@ use ca_server::status_page::html::HtmlWriter;
 use ca_server::status_page::relative_time::format_relative_time;
 use mintmark_identity::clock::Timestamp;
 
-use super::answer::{Cell, CellContent, PageContent, Table};
 use super::operator::Operator;
+use super::page_content::{Cell, CellContent, PageContent, Table};
 use crate::failure::Failure;
 
 /// A question that the page answers.
@@ -43,7 +43,7 @@ pub const IDENTITIES: PageDefinition = PageDefinition {
         label: "Words in a SPIFFE ID, a selector, a DNS name or a hint",
     }),
 };
-pub const REASONS: PageDefinition = PageDefinition {
+pub const EXPLAIN_MISSING_IDENTITY: PageDefinition = PageDefinition {
     path: "why",
     menu_label: "Why none?",
     title: "Why does this process or pod have no identity?",
@@ -61,12 +61,12 @@ pub const CHANGES: PageDefinition = PageDefinition {
         label: "SPIFFE ID, ID of an entry or operator, or serial number; empty for everything",
     }),
 };
-const QUESTIONS: [PageDefinition; 4] = [EXPIRING, IDENTITIES, REASONS, CHANGES];
+const QUESTIONS: [PageDefinition; 4] = [EXPIRING, IDENTITIES, EXPLAIN_MISSING_IDENTITY, CHANGES];
 
 /// What is shown.
 pub struct Page<'a> {
     /// None on the first page, which has all questions.
-    pub question: Option<PageDefinition>,
+    pub definition: Option<PageDefinition>,
     /// What was asked about.
     pub text: &'a str,
     pub operator: &'a Operator,
@@ -84,19 +84,19 @@ impl Page<'_> {
                 .text(&trouble);
             html.markup(" <code>mintmark doctor</code></p>");
         }
-        match self.question {
-            Some(question) => {
-                html.markup("<h1>").markup(question.title).markup("</h1>");
-                self.form(&mut html, question, "question");
+        match self.definition {
+            Some(definition) => {
+                html.markup("<h1>").markup(definition.title).markup("</h1>");
+                self.form(&mut html, definition, "question");
             }
             None => {
                 html.markup("<h1>What do you want to know?</h1><div class=\"questions\">");
-                for question in QUESTIONS {
-                    if question.field.is_some() {
+                for definition in QUESTIONS {
+                    if definition.field.is_some() {
                         html.markup("<section><h2>")
-                            .markup(question.title)
+                            .markup(definition.title)
                             .markup("</h2>");
-                        self.form(&mut html, question, question.path);
+                        self.form(&mut html, definition, definition.path);
                         html.markup("</section>");
                     }
                 }
@@ -114,7 +114,9 @@ impl Page<'_> {
     }
 
     fn head(&self, html: &mut HtmlWriter) {
-        let title = self.question.map_or("Mintmark", |question| question.title);
+        let title = self
+            .definition
+            .map_or("Mintmark", |definition| definition.title);
         let domain = self.operator.trust_domain();
         // Without an answer from a server, nobody knows whose page it is.
         let (dash, home) = match domain.as_str() {
@@ -131,22 +133,28 @@ impl Page<'_> {
             .markup("<a class=\"skip\" href=\"#main\">Skip to the answer</a><header><a class=\"home\" href=\"./\">")
             .text(home)
             .markup("</a><nav aria-label=\"Questions\">");
-        for question in QUESTIONS {
-            html.markup("<a href=\"").markup(question.path).markup("\"");
-            if self.question == Some(question) {
+        for definition in QUESTIONS {
+            html.markup("<a href=\"")
+                .markup(definition.path)
+                .markup("\"");
+            if self.definition == Some(definition) {
                 html.markup(" aria-current=\"page\"");
             }
-            html.markup(">").markup(question.menu_label).markup("</a>");
+            html.markup(">")
+                .markup(definition.menu_label)
+                .markup("</a>");
         }
         html.markup("</nav><p>")
             .text(&self.operator.describe())
             .markup("</p></header>");
     }
 
-    fn form(&self, html: &mut HtmlWriter, question: PageDefinition, id: &'static str) {
-        let Some(field) = question.field else { return };
+    fn form(&self, html: &mut HtmlWriter, definition: PageDefinition, id: &'static str) {
+        let Some(field) = definition.field else {
+            return;
+        };
         html.markup("<form role=\"search\" action=\"")
-            .markup(question.path);
+            .markup(definition.path);
         html.markup("\"><label for=\"")
             .markup(id)
             .markup("\">")
@@ -162,9 +170,9 @@ impl Page<'_> {
     }
 
     fn answer(&self, html: &mut HtmlWriter, answer: &PageContent) {
-        if !answer.sentence.is_empty() {
+        if !answer.summary.is_empty() {
             html.markup("<p class=\"sentence\">")
-                .untruncated_text(&answer.sentence)
+                .untruncated_text(&answer.summary)
                 .markup("</p>");
         }
         for table in &answer.tables {
@@ -172,9 +180,9 @@ impl Page<'_> {
         }
         if !answer.links.is_empty() {
             html.markup("<ul class=\"links\">");
-            for &(text, ref address) in &answer.links {
+            for &(text, ref href) in &answer.links {
                 html.markup("<li><a href=\"")
-                    .untruncated_text(address)
+                    .untruncated_text(href)
                     .markup("\">");
                 html.markup(text).markup("</a></li>");
             }
@@ -223,9 +231,9 @@ impl Page<'_> {
     }
 
     fn cell(&self, html: &mut HtmlWriter, cell: &Cell) {
-        if let Some(address) = &cell.address {
+        if let Some(href) = &cell.href {
             html.markup("<a href=\"")
-                .untruncated_text(address)
+                .untruncated_text(href)
                 .markup("\">");
         }
         match &cell.content {
@@ -241,7 +249,7 @@ impl Page<'_> {
                     .markup("</time>")
             }
         };
-        if cell.address.is_some() {
+        if cell.href.is_some() {
             html.markup("</a>");
         }
     }
@@ -276,12 +284,12 @@ pub fn render_refusal() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::ui::answer::address;
+    use crate::command::ui::page_content::page_url;
     use crate::failure::Exit;
 
     fn render(text: &str, answer: Result<PageContent, Failure>) -> String {
         let page = Page {
-            question: Some(IDENTITIES),
+            definition: Some(IDENTITIES),
             text,
             operator: &Operator::default(),
             answer: &answer,
@@ -293,16 +301,16 @@ mod tests {
     #[test]
     fn texts_of_others_are_never_markup() {
         let evil = "\"><script>alert(1)</script>'\u{202e}";
-        let cell = Cell::from(evil).with_link(address("identity", &[("id", evil)]));
+        let cell = Cell::from(evil).with_link(page_url("identity", &[("id", evil)]));
         let answer = PageContent {
-            sentence: evil.to_owned(),
+            summary: evil.to_owned(),
             tables: vec![Table {
                 heading: "",
                 columns: vec!["One"],
                 rows: vec![vec![cell]],
                 empty_message: "",
             }],
-            links: vec![("Next", address("identities", &[("text", evil)]))],
+            links: vec![("Next", page_url("identities", &[("text", evil)]))],
             command: evil.to_owned(),
         };
         let failure = Failure::new("MM-3021", Exit::Unavailable, evil)

@@ -2,8 +2,8 @@
 
 use tonic::transport::Channel;
 
-use super::answer::{Cell, PageContent, Table};
 use super::operator::OperatorConnection;
+use super::page_content::{Cell, PageContent, Table};
 use crate::command::expiring::{ExpiringItem, ExpiringItems, list_expiring};
 use crate::failure::Failure;
 
@@ -40,7 +40,7 @@ async fn expiring(
         ]
     };
     Ok(PageContent {
-        sentence: sentence(&found),
+        summary: summary(&found),
         tables: vec![Table {
             heading: "",
             columns: vec!["Name", "Expires", "Kind", "Then"],
@@ -52,7 +52,7 @@ async fn expiring(
     })
 }
 
-fn sentence(found: &ExpiringItems) -> String {
+fn summary(found: &ExpiringItems) -> String {
     match found.is_partial {
         true => "Your role does not show you authorities, grants and API keys.".to_owned(),
         false => String::new(),

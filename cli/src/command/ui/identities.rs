@@ -11,9 +11,9 @@ use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::Entry;
 use tonic::transport::Channel;
 
-use super::answer::{Cell, PageContent, Table, address, short_id};
 use super::operator::OperatorConnection;
-use crate::agent_sightings::{fetch_sightings, format_node_names};
+use super::page_content::{Cell, PageContent, Table, page_url, short_id};
+use crate::agent_presence::{fetch_agent_presence, format_node_names};
 use crate::command::audit::{audit_client, search_leaves};
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::{Exit, Failure};
@@ -44,7 +44,7 @@ pub async fn find_identities(
         .send_request("find entries", asked, |asked| client.find_entries(asked))
         .await?;
     let row = |entry: &Entry| {
-        let identity = address("identity", &[("id", &entry.spiffe_id)]);
+        let identity = page_url("identity", &[("id", &entry.spiffe_id)]);
         vec![
             Cell::from(short_id(&entry.spiffe_id)).with_link(identity),
             Cell::from(selectors(entry)),
@@ -56,11 +56,11 @@ pub async fn find_identities(
         "" => Vec::new(),
         token => vec![(
             "Next page",
-            address("identities", &[("text", text), ("page", token)]),
+            page_url("identities", &[("text", text), ("page", token)]),
         )],
     };
     Ok(PageContent {
-        sentence: String::new(),
+        summary: String::new(),
         tables: vec![Table {
             heading: "",
             columns: vec!["SPIFFE ID", "Given to", "Below", "Expires"],
@@ -107,9 +107,9 @@ pub async fn show_identity(
     let (registered, held) = (registered?.matches, held?);
     let machines = MachineNames::of(&registered, &held, channel).await;
     let now = cluster.now();
-    let about = |page| address(page, &[("about", id)]);
+    let about = |page| page_url(page, &[("about", id)]);
     Ok(PageContent {
-        sentence: sentence(id, registered.len(), held.len()),
+        summary: summary(id, registered.len(), held.len()),
         tables: vec![
             Table {
                 heading: "Who may get it",
@@ -134,14 +134,14 @@ pub async fn show_identity(
             ("Who changed it?", about("changes")),
             (
                 "Why does a process not get it?",
-                address("why", &[("subject", id)]),
+                page_url("why", &[("subject", id)]),
             ),
         ],
         command: cluster.command(&["audit", "who-held", id]),
     })
 }
 
-fn sentence(id: &str, entries: usize, svids: usize) -> String {
+fn summary(id: &str, entries: usize, svids: usize) -> String {
     let count = |number: usize, one: &str, several: &str| match number {
         1 => format!("1 {one}"),
         number => format!("{number} {several}"),
@@ -192,8 +192,8 @@ impl MachineNames {
         agents.sort();
         agents.dedup();
         agents.retain(|agent| SpiffeId::parse(agent).is_ok());
-        agents.truncate(mintmark_consensus::SIGHTING_QUERY_MAX);
-        let sights = fetch_sightings(channel, agents).await.into_iter();
+        agents.truncate(mintmark_consensus::AGENTS_PER_QUERY_MAX);
+        let sights = fetch_agent_presence(channel, agents).await.into_iter();
         let named = sights.map(|(agent, sight)| {
             let name = match (format_node_names(&sight), sight.host.as_str()) {
                 (name, "") => name,
@@ -221,7 +221,7 @@ impl MachineNames {
             }
             _ => {}
         }
-        let changes = address("changes", &[("about", &entry.id)]);
+        let changes = page_url("changes", &[("about", &entry.id)]);
         vec![
             Cell::from(selectors(&entry)).with_link(changes),
             Cell::from(short_id(&entry.parent_id)),
@@ -238,7 +238,8 @@ impl MachineNames {
             Cell::from(self.name(&holder(leaf))),
             Cell::from(until).needs_attention_if(until <= now),
             Cell::from(issuance.kind),
-            Cell::from(format!("leaf {number}")).with_link(address("leaf", &[("number", &number)])),
+            Cell::from(format!("leaf {number}"))
+                .with_link(page_url("leaf", &[("number", &number)])),
         ]
     }
 }
@@ -272,7 +273,7 @@ mod tests {
     #[test]
     fn the_answer_counts_entries_and_svids() {
         let id = "spiffe://example.org/web";
-        let say = |entries, svids| sentence(id, entries, svids).replace(id, "it");
+        let say = |entries, svids| summary(id, entries, svids).replace(id, "it");
         assert_eq!(say(1, 1), "1 entry gives it, and 1 SVID is valid now.");
         assert_eq!(say(2, 0), "2 entries give it, and 0 SVIDs are valid now.");
         assert_eq!(

@@ -11,8 +11,8 @@ use mintmark_tlog::offline::OfflineProof;
 use serde_json::Value;
 use tonic::transport::Channel;
 
-use super::answer::{Cell, PageContent, Table, address};
 use super::operator::OperatorConnection;
+use super::page_content::{Cell, PageContent, Table, page_url};
 use crate::command::audit::{audit_client, leaf};
 use crate::connect::send_request;
 use crate::failure::{Exit, Failure};
@@ -30,7 +30,7 @@ pub async fn show_leaf(
         add_rows("", &document, &mut rows);
     }
     let text = number.to_string();
-    let (sentence, links) = match prove(cluster, channel, number, &bytes).await? {
+    let (summary, links) = match prove(cluster, channel, number, &bytes).await? {
         None => (
             "The log is signed every few seconds. Reload the page to see the proof.".to_owned(),
             Vec::new(),
@@ -38,16 +38,16 @@ pub async fn show_leaf(
         Some((proof, key)) => {
             // The name of the key: its hash and the key itself follow.
             let log = key.split('+').next().unwrap_or_default();
-            let sentence =
+            let summary =
                 format!("Leaf {number} is in the signed log {log}: the proof is verified.");
             // Without its text, others could not check it.
             let link = (!is_erased(&proof.extra))
-                .then(|| ("Save the proof", address("proof", &[("number", &text)])));
-            (sentence, link.into_iter().collect())
+                .then(|| ("Save the proof", page_url("proof", &[("number", &text)])));
+            (summary, link.into_iter().collect())
         }
     };
     Ok(PageContent {
-        sentence,
+        summary,
         tables: vec![Table {
             heading: "",
             columns: vec!["Field", "Value"],

@@ -63,14 +63,16 @@ impl OperatorConnection {
     }
 
     /// A command that says the same as the page.
-    pub fn command(&self, words: &[&str]) -> String {
+    pub fn command(&self, arguments: &[&str]) -> String {
         let context = self.context.args.context.as_deref();
         let context = context.filter(|name| !name.is_empty());
         let flags = context.map(|name| ["--context", name]);
-        let words = words.iter().copied();
-        let words = words.chain(flags.into_iter().flatten()).map(quote);
-        let words: Vec<_> = std::iter::once("mintmark".into()).chain(words).collect();
-        words.join(" ")
+        let arguments = arguments.iter().copied();
+        let arguments = arguments.chain(flags.into_iter().flatten()).map(quote);
+        let arguments: Vec<_> = std::iter::once("mintmark".into())
+            .chain(arguments)
+            .collect();
+        arguments.join(" ")
     }
 }
 

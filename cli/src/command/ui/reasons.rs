@@ -3,8 +3,8 @@
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
-use super::answer::{Cell, PageContent, Table, address, short_id};
 use super::operator::OperatorConnection;
+use super::page_content::{Cell, PageContent, Table, page_url, short_id};
 use crate::command::entry::selector_typos;
 use crate::command::explain::{Explanation, RegisteredEntry, Subject, explain};
 use crate::failure::{Exit, Failure};
@@ -24,7 +24,7 @@ pub async fn explain_subject(
     let words = command(&subject);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     Ok(PageContent {
-        sentence: found.verdict.clone(),
+        summary: found.verdict.clone(),
         tables: tables(&found),
         links: Vec::new(),
         command: cluster.command(&words),
@@ -102,7 +102,7 @@ fn command(subject: &Subject) -> Vec<String> {
 }
 
 fn identity(id: &str) -> Cell {
-    Cell::from(short_id(id)).with_link(address("identity", &[("id", id)]))
+    Cell::from(short_id(id)).with_link(page_url("identity", &[("id", id)]))
 }
 
 fn tables(found: &Explanation) -> Vec<Table> {

@@ -15,15 +15,15 @@ use serde::Deserialize;
 use tonic::transport::Channel;
 
 use super::access::{PageAccess, is_for_loopback};
-use super::answer::PageContent;
 use super::changes::{ChangesQuery, list_changes};
 use super::document::{
-    CHANGES, EXPIRING, IDENTITIES, Page, PageDefinition, REASONS, render_refusal,
+    CHANGES, EXPIRING, EXPLAIN_MISSING_IDENTITY, IDENTITIES, Page, PageDefinition, render_refusal,
 };
 use super::home;
 use super::identities::{find_identities, show_identity};
 use super::leaf::{leaf_proof, show_leaf};
 use super::operator::{Operator, OperatorConnection};
+use super::page_content::PageContent;
 use super::reasons::explain_subject;
 use crate::failure::{Exit, Failure};
 
@@ -42,8 +42,8 @@ type SharedPageState = State<Arc<PageState>>;
 
 /// Everything that the page serves.
 pub fn routes(state: Arc<PageState>) -> Router {
-    let folder = state.access.folder();
-    let at = |page: &str| format!("{folder}/{page}");
+    let secret_path_prefix = state.access.secret_path_prefix();
+    let at = |page: &str| format!("{secret_path_prefix}/{page}");
     let style = [(header::CONTENT_TYPE, "text/css; charset=utf-8")];
     let script = [(header::CONTENT_TYPE, "text/javascript; charset=utf-8")];
     Router::new()
@@ -92,7 +92,7 @@ fn exchange_key_for_cookie(access: &PageAccess, request: &Request) -> Response {
         .and_then(|key| access.exchange_key_for_cookie(key));
     match cookie {
         Some(cookie) => {
-            let place = format!("{}/", access.folder());
+            let place = format!("{}/", access.secret_path_prefix());
             let headers = [(header::LOCATION, place), (header::SET_COOKIE, cookie)];
             (StatusCode::SEE_OTHER, headers).into_response()
         }
@@ -173,7 +173,7 @@ impl View {
                 subject: asked.subject,
             },
             "changes" => Self::Changes(ChangesQuery {
-                before: asked.last_seen(),
+                older_than: asked.last_seen(),
                 with_issuances: !asked.issued.is_empty(),
                 about: asked.about,
             }),
@@ -182,12 +182,12 @@ impl View {
         })
     }
 
-    fn question(&self) -> Option<PageDefinition> {
+    fn definition(&self) -> Option<PageDefinition> {
         match self {
             Self::Home => None,
             Self::Expiring => Some(EXPIRING),
             Self::Identities { .. } | Self::Identity { .. } => Some(IDENTITIES),
-            Self::Reasons { .. } => Some(REASONS),
+            Self::Reasons { .. } => Some(EXPLAIN_MISSING_IDENTITY),
             Self::Changes(_) | Self::Leaf(_) => Some(CHANGES),
         }
     }
@@ -260,7 +260,7 @@ async fn respond(cluster: &OperatorConnection, view: &View) -> Response {
         cluster.reset_channel().await;
     }
     let page = Page {
-        question: view.question(),
+        definition: view.definition(),
         text: view.text(),
         operator: &operator,
         answer: &answer,

@@ -139,7 +139,7 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
                 } else {
                     let documents = documents(&update, layout, &[], context)?;
                     stream(documents, &mut printed, context)?;
-                    complaints.end();
+                    complaints.reset();
                 }
             }
             Event::Trouble(error) if !error.is_retryable() => {

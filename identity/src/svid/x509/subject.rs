@@ -60,7 +60,7 @@ pub enum LeafSubject {
     /// None; then the SAN is critical.
     Empty,
     /// Country and organization, and a name for software that knows nothing of SANs.
-    Named(Option<String>),
+    DistinguishedName(Option<String>),
 }
 
 impl LeafSubject {
@@ -74,11 +74,11 @@ impl LeafSubject {
     #[must_use]
     pub fn for_dns_names(dns_names: &[String]) -> Self {
         let first = dns_names.first();
-        Self::Named(first.filter(|name| name.len() <= COMMON_NAME_MAX).cloned())
+        Self::DistinguishedName(first.filter(|name| name.len() <= COMMON_NAME_MAX).cloned())
     }
 
     pub(crate) fn to_der(&self) -> der::Result<Vec<u8>> {
-        let Self::Named(common_name) = self else {
+        let Self::DistinguishedName(common_name) = self else {
             return encode_name(&[]);
         };
         let mut attributes = organization_attributes()?;
@@ -91,7 +91,7 @@ impl LeafSubject {
 
 impl Default for LeafSubject {
     fn default() -> Self {
-        Self::Named(None)
+        Self::DistinguishedName(None)
     }
 }
 

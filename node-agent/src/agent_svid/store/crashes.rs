@@ -86,7 +86,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
             "{context}: {found:?} of {said:?}"
         );
         // Whatever key a server may have heard of can still be shown.
-        let known = store.known_keys().unwrap();
+        let known = store.current_and_next_keys().unwrap();
         let told = said.told.as_ref();
         assert!(
             told.is_none_or(|told| known.iter().any(|key| key.expose() == told.as_slice())),

@@ -79,7 +79,7 @@ fn picture(state: &AgentState) -> String {
         .map(|held| (&held.entry, held.received_at))
         .collect();
     let place = (state.position, state.last_update, state.bundle_sequence);
-    let rest = (&state.bundles, &state.tainted, &state.defaults);
+    let rest = (&state.bundles, &state.tainted_authorities, &state.defaults);
     format!("{svids:#?} {entries:#?} {place:#?} {rest:#?}")
 }
 
@@ -112,11 +112,11 @@ fn history() -> Vec<AgentState> {
     put_svid(&mut state, cached_svid(&one("a"), 100, 500, 1_100));
     put_svid(&mut state, cached_svid(&one("b"), 100, 500, 1_100));
     states.push(state.clone());
-    let tainted = ["bad".to_owned()].into();
+    let tainted_authorities = ["bad".to_owned()].into();
     state
         .apply(
             ServerUpdate {
-                tainted,
+                tainted_authorities,
                 entries: vec![one("c")],
                 ..update(2)
             },

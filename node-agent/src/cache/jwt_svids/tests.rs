@@ -211,15 +211,15 @@ async fn tokens_go_with_their_entry_authority_issuer_time_and_agent() {
     tokens.remove_invalid(&state, at_second(200));
     assert!(tokens.is_empty());
 
-    let mut tainted = state.clone();
-    tainted.tainted = Arc::new([("kid".to_owned(), at_second(1))].into());
+    let mut tainted_authorities = state.clone();
+    tainted_authorities.tainted_authorities = Arc::new([("kid".to_owned(), at_second(1))].into());
     let mut without = state.clone();
     without.entries = Arc::default();
     let mut denied = state.clone();
     denied.denied = Some(AgentDenial::Evicted);
     let mut renamed = state.clone();
     renamed.defaults.jwt_issuer = Some("https://id.example.org".to_owned());
-    for changed in [tainted, without, denied, renamed] {
+    for changed in [tainted_authorities, without, denied, renamed] {
         let tokens = filled().await;
         tokens.remove_invalid(&changed, at_second(110));
         assert!(tokens.is_empty());

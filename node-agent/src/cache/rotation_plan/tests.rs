@@ -170,7 +170,7 @@ fn an_attempt_that_failed_by_a_clock_that_was_ahead_bars_nothing_when_it_is_righ
 #[test]
 fn what_was_heard_by_a_clock_that_was_ahead_is_overdue_when_it_is_right() {
     let mut scene = with_svid();
-    scene.state.tainted = Arc::new([("authority".to_owned(), at_second(4_200))].into());
+    scene.state.tainted_authorities = Arc::new([("authority".to_owned(), at_second(4_200))].into());
     assert_eq!(
         says(&scene.plan(at_second(600))),
         ["renew a AuthorityTainted"]
@@ -200,9 +200,9 @@ fn streams_look_again_when_the_clock_was_set_back() {
 #[test]
 fn a_tainted_authority_makes_its_svids_due_spread_by_their_draw() {
     let mut scene = with_svid();
-    scene.state.tainted = Arc::new([("other".to_owned(), at_second(200))].into());
+    scene.state.tainted_authorities = Arc::new([("other".to_owned(), at_second(200))].into());
     assert_eq!(says(&scene.plan(at_second(300))), Vec::<String>::new());
-    scene.state.tainted = Arc::new([("authority".to_owned(), at_second(200))].into());
+    scene.state.tainted_authorities = Arc::new([("authority".to_owned(), at_second(200))].into());
     // The draw is half of all, so half of the spread has to pass.
     assert_eq!(says(&scene.plan(at_second(204))), Vec::<String>::new());
     assert_eq!(
@@ -218,7 +218,7 @@ fn a_tainted_authority_makes_its_svids_due_spread_by_their_draw() {
 #[test]
 fn servers_say_over_how_long_a_large_fleet_replaces_its_svids() {
     let mut scene = with_svid();
-    scene.state.tainted = Arc::new([("authority".to_owned(), at_second(200))].into());
+    scene.state.tainted_authorities = Arc::new([("authority".to_owned(), at_second(200))].into());
     let spread = Duration::from_secs(100);
     scene.state.taint_spreads = Arc::new([("authority".to_owned(), spread)].into());
     assert_eq!(says(&scene.plan(at_second(249))), Vec::<String>::new());
@@ -228,7 +228,7 @@ fn servers_say_over_how_long_a_large_fleet_replaces_its_svids() {
     );
     assert!(!scene.state.is_free_of_tainted_svids());
     put_svid(&mut scene.state, cached_svid(&one("a"), 251, 600, 1_300));
-    scene.state.tainted = Arc::new([("before".to_owned(), at_second(200))].into());
+    scene.state.tainted_authorities = Arc::new([("before".to_owned(), at_second(200))].into());
     assert!(scene.state.is_free_of_tainted_svids());
 }
 
@@ -240,7 +240,7 @@ fn an_svid_that_nobody_uses_does_not_outlast_the_taint_of_its_authority() {
     put_svid(&mut state, cached_svid(&unused, 100, 500, 1_100));
     let mut scene = Scene::new(state);
     assert_eq!(says(&scene.plan(at_second(300))), Vec::<String>::new());
-    scene.state.tainted = Arc::new([("authority".to_owned(), at_second(200))].into());
+    scene.state.tainted_authorities = Arc::new([("authority".to_owned(), at_second(200))].into());
     assert_eq!(says(&scene.plan(at_second(300))), ["drop a Unused"]);
 }
 
@@ -440,7 +440,7 @@ prop_compose! {
             one.validity = Validity { not_before: at_second(0), not_after: at_second(renew + more) };
             put_svid(&mut state, one);
         }
-        state.tainted = Arc::new(taint.map(|since| ("authority".to_owned(), at_second(since))).into_iter().collect());
+        state.tainted_authorities = Arc::new(taint.map(|since| ("authority".to_owned(), at_second(since))).into_iter().collect());
         let id = |number: u8| EntryId::parse(format!("e{number}")).unwrap();
         let arrival_number = |id: &EntryId| state.entries.get(id).map_or(0, |held| held.arrival_number);
         let attempts = failed.into_iter().map(|(number, next)| {

@@ -282,11 +282,11 @@ fn wla_n4_foreign_bundles_reach_only_who_federates_and_the_own_is_not_foreign() 
 #[test]
 fn a_taint_keeps_the_time_at_which_it_was_first_heard_of() {
     let mut state = state(vec![]);
-    let tainted = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect();
+    let tainted_authorities = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect();
     state
         .apply(
             ServerUpdate {
-                tainted: tainted(&["x"]),
+                tainted_authorities: tainted_authorities(&["x"]),
                 ..update(2)
             },
             at_second(10),
@@ -295,20 +295,23 @@ fn a_taint_keeps_the_time_at_which_it_was_first_heard_of() {
     state
         .apply(
             ServerUpdate {
-                tainted: tainted(&["x", "y"]),
+                tainted_authorities: tainted_authorities(&["x", "y"]),
                 ..update(3)
             },
             at_second(20),
         )
         .unwrap();
     let known: Vec<(&str, Timestamp)> = state
-        .tainted
+        .tainted_authorities
         .iter()
         .map(|(id, at)| (id.as_str(), *at))
         .collect();
     assert_eq!(known, [("x", at_second(10)), ("y", at_second(20))]);
     state.apply(update(4), at_second(30)).unwrap();
-    assert!(state.tainted.is_empty(), "the list is complete each time");
+    assert!(
+        state.tainted_authorities.is_empty(),
+        "the list is complete each time"
+    );
 }
 
 #[test]

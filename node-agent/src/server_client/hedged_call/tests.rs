@@ -112,7 +112,7 @@ impl Log {
         let seen = lock(&self.seen);
         let silent = seen
             .iter()
-            .filter(|(_, seen)| *seen == ServerObservation::Overtaken);
+            .filter(|(_, seen)| *seen == ServerObservation::SlowerThanOtherServer);
         silent.map(|(name, _)| *name).collect()
     }
 }

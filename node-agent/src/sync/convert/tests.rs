@@ -55,7 +55,7 @@ fn every_field_arrives() {
         update.removed_bundles,
         [TrustDomain::parse("gone.test").unwrap()]
     );
-    assert_eq!(update.tainted.len(), 2);
+    assert_eq!(update.tainted_authorities.len(), 2);
     let defaults = update.defaults.unwrap();
     assert_eq!(defaults.x509_svid_ttl, Some(Duration::from_secs(60)));
     assert_eq!((defaults.jwt_svid_ttl, defaults.hybrid), (None, true));

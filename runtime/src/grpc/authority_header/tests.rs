@@ -27,13 +27,13 @@ const END_STREAM: u8 = 0x1;
 
 const PLAIN: FieldEncoding = FieldEncoding {
     representation: Representation::WithoutIndexing,
-    by_index: false,
+    prefer_table_index: false,
     huffman: false,
     resize: None,
 };
 const INDEXED: FieldEncoding = FieldEncoding {
     representation: Representation::Incremental,
-    by_index: true,
+    prefer_table_index: true,
     huffman: true,
     resize: None,
 };

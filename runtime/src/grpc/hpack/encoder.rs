@@ -9,7 +9,7 @@ use super::write_integer;
 pub(crate) struct FieldEncoding {
     pub(crate) representation: Representation,
     /// Whether an index is used where there is one.
-    pub(crate) by_index: bool,
+    pub(crate) prefer_table_index: bool,
     pub(crate) huffman: bool,
     /// A size update before the field, if it is the block's first.
     pub(crate) resize: Option<usize>,
@@ -59,7 +59,7 @@ impl Encoder {
         let whole = self.find(|field| field == (name, value));
         if let (Some(index), true, false) = (
             whole,
-            style.by_index,
+            style.prefer_table_index,
             style.representation == Representation::NeverIndexed,
         ) {
             return write_integer(block, 7, 0x80, index);
@@ -71,7 +71,7 @@ impl Encoder {
         };
         let index = self
             .find(|field| field.0 == name)
-            .filter(|_| style.by_index);
+            .filter(|_| style.prefer_table_index);
         write_integer(block, prefix, flags, index.unwrap_or(0));
         if index.is_none() {
             write_string(block, name, style.huffman);

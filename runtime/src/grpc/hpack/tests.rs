@@ -358,9 +358,9 @@ pub(crate) fn style() -> impl Strategy<Value = FieldEncoding> {
     ]);
     let resize = prop::option::weighted(0.1, 0..=DEFAULT_TABLE_SIZE);
     (representation, any::<bool>(), any::<bool>(), resize).prop_map(
-        |(representation, by_index, huffman, resize)| FieldEncoding {
+        |(representation, prefer_table_index, huffman, resize)| FieldEncoding {
             representation,
-            by_index,
+            prefer_table_index,
             huffman,
             resize,
         },

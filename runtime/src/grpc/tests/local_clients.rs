@@ -70,7 +70,7 @@ impl Client {
     async fn call(&mut self, method: &str, authority: &str) -> Answer {
         let style = FieldEncoding {
             representation: Representation::Incremental,
-            by_index: true,
+            prefer_table_index: true,
             huffman: true,
             resize: None,
         };
@@ -249,7 +249,7 @@ async fn headers_a_little_beyond_the_limit_are_answered_with_a_status() {
     let mut client = running.local_client().await;
     let plain = FieldEncoding {
         representation: Representation::WithoutIndexing,
-        by_index: false,
+        prefer_table_index: false,
         huffman: false,
         resize: None,
     };

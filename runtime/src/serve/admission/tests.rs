@@ -177,14 +177,14 @@ async fn a_slow_handshake_gives_way_only_when_others_wait() {
     let admission = admission(small());
     let began = Instant::now();
     let slow = admission.admit(&at("192.0.2.1"), true).unwrap();
-    let alone = tokio::time::timeout(Duration::from_secs(10), slow.wait_until_crowded_out()).await;
+    let alone = tokio::time::timeout(Duration::from_secs(10), slow.wait_until_evicted()).await;
     assert!(alone.is_err());
     let _second = admission.admit(&at("192.0.2.1"), true).unwrap();
     // One address fills half of the places for handshakes, and no more.
     assert!(admission.admit(&at("192.0.2.1"), true).is_none());
     let other = admission.admit(&at("192.0.2.2"), true).unwrap();
     let began_crowded = Instant::now();
-    slow.wait_until_crowded_out().await;
+    slow.wait_until_evicted().await;
     assert_eq!(began_crowded.elapsed(), HANDSHAKE_GRACE);
     drop((slow, other));
     assert!(admission.admit(&at("192.0.2.1"), true).is_some());

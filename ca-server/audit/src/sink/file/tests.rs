@@ -17,7 +17,11 @@ const PATH: &str = "/audit.jsonl";
 const CURSOR: &str = "/audit.jsonl.cursor";
 
 fn sink(disk: &(impl Disk + Clone + 'static)) -> FileSink {
-    FileSink::new(Arc::new(disk.clone()), Path::new(PATH), SinkView::default())
+    FileSink::new(
+        Arc::new(disk.clone()),
+        Path::new(PATH),
+        SinkRecordFormatter::default(),
+    )
 }
 
 fn batch(indices: std::ops::Range<u64>) -> Vec<SinkLeaf> {
@@ -35,7 +39,7 @@ fn lines(indices: std::ops::Range<u64>) -> String {
 
 /// The lines of the log with this origin.
 fn lines_of(origin: &str, indices: std::ops::Range<u64>) -> String {
-    let records = SinkView::default().records(batch(indices), origin);
+    let records = SinkRecordFormatter::default().records(batch(indices), origin);
     let records = records.unwrap().into_iter();
     records.map(|record| record.json + "\n").collect()
 }
@@ -116,7 +120,7 @@ async fn a_filtered_file_goes_on_where_the_sink_was_and_not_after_the_last_line(
         FileSink::new(
             disk,
             Path::new(PATH),
-            SinkView {
+            SinkRecordFormatter {
                 actions,
                 commitment_secret: None,
             },
@@ -438,7 +442,7 @@ async fn after_a_restore_the_old_copy_is_put_aside_and_a_new_one_begins() {
         FileSink::new(
             Arc::new(mintmark_runtime::disk::OsDisk),
             &path,
-            SinkView::default(),
+            SinkRecordFormatter::default(),
         )
     };
     let mut first = sink();

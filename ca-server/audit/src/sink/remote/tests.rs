@@ -70,7 +70,7 @@ fn sink(disk: &SimDisk, picky: &Picky, replaced: &Counter) -> RemoteSink {
     RemoteSink::new(
         "siem".into(),
         receiver,
-        SinkView::default(),
+        SinkRecordFormatter::default(),
         disk,
         Path::new("/data"),
         machine.host().clock,

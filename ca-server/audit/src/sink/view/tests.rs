@@ -15,7 +15,7 @@ fn secret(byte: u8) -> Option<CommitmentSecret> {
     Some(CommitmentSecret::new(move || Ok(vec![byte; 32].into())))
 }
 
-fn shown(view: &SinkView, leaf: &wire::Leaf, log: &str) -> Vec<SinkRecord> {
+fn shown(view: &SinkRecordFormatter, leaf: &wire::Leaf, log: &str) -> Vec<SinkRecord> {
     let document = LeafDocument::decode(leaf.index, &leaf.encode_to_vec()).unwrap();
     let index = leaf.index;
     view.records(vec![SinkLeaf { index, document }], log)
@@ -49,7 +49,7 @@ fn a_filter_knows_actions_and_their_beginnings() {
         ),
         (filter(&[], &["x509.*"]), [true, true, false]),
     ] {
-        let view = SinkView {
+        let view = SinkRecordFormatter {
             actions: filter,
             commitment_secret: None,
         };
@@ -87,8 +87,8 @@ fn full_of_names() -> wire::Leaf {
     }
 }
 
-fn hiding() -> SinkView {
-    SinkView {
+fn hiding() -> SinkRecordFormatter {
+    SinkRecordFormatter {
         actions: ActionFilter::default(),
         commitment_secret: secret(1),
     }
@@ -197,11 +197,11 @@ fn names_that_tell_of_an_id_are_hidden_like_one() {
 
 #[test]
 fn hidden_names_are_nowhere_and_alike_everywhere() {
-    let view = |hiding| SinkView {
+    let view = |hiding| SinkRecordFormatter {
         actions: ActionFilter::default(),
         commitment_secret: hiding,
     };
-    let json = |view: &SinkView| shown(view, &full_of_names(), LOG).remove(0).json;
+    let json = |view: &SinkRecordFormatter| shown(view, &full_of_names(), LOG).remove(0).json;
     let hidden = json(&view(secret(1)));
     for known in ["payroll", "spiffe:", &"ab".repeat(32)] {
         assert!(!hidden.contains(known), "{hidden}");
@@ -229,7 +229,7 @@ fn hidden_names_are_nowhere_and_alike_everywhere() {
 
 #[test]
 fn names_stay_inside_while_the_key_is_not_there() {
-    let view = SinkView {
+    let view = SinkRecordFormatter {
         actions: ActionFilter::default(),
         commitment_secret: Some(CommitmentSecret::new(|| {
             Err(KeyringError::NoWrappedDataKey)
@@ -243,7 +243,7 @@ fn names_stay_inside_while_the_key_is_not_there() {
 
 #[test]
 fn a_placeholder_says_nothing_that_a_caller_chose() {
-    let record = shown(&SinkView::default(), &full_of_names(), LOG).remove(0);
+    let record = shown(&SinkRecordFormatter::default(), &full_of_names(), LOG).remove(0);
     let now = Timestamp::from_unix_secs(1_790_000_000);
     let placeholder = record.placeholder(LOG, now);
     assert_eq!(placeholder.time, now.to_string());
@@ -258,7 +258,7 @@ fn a_placeholder_says_nothing_that_a_caller_chose() {
 
 #[test]
 fn a_webhook_learns_what_somebody_asks_for() {
-    let view = |secret| SinkView {
+    let view = |secret| SinkRecordFormatter {
         actions: ActionFilter {
             only: vec!["request.*".to_owned()],
             except: Vec::new(),

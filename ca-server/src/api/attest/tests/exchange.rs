@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mintmark_attestation::conformance::{answer, known_key_attestor};
+use mintmark_attestation::conformance::{known_key_attestor, sign_challenge};
 use mintmark_attestation::{NodeAttestor, UNCONFIRMED_RENEWAL_MAX};
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -127,7 +127,7 @@ impl Bed {
         while let Some(answered) = answers.message().await? {
             match answered.step.unwrap() {
                 attest_agent_response::Step::Challenge(nonce) => {
-                    let answer = Step::ChallengeResponse(answer(key, &nonce));
+                    let answer = Step::ChallengeResponse(sign_challenge(key, &nonce));
                     say.send(step(answer)).await.unwrap();
                 }
                 attest_agent_response::Step::Result(result) => return Ok(result),

@@ -139,7 +139,7 @@ fn an_entry_of_the_file_whose_selectors_change_there_is_changed() {
         panic!("{changes:?}");
     };
     assert_eq!((&update.entry.id, update.fields[0].0), (&own, "selectors"));
-    assert_eq!(update.from_revision, 4, "nobody changes it meanwhile");
+    assert_eq!(update.expected_revision, 4, "nobody changes it meanwhile");
     assert!(!update.is_stale());
 }
 

@@ -12,7 +12,7 @@ use serde::de::{
 
 use super::EntryDocument;
 use crate::command::entry::syntax_errors;
-use crate::command::entry::yaml_slips::find_yaml_mistake;
+use crate::command::entry::yaml_mistakes::find_yaml_mistake;
 use crate::failure::{Exit, Failure};
 
 /// What a file, or one of its documents, may hold.

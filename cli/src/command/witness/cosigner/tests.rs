@@ -186,7 +186,7 @@ fn what_is_damaged_or_half_gone_is_not_taken_for_a_new_beginning() {
     let name = names.iter().find(|name| name.ends_with(".checkpoint"));
     let kept = folder.path().join(name.unwrap());
     let key = folder.path().join("witness.key");
-    assert_eq!(disk.exposed_mode(&key).unwrap(), None);
+    assert_eq!(disk.mode_if_exposed(&key).unwrap(), None);
     for path in [&kept, &key] {
         let whole = disk.read(path).unwrap();
         let half = whole.get(..whole.len() / 2).unwrap();

@@ -21,7 +21,7 @@ use crate::svid::x509::structure::{CERTIFICATE_MAX, CertificateError};
 
 /// A certificate that an authority vouches for.
 #[derive(Debug, Clone)]
-pub struct ForeignCertificate<'a> {
+pub struct NonSvidCertificate<'a> {
     /// The certificate.
     pub certificate: Certificate<'a>,
     /// The certificates of those who vouch for it, in DER, from its issuer up.
@@ -31,7 +31,7 @@ pub struct ForeignCertificate<'a> {
 /// Why nobody vouches for a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ForeignCertificateError {
+pub enum NonSvidCertificateError {
     /// There is none, or there are more than any chain has.
     #[error("there are {0} certificates instead of 1 to {CHAIN_MAX}")]
     ChainLength(usize),
@@ -71,14 +71,14 @@ impl ExtendedKeyUsageValidator for AnyPurpose {
 ///
 /// # Errors
 /// Why nobody vouches for it.
-pub fn verify_foreign_certificate<'a>(
+pub fn verify_non_svid_certificate<'a>(
     chain: &'a [CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
     now: Timestamp,
-) -> Result<ForeignCertificate<'a>, ForeignCertificateError> {
+) -> Result<NonSvidCertificate<'a>, NonSvidCertificateError> {
     let (leaf, intermediates) = match chain.split_first() {
         Some(parts) if chain.len() <= CHAIN_MAX => parts,
-        _ => return Err(ForeignCertificateError::ChainLength(chain.len())),
+        _ => return Err(NonSvidCertificateError::ChainLength(chain.len())),
     };
     if let Some(large) = chain.iter().find(|one| one.len() > CERTIFICATE_MAX) {
         let length = large.len();
@@ -87,7 +87,7 @@ pub fn verify_foreign_certificate<'a>(
     let certificate = Certificate::parse(leaf)?;
     let usage = certificate.content.key_usage;
     if certificate.content.is_ca() || !usage.is_some_and(|usage| usage.digital_signature()) {
-        return Err(ForeignCertificateError::NoDigitalSignature);
+        return Err(NonSvidCertificateError::NoDigitalSignature);
     }
     let anchors: Vec<_> = authorities
         .iter()
@@ -125,7 +125,7 @@ pub fn verify_foreign_certificate<'a>(
     if let Err(error) = verified {
         return Err(refusal.take().unwrap_or_else(|| from_webpki(error)));
     }
-    Ok(ForeignCertificate {
+    Ok(NonSvidCertificate {
         certificate,
         issuers: issuers.take(),
     })
@@ -138,8 +138,8 @@ fn path_issuers(
     anchor: Option<&PathAnchor<'_>>,
     anchors: &[PathAnchor<'_>],
     now: Timestamp,
-) -> Result<Vec<Vec<u8>>, ForeignCertificateError> {
-    let anchor = anchor.ok_or(ForeignCertificateError::UnknownIssuer)?;
+) -> Result<Vec<Vec<u8>>, NonSvidCertificateError> {
+    let anchor = anchor.ok_or(NonSvidCertificateError::UnknownIssuer)?;
     let mut issuers = Vec::new();
     for intermediate in path.intermediate_certificates() {
         let der = intermediate.der();
@@ -163,16 +163,16 @@ fn path_issuers(
     Ok(issuers)
 }
 
-fn from_webpki(error: webpki::Error) -> ForeignCertificateError {
+fn from_webpki(error: webpki::Error) -> NonSvidCertificateError {
     match error {
-        webpki::Error::UnknownIssuer => ForeignCertificateError::UnknownIssuer,
+        webpki::Error::UnknownIssuer => NonSvidCertificateError::UnknownIssuer,
         webpki::Error::CertExpired { not_after, .. } => {
-            ForeignCertificateError::Expired(from_unix_time(not_after))
+            NonSvidCertificateError::Expired(from_unix_time(not_after))
         }
         webpki::Error::CertNotValidYet { not_before, .. } => {
-            ForeignCertificateError::NotYetValid(from_unix_time(not_before))
+            NonSvidCertificateError::NotYetValid(from_unix_time(not_before))
         }
-        other => ForeignCertificateError::InvalidCertificatePath(other.to_string()),
+        other => NonSvidCertificateError::InvalidCertificatePath(other.to_string()),
     }
 }
 
@@ -206,9 +206,9 @@ mod tests {
     fn verify(
         chain: &[CertificateDer<'_>],
         authorities: &[CertificateDer<'_>],
-    ) -> Result<Vec<Vec<u8>>, ForeignCertificateError> {
+    ) -> Result<Vec<Vec<u8>>, NonSvidCertificateError> {
         let now = Timestamp::from_unix_secs(NOW);
-        verify_foreign_certificate(chain, authorities, now).map(|verified| verified.issuers)
+        verify_non_svid_certificate(chain, authorities, now).map(|verified| verified.issuers)
     }
 
     #[test]
@@ -238,7 +238,7 @@ mod tests {
         let long = vec![chain[0].clone(); CHAIN_MAX + 1];
         let refused = verify(&long, &listed);
         let length = CHAIN_MAX + 1;
-        assert_eq!(refused, Err(ForeignCertificateError::ChainLength(length)));
+        assert_eq!(refused, Err(NonSvidCertificateError::ChainLength(length)));
     }
 
     #[test]

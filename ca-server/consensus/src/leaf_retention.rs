@@ -12,7 +12,7 @@ use crate::store::leaves::LeafStore;
 
 /// By member: the first leaf that it needs. A clone shares it.
 #[derive(Debug, Clone, Default)]
-pub struct NeededLeaves(Arc<Mutex<FirstNeededLeaves>>);
+pub struct LeafRetentionTracker(Arc<Mutex<FirstNeededLeaves>>);
 
 #[derive(Debug, Default)]
 struct FirstNeededLeaves {
@@ -21,7 +21,7 @@ struct FirstNeededLeaves {
     others: BTreeMap<NodeId, u64>,
 }
 
-impl NeededLeaves {
+impl LeafRetentionTracker {
     /// The sinks of this member have all leaves before `first_undelivered`.
     pub fn set_delivered(&self, first_undelivered: u64) {
         self.lock().own_sinks = first_undelivered;
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_member_needs_what_it_last_said_and_everything_before_it_spoke() {
-        let needs = NeededLeaves::default();
+        let needs = LeafRetentionTracker::default();
         let first = |members: &[NodeId]| needs.first_needed_by(members.iter().copied());
         assert_eq!(first(&[]), None, "a single server");
         assert_eq!(first(&[2]), Some((0, 2)));

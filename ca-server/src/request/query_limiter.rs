@@ -22,7 +22,7 @@ const QUEUES_MIN: usize = 64;
 
 /// The queues of all callers. A clone has the same ones.
 #[derive(Debug, Clone, Default)]
-pub struct CallerTurns(Arc<Mutex<Queues>>);
+pub struct CallerQueryLimiter(Arc<Mutex<Queues>>);
 
 #[derive(Debug, Default)]
 struct Queues {
@@ -36,19 +36,19 @@ type CallerQueue = Arc<Queue<Instant>>;
 
 /// A caller's turn. Its next question waits until this is dropped.
 #[derive(Debug)]
-pub struct CallerTurn {
+pub struct QuerySlot {
     rests_until: OwnedMutexGuard<Instant>,
     looked: Duration,
 }
 
-impl CallerTurns {
+impl CallerQueryLimiter {
     /// Waits for the caller's turn.
-    pub async fn wait_for(&self, caller: String) -> CallerTurn {
+    pub async fn acquire(&self, caller: String) -> QuerySlot {
         let rests_until = self.queue_of(caller).lock_owned().await;
         if *rests_until > Instant::now() {
             tokio::time::sleep_until(*rests_until).await;
         }
-        CallerTurn {
+        QuerySlot {
             rests_until,
             looked: Duration::ZERO,
         }
@@ -74,9 +74,9 @@ impl CallerTurns {
     }
 }
 
-impl CallerTurn {
+impl QuerySlot {
     /// Measures a look at the state.
-    pub fn measure<R>(&mut self, read_state: impl FnOnce() -> R) -> R {
+    pub fn run_timed<R>(&mut self, read_state: impl FnOnce() -> R) -> R {
         let began = Instant::now();
         let seen = read_state();
         self.looked = self.looked.saturating_add(began.elapsed());
@@ -84,7 +84,7 @@ impl CallerTurn {
     }
 }
 
-impl Drop for CallerTurn {
+impl Drop for QuerySlot {
     fn drop(&mut self) {
         let now = Instant::now();
         let rest = self.looked.saturating_mul(COOLDOWN_FACTOR);
@@ -100,14 +100,14 @@ mod tests {
 
     use super::*;
 
-    fn turn(caller_turns: &CallerTurns, caller: &str) -> Option<CallerTurn> {
+    fn turn(query_limiter: &CallerQueryLimiter, caller: &str) -> Option<QuerySlot> {
         // Otherwise Tokio lets one task wait after it took 128 turns.
-        tokio::task::unconstrained(caller_turns.wait_for(caller.to_owned())).now_or_never()
+        tokio::task::unconstrained(query_limiter.acquire(caller.to_owned())).now_or_never()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_caller_has_one_turn_at_a_time_and_keeps_nobody_else_waiting() {
-        let turns = CallerTurns::default();
+        let turns = CallerQueryLimiter::default();
         let first = turn(&turns, "a").unwrap();
         assert!(turn(&turns, "a").is_none());
         assert!(turn(&turns, "b").is_some());
@@ -117,20 +117,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_caller_rests_longer_than_it_looked() {
-        let turns = CallerTurns::default();
+        let turns = CallerQueryLimiter::default();
         let mut first = turn(&turns, "a").unwrap();
         first.looked = Duration::from_secs(2);
         drop(first);
         let began = Instant::now();
-        drop(turns.wait_for("b".to_owned()).await);
+        drop(turns.acquire("b".to_owned()).await);
         assert_eq!(began.elapsed(), Duration::ZERO);
-        drop(turns.wait_for("a".to_owned()).await);
+        drop(turns.acquire("a".to_owned()).await);
         assert_eq!(began.elapsed(), Duration::from_secs(6));
     }
 
     #[tokio::test(start_paused = true)]
     async fn callers_are_forgotten_when_they_have_rested() {
-        let turns = CallerTurns::default();
+        let turns = CallerQueryLimiter::default();
         let all: Vec<_> = (0..1_000)
             .map(|caller| turn(&turns, &caller.to_string()))
             .collect();

@@ -80,7 +80,7 @@ async fn find_running<'a>(
 
 /// Waits for the daemons of an earlier start, which would be taken for those of this one. One that somebody started by hand
 /// does not end by itself.
-pub async fn wait_for_earlier_daemons(
+pub async fn wait_for_previous_daemons_to_exit(
     layout: &DevDirectory,
     spec: &DevClusterSpec,
     host: &Host,
@@ -142,12 +142,12 @@ mod tests {
         host.disk.create_dir_all(admin, 0o700).unwrap();
         let listener = UnixListener::bind(&socket).unwrap();
         assert!(!site.is_stopped(&host).await);
-        let refused = wait_for_earlier_daemons(&layout, &spec, &host).await;
+        let refused = wait_for_previous_daemons_to_exit(&layout, &spec, &host).await;
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("server-1 runs on it already"), "{refused}");
 
         drop(listener);
-        wait_for_earlier_daemons(&layout, &spec, &host)
+        wait_for_previous_daemons_to_exit(&layout, &spec, &host)
             .await
             .unwrap();
         assert!(ExistingDevCluster::find(admin, &host).is_none());

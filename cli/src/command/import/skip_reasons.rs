@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
     use crate::command::entry::document::SelectorDocument;
-    use crate::command::entry::forms::ExpiryTime;
+    use crate::command::entry::field_formats::ExpiryTime;
 
     fn entry(spiffe_id: &str, parent_id: &str, selector: &str) -> EntryDocument {
         EntryDocument {

@@ -23,9 +23,9 @@ const QUEUE_MAX: usize = 64;
 
 /// Takes note of uses. A clone writes to the same log.
 #[derive(Debug, Clone)]
-pub struct SocketUseRecorder(mpsc::Sender<Action>);
+pub struct AdminSocketUseRecorder(mpsc::Sender<Action>);
 
-impl SocketUseRecorder {
+impl AdminSocketUseRecorder {
     /// Starts the task that writes.
     #[must_use]
     pub fn start(consensus: Consensus, tasks: &Tasks) -> Self {

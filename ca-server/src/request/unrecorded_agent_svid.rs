@@ -26,9 +26,9 @@ const CHAIN_MAX: usize = 4;
 
 /// An agent's SVID that verified and that the state may have lost.
 #[derive(Debug, Clone)]
-pub struct LostSvid(AdoptAgent);
+pub struct UnrecordedAgentSvid(AdoptAgent);
 
-impl LostSvid {
+impl UnrecordedAgentSvid {
     /// `None` when it is not an agent's.
     fn new(svid: &VerifiedX509Svid) -> Option<Self> {
         let serial: Serial = svid.serial.parse().ok()?;
@@ -71,11 +71,11 @@ impl LostSvid {
 
 impl RequestGuard {
     /// What a caller shows that the state may have lost, when it is refused for an SVID that is not the agent's present one.
-    pub(super) fn lost_svid(
+    pub(super) fn unrecorded_agent_svid(
         &self,
         info: Option<&ConnectionInfo>,
         denied: &AccessDenied,
-    ) -> Option<LostSvid> {
+    ) -> Option<UnrecordedAgentSvid> {
         let AccessDenied::Agent { source, .. } = denied else {
             return None;
         };
@@ -83,7 +83,7 @@ impl RequestGuard {
             return None;
         }
         let svid = caller::verified_svid(info, &self.consensus, self.host.clock.now())?;
-        LostSvid::new(&svid)
+        UnrecordedAgentSvid::new(&svid)
     }
 
     /// What an agent hears that is not taken back. It discards its identity when it hears that it is not attested, so a
@@ -122,7 +122,7 @@ impl RequestGuard {
     ///
     /// # Errors
     /// When an operator has to confirm a restore first: the agent keeps what it has, and asks again.
-    pub async fn readmit_agent(&self, lost_svid: LostSvid) -> Result<bool, ApiError> {
+    pub async fn readmit_agent(&self, lost_svid: UnrecordedAgentSvid) -> Result<bool, ApiError> {
         let now = self.host.clock.now();
         let judged = |state: &State| {
             (
@@ -139,7 +139,7 @@ impl RequestGuard {
         }
     }
 
-    async fn adopt(&self, lost: LostSvid) -> Result<bool, ApiError> {
+    async fn adopt(&self, lost: UnrecordedAgentSvid) -> Result<bool, ApiError> {
         let by_server = Actor::server(self.consensus.node_id());
         let agent = lost.0.agent_id.clone();
         let body = command::Body::AdoptAgent(lost.0);
@@ -156,7 +156,7 @@ impl RequestGuard {
         }
     }
 
-    async fn hold(&self, lost: LostSvid) -> Result<bool, ApiError> {
+    async fn hold(&self, lost: UnrecordedAgentSvid) -> Result<bool, ApiError> {
         let by_server = Actor::server(self.consensus.node_id());
         let body = command::Body::HoldIssuing(HoldIssuing {
             agent_id: lost.0.agent_id,

@@ -82,7 +82,7 @@ impl State {
     ) -> Option<Body> {
         let action = decode_action(&request.action)?;
         let objects = self.affected_objects_sha256(&action).ok()?;
-        let by_admins_only = self.check_requester(actor, &action, now).ok()?;
+        let by_admins_only = self.check_may_request(actor, &action, now).ok()?;
         let is_same = objects == request.objects_sha256 && request.epoch == self.epoch();
         // Somebody who lost a role since needs other approvals.
         (is_same && (!by_admins_only || request.by_admins_only)).then_some(action)

@@ -9,7 +9,7 @@ use mintmark_identity::clock::Timestamp;
 pub struct Cell {
     pub content: CellContent,
     /// Where it leads.
-    pub address: Option<String>,
+    pub href: Option<String>,
     /// Whether it deserves attention.
     pub needs_attention: bool,
 }
@@ -24,7 +24,7 @@ impl From<String> for Cell {
     fn from(text: String) -> Self {
         Self {
             content: CellContent::Text(text),
-            address: None,
+            href: None,
             needs_attention: false,
         }
     }
@@ -40,16 +40,16 @@ impl From<Timestamp> for Cell {
     fn from(time: Timestamp) -> Self {
         Self {
             content: CellContent::Time(time),
-            address: None,
+            href: None,
             needs_attention: false,
         }
     }
 }
 
 impl Cell {
-    pub fn with_link(self, address: String) -> Self {
-        let address = Some(address);
-        Self { address, ..self }
+    pub fn with_link(self, href: String) -> Self {
+        let href = Some(href);
+        Self { href, ..self }
     }
 
     pub fn needs_attention_if(self, needs_attention: bool) -> Self {
@@ -75,7 +75,7 @@ pub struct Table {
 #[derive(Debug, Default)]
 pub struct PageContent {
     /// The answer in one sentence, if it has one.
-    pub sentence: String,
+    pub summary: String,
     pub tables: Vec<Table>,
     /// Other questions about the same: what they ask, and where.
     pub links: Vec<(&'static str, String)>,
@@ -84,7 +84,7 @@ pub struct PageContent {
 }
 
 /// The address of a page with these parameters.
-pub fn address(page: &str, parameters: &[(&str, &str)]) -> String {
+pub fn page_url(page: &str, parameters: &[(&str, &str)]) -> String {
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(parameters)
         .finish();
@@ -105,9 +105,9 @@ mod tests {
 
     #[test]
     fn whatever_is_in_a_parameter_stays_in_it() {
-        let address = address("identity", &[("id", "spiffe://a/b?c&d=\"e\"#")]);
+        let href = page_url("identity", &[("id", "spiffe://a/b?c&d=\"e\"#")]);
         assert_eq!(
-            address,
+            href,
             "identity?id=spiffe%3A%2F%2Fa%2Fb%3Fc%26d%3D%22e%22%23"
         );
         assert_eq!(short_id("spiffe://example.org/shop/web"), "/shop/web");

@@ -18,26 +18,26 @@ use super::status::StatusWatch;
 use super::type_config::NodeId;
 
 /// Most agents in one question.
-pub const SIGHTING_QUERY_MAX: usize = 500;
+pub const AGENTS_PER_QUERY_MAX: usize = 500;
 /// Longest that an answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What this server itself knows of agents.
-pub trait AgentSightingSource: Send + Sync + std::fmt::Debug {
+pub trait AgentPresenceSource: Send + Sync + std::fmt::Debug {
     /// Of these agents, those that it has seen.
-    fn sightings(&self, agents: &[String]) -> Vec<AgentSight>;
+    fn agent_presence(&self, agents: &[String]) -> Vec<AgentSight>;
 }
 
 /// Asks and answers. A clone shares everything.
 #[derive(Clone)]
-pub struct AgentSightings {
+pub struct AgentPresenceCollector {
     pub peers: PeerClients,
     pub status: StatusWatch,
     /// Set once the server has streams.
-    pub own_sightings: Arc<OnceLock<Arc<dyn AgentSightingSource>>>,
+    pub local_source: Arc<OnceLock<Arc<dyn AgentPresenceSource>>>,
 }
 
-impl AgentSightings {
+impl AgentPresenceCollector {
     /// Nobody has seen anything yet.
     #[must_use]
     pub fn new(peers: PeerClients, status: StatusWatch) -> Self {
@@ -45,17 +45,17 @@ impl AgentSightings {
         Self {
             peers,
             status,
-            own_sightings: own,
+            local_source: own,
         }
     }
 
     /// What this member has seen.
     #[must_use]
     pub fn own(&self, agents: &[String]) -> Vec<AgentSight> {
-        let asked = agents.get(..SIGHTING_QUERY_MAX).unwrap_or(agents);
-        self.own_sightings
+        let asked = agents.get(..AGENTS_PER_QUERY_MAX).unwrap_or(agents);
+        self.local_source
             .get()
-            .map_or_else(Vec::new, |own| own.sightings(asked))
+            .map_or_else(Vec::new, |own| own.agent_presence(asked))
     }
 
     /// What all members have seen, and those that do not say.
@@ -73,7 +73,7 @@ impl AgentSightings {
         let (mut sights, mut silent) = (self.own(agents), BTreeSet::new());
         for (node, answer) in join_all(asked).await {
             match answer {
-                Some(seen) => sights.extend(seen.into_iter().take(SIGHTING_QUERY_MAX)),
+                Some(seen) => sights.extend(seen.into_iter().take(AGENTS_PER_QUERY_MAX)),
                 None => {
                     silent.insert(node);
                 }

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 const NAMED_MAX: usize = 5;
 
 /// Asks for these agents, at most 500; the answer is by SPIFFE ID.
-pub async fn fetch_sightings(
+pub async fn fetch_agent_presence(
     channel: &Channel,
     agents: Vec<String>,
 ) -> BTreeMap<String, AgentSight> {
@@ -30,8 +30,8 @@ pub async fn fetch_sightings(
 }
 
 /// When it was last seen, for people.
-pub fn format_last_seen(sight: &AgentSight) -> String {
-    match (sight.connected, sight.last_seen_ms) {
+pub fn format_last_seen(presence: &AgentSight) -> String {
+    match (presence.connected, presence.last_seen_ms) {
         (true, _) => "now".to_owned(),
         (false, 0) => String::new(),
         (false, at) => {
@@ -42,8 +42,8 @@ pub fn format_last_seen(sight: &AgentSight) -> String {
 }
 
 /// The permanent names without the trust domain, which is the same for all.
-pub fn format_node_names(sight: &AgentSight) -> String {
-    let names: Vec<&str> = sight
+pub fn format_node_names(presence: &AgentSight) -> String {
+    let names: Vec<&str> = presence
         .names
         .iter()
         .map(|name| strip_trust_domain(name))
@@ -68,9 +68,9 @@ pub struct DuplicateNodeName {
 
 impl DuplicateNodeName {
     /// Those among these agents.
-    pub fn find_among<'a>(sights: impl IntoIterator<Item = &'a AgentSight>) -> Vec<Self> {
+    pub fn find_among<'a>(presences: impl IntoIterator<Item = &'a AgentSight>) -> Vec<Self> {
         let mut shared: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
-        for sight in sights {
+        for sight in presences {
             for other in &sight.namesakes {
                 let hosts = shared.entry(strip_trust_domain(&other.name)).or_default();
                 hosts.insert(sight.agent_id.clone(), sight.host.clone());
@@ -87,7 +87,7 @@ impl DuplicateNodeName {
     }
 
     /// What happened.
-    pub fn what(&self) -> String {
+    pub fn problem_description(&self) -> String {
         format!("{} machines joined as {}", self.hosts.len(), self.name)
     }
 
@@ -140,7 +140,10 @@ mod tests {
         let alone = AgentSight::default();
         let found = DuplicateNodeName::find_among(&[sight("a", "b"), alone, sight("b", "a")]);
         assert_eq!(found.len(), 1);
-        assert_eq!(found[0].what(), "2 machines joined as node/web");
+        assert_eq!(
+            found[0].problem_description(),
+            "2 machines joined as node/web"
+        );
         let evicts = "`mintmark agent evict a` (on a-host) or `mintmark agent evict b` (on b-host)";
         assert!(found[0].fix().contains(evicts), "{}", found[0].fix());
     }
