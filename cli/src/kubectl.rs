@@ -138,7 +138,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
         PluginCommand::Explain(ExplainCommand::Pod(args)) => {
             let pod = args.get(&options.kubectl).await?;
             let agent = installation.agent_on(&pod.spec.node_name);
-            explain_pod::run(&args, &pod, agent, &context(agent)).await
+            explain_pod::run(&args, &pod, agent, &options.kubectl, &context(agent)).await
         }
         PluginCommand::Entry(command) => command::entry::run(command, &context(None)).await,
         PluginCommand::Doctor(args) => check(&args, &installation, &context(None)).await,

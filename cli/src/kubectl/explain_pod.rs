@@ -4,7 +4,7 @@ use clap::Args;
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
 
 use super::installation::DaemonPod;
-use super::objects::{Container, Pod, Volume};
+use super::objects::{Container, EventList, Pod, Volume};
 use super::program::Kubectl;
 use crate::command::explain::{self, Subject};
 use crate::context::Context;
@@ -66,6 +66,7 @@ pub async fn run(
     args: &ExplainPodArgs,
     pod: &Pod,
     agent: Option<&DaemonPod>,
+    kubectl: &Kubectl,
     context: &Context,
 ) -> Result<(), Failure> {
     let container = args.container(pod)?;
@@ -75,7 +76,9 @@ pub async fn run(
         container: container.name.clone(),
     });
     let explained = explain::explain(&subject, context).await;
-    let explanation = match (explained, find_obstacle(pod, container, agent)) {
+    let obstacle = explain_missing_certificate(pod, kubectl).await;
+    let obstacle = obstacle.or_else(|| find_obstacle(pod, container, agent));
+    let explanation = match (explained, obstacle) {
         (explained, None) => explained.map_err(|failure| match (failure.exit(), agent) {
             (Exit::NotFound, Some(DaemonPod { namespace, name, .. })) => failure.next(format!(
                 "try again in a few seconds. If that does not help, see `kubectl -n {namespace} logs {name}`"
@@ -90,6 +93,37 @@ pub async fn run(
         }
     };
     explain::print(&explanation, context)
+}
+
+/// What the servers last told a pod that waits for its certificate. `None` also if the caller may not read events.
+async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<String> {
+    let mut signers = pod
+        .spec
+        .volumes
+        .iter()
+        .filter_map(Volume::certificate_signer);
+    if pod.status.phase != "Pending" || signers.next().is_none() {
+        return None;
+    }
+    // Events outlive their pod, and the next pod may have the same name.
+    let selector = format!("involvedObject.uid={},source=mintmark", pod.metadata.uid);
+    let namespace = &pod.metadata.namespace;
+    let arguments = [
+        "events",
+        "--namespace",
+        namespace,
+        "--field-selector",
+        &selector,
+    ];
+    let events: EventList = kubectl.get(&arguments).await.ok()?;
+    let last = events
+        .items
+        .iter()
+        .max_by_key(|event| &event.last_timestamp)?;
+    Some(format!(
+        "the pod has not started. The servers last said: {}",
+        last.message
+    ))
 }
 
 /// Whether a volume contains a socket of the agent with this CSI driver.

@@ -1,4 +1,4 @@
-//! What `kubectl get -o json` says of pods, as far as it matters here.
+//! What `kubectl get -o json` says of pods and their events, as far as it matters here.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +8,20 @@ use serde::Deserialize;
 #[serde(default)]
 pub struct PodList {
     pub items: Vec<Pod>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct EventList {
+    pub items: Vec<Event>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Event {
+    pub message: String,
+    /// RFC 3339 in UTC, so these sort as text.
+    pub last_timestamp: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -23,6 +37,7 @@ pub struct Pod {
 pub struct Metadata {
     pub name: String,
     pub namespace: String,
+    pub uid: String,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
 }

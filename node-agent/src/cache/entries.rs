@@ -172,6 +172,13 @@ impl CachedEntries {
                 entry: held.clone(),
                 missing: held.entry.missing_selectors(caller_selectors),
             })
+            // Each pod of a node has an entry with its UID, and no change would make another pod's fit.
+            .filter(|near| {
+                !near
+                    .missing
+                    .iter()
+                    .any(|one| one.kind() == "k8s" && kind_and_key(one) == "pod-uid")
+            })
             .collect();
         near.sort_by(|a, b| {
             (a.missing.len(), a.entry.rank()).cmp(&(b.missing.len(), b.entry.rank()))
@@ -332,6 +339,24 @@ mod tests {
         assert!(entries.remove(&id));
         assert!(!entries.remove(&id));
         assert_eq!(entries, CachedEntries::default());
+    }
+
+    #[test]
+    fn the_entry_of_another_pod_is_no_near_match() {
+        let entries = held(vec![
+            entry("other", "/other", &["k8s:pod-uid:2"]),
+            entry(
+                "own",
+                "/own",
+                &["k8s:pod-uid:1", "k8s:container-name:proxy"],
+            ),
+        ]);
+        let near = entries.near_matches(&selectors(&["k8s:pod-uid:1"]), at(200), 10);
+        let ids: Vec<&str> = near
+            .iter()
+            .map(|near| near.entry.entry.id.as_str())
+            .collect();
+        assert_eq!(ids, ["own"]);
     }
 
     #[test]
