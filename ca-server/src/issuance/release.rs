@@ -15,7 +15,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::verify_jwt_svid;
-use mintmark_identity::svid::x509::{Serial, Usage, svid_hash_of_certificate, verify_x509_svid};
+use mintmark_identity::svid::x509::{Serial, Usage, verify_x509_svid};
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::{Intent, intent};
 use mintmark_proto::mintmark::state::v1::AuthorityState;
@@ -221,16 +221,15 @@ pub fn sign_x509(
 ) -> Result<SignedX509, ReleaseError> {
     let leaf = committed.leaf();
     let prepared = committed.into_prepared();
+    let wrong = |what: &str| ReleaseError::SelfCheck(what.to_owned());
+    // Signing reads the certificate back, and compares it with this hash.
+    if prepared.tbs.svid_hash().as_slice() != prepared.intent.svid_hash {
+        return Err(wrong("its hash is not the one agreed on"));
+    }
     let der = prepared
         .tbs
         .sign_without_native_check(&prepared.issuing_authority.key)
         .map_err(|error| ReleaseError::Sign(error.to_string()))?;
-    let wrong = |what: &str| ReleaseError::SelfCheck(what.to_owned());
-    let hash = svid_hash_of_certificate(&der)
-        .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
-    if hash.as_slice() != prepared.intent.svid_hash {
-        return Err(wrong("its hash is not the one agreed on"));
-    }
     let mut chain = vec![der];
     chain.extend(prepared.issuing_authority.intermediates);
     let all: Vec<_> = chain

@@ -349,10 +349,10 @@ impl PreparedTbs {
         {
             return Err(SignError::WrongKey);
         }
-        let parts = TbsParts::parse(&self.tbs)?;
         let tbs = match alternative {
             None => self.tbs.clone(),
             Some(alternative) => {
+                let parts = TbsParts::parse(&self.tbs)?;
                 let signature = alternative.sign(&pre_tbs(&parts)?)?;
                 with_extension(&parts, &encode_alternative_signature_extension(&signature)?)?
             }
@@ -374,7 +374,12 @@ impl PreparedTbs {
     /// with a classical anchor does not look at it.
     fn check_content<'a>(&self, certificate: &'a [u8]) -> Result<CertificateParts<'a>, SignError> {
         let parts = CertificateParts::parse(certificate)?;
-        if without_alternative_signature(&parts.tbs)? != self.tbs {
+        // The hash is what was committed. The bytes in memory may have changed since.
+        let hash = match self.is_hybrid() {
+            true => Sha256::digest(without_alternative_signature(&parts.tbs)?),
+            false => Sha256::digest(parts.tbs.der),
+        };
+        if <[u8; 32]>::from(hash) != self.svid_hash {
             return Err(SignError::TbsMismatch);
         }
         if let Some(spki) = &self.issuer_alternative_spki {
@@ -461,5 +466,16 @@ mod tests {
         let (this, that) = (prepared(&key, "/this"), prepared(&key, "/that"));
         let signed = that.sign(&key).unwrap();
         assert_eq!(this.check(&signed), Err(SignError::TbsMismatch));
+    }
+
+    #[test]
+    fn bytes_that_changed_after_their_hash_was_committed_are_never_handed_out() {
+        for is_hybrid in [false, true] {
+            let key = AuthorityKey::generate(is_hybrid).unwrap();
+            let mut changed = prepared(&key, "/this");
+            changed.tbs = prepared(&key, "/that").tbs;
+            let signed = changed.sign_without_native_check(&key);
+            assert_eq!(signed, Err(SignError::TbsMismatch));
+        }
     }
 }
