@@ -1,8 +1,8 @@
 //! Commits intents to the replicated log in batches.
 //!
 //! Always: a [`Committed`] is made here and nowhere else, after this server applied the command that
-//! accepted the intent; it is not `Clone` and is never written down. While commands are under way,
-//! intents wait at most [`BATCH_WAIT_MAX`] for company; with none under way they only let in what is ready.
+//! accepted the intent; it is not `Clone` and is never written down. On a busy server, intents wait at most
+//! [`BATCH_WAIT_MAX`] for others to share their command. On an idle one they do not wait.
 //!
 //! Not here: the decision (`state::issuance`), the signature (`release`).
 
@@ -26,11 +26,13 @@ use super::prepared::PreparedSvid;
 
 /// Most intents in one command: a command is one log record, and 256 are about 80 KiB.
 pub const BATCH_INTENTS_MAX: usize = 256;
-/// Longest wait for company, when other commands are under way.
+/// Longest wait for more intents.
 pub const BATCH_WAIT_MAX: Duration = Duration::from_millis(3);
 /// How often other tasks have their turn before a command is made: a connection reads a request, and the request
 /// is prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
 const YIELDS_BEFORE_BATCH: usize = 3;
+/// With fewer callers at once, a server is not busy, and a command is made as soon as the last one has ended.
+const BUSY_CALLERS_MIN: usize = 4;
 /// Commands under way at once; more would only queue in front of the disk.
 const IN_FLIGHT_MAX: usize = 8;
 /// Requests that may wait to be put into a command; beyond, callers are refused.
@@ -230,21 +232,44 @@ struct BatchWorker {
     token: tokio_util::sync::CancellationToken,
 }
 
-type InFlight = FuturesUnordered<BoxFuture<'static, ()>>;
+/// Each command ends with the number of callers that it had.
+type InFlight = FuturesUnordered<BoxFuture<'static, usize>>;
+
+/// How many callers there were when the last command ended: those that it answered, and those that waited for the next.
+#[derive(Debug, Clone, Copy)]
+struct RecentLoad {
+    callers: usize,
+    at: Instant,
+}
+
+impl RecentLoad {
+    /// Whether more callers are likely to come soon after the one that has waited `since`. Each command costs a sync of
+    /// every server's disk, and more processor time than an SVID, so it pays to wait for them.
+    fn expects_more(self, waiting: usize, since: Instant) -> bool {
+        self.callers >= BUSY_CALLERS_MIN
+            && waiting < self.callers
+            && since < self.at + BATCH_WAIT_MAX
+    }
+}
 
 impl BatchWorker {
     async fn run(mut self) {
         let mut in_flight = InFlight::new();
         let mut pending: VecDeque<IntentGroup> = VecDeque::new();
         let mut since: Option<Instant> = None;
+        let mut load: Option<RecentLoad> = None;
         loop {
             let idle = in_flight.is_empty();
+            let more_expected = load
+                .zip(since)
+                .is_some_and(|(load, since)| load.expects_more(pending.len(), since));
             let waited = since.is_some_and(|since| since.elapsed() >= BATCH_WAIT_MAX);
             let full =
                 pending.iter().map(|job| job.intents.len()).sum::<usize>() >= BATCH_INTENTS_MAX;
-            // With nothing under way, waiting would only add latency. Otherwise company makes fewer and larger
-            // commands.
-            if !pending.is_empty() && in_flight.len() < IN_FLIGHT_MAX && (idle || waited || full) {
+            // If nothing is under way and nobody is expected, waiting would only add latency. Otherwise it makes fewer
+            // and larger commands.
+            let is_due = (idle && !more_expected) || waited || full;
+            if !pending.is_empty() && in_flight.len() < IN_FLIGHT_MAX && is_due {
                 for _ in 0..YIELDS_BEFORE_BATCH {
                     tokio::task::yield_now().await;
                     self.take_waiting(&mut pending);
@@ -266,7 +291,10 @@ impl BatchWorker {
                     }
                     None => break,
                 },
-                Some(()) = in_flight.next(), if !idle => {}
+                Some(answered) = in_flight.next(), if !idle => {
+                    let callers = answered.saturating_add(pending.len());
+                    load = Some(RecentLoad { callers, at: Instant::now() });
+                }
                 () = sleep_until(deadline), if in_flight.len() < IN_FLIGHT_MAX => {}
             }
         }
@@ -284,7 +312,7 @@ impl BatchWorker {
         }
     }
 
-    fn propose(&self, batch: Vec<IntentGroup>) -> BoxFuture<'static, ()> {
+    fn propose(&self, batch: Vec<IntentGroup>) -> BoxFuture<'static, usize> {
         let consensus = self.consensus.clone();
         let server = Actor::server(self.node_id);
         let actor = batch
@@ -299,7 +327,9 @@ impl BatchWorker {
             let sent = intents.len();
             let body = command::Body::IssueBatch(IssueBatch { intents });
             let result = consensus.propose(body, actor, None).await;
+            let callers = batch.len();
             distribute(batch, sent, result);
+            callers
         })
     }
 }

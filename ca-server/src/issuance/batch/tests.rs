@@ -51,3 +51,31 @@ async fn beyond_the_queue_a_server_says_at_once_that_it_is_overloaded() {
     }
     assert_eq!(answered, QUEUE_MAX);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_callers_of_a_busy_server_wait_for_each_other() {
+    let fixture = TestServer::new().await;
+    let tasks = Tasks::new();
+    let batcher = IntentBatcher::start(fixture.context.consensus.clone(), 1, &tasks);
+    // The clock is paused, so it moves only while everybody waits for a timer.
+    let time_of_calls = async |callers: usize| {
+        let started = Instant::now();
+        let calls = (0..callers).map(|_| batcher.commit(None, vec![Asked(Intent::default())]));
+        drop(futures_util::future::join_all(calls).await);
+        started.elapsed()
+    };
+    let alone = time_of_calls(1).await;
+    assert_eq!(time_of_calls(1).await, alone);
+
+    time_of_calls(BUSY_CALLERS_MIN).await;
+    let all_came_again = time_of_calls(BUSY_CALLERS_MIN).await;
+    assert_eq!(all_came_again, alone);
+    let others_stayed_away = time_of_calls(1).await;
+    assert_eq!(others_stayed_away, alone + BATCH_WAIT_MAX);
+    assert_eq!(time_of_calls(1).await, alone);
+
+    time_of_calls(BUSY_CALLERS_MIN).await;
+    tokio::time::sleep(BATCH_WAIT_MAX).await;
+    let after_a_pause = time_of_calls(1).await;
+    assert_eq!(after_a_pause, alone);
+}
