@@ -44,6 +44,9 @@ pub enum LoadError {
 ///
 /// # Errors
 /// [`LoadError`], with every fault that there is.
+// Parsers are generic, and a fifth of this crate's machine code if they are compiled here. `inline` leaves them to the
+// command line, which is compiled sooner.
+#[inline]
 pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::load(disk, path)?;
     Ok(raw.check(environment)?)
@@ -53,6 +56,7 @@ pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<
 ///
 /// # Errors
 /// As [`load`].
+#[inline]
 pub fn parse(content: &[u8], path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::parse_file_content(content, path)?;
     Ok(raw.check(environment)?)

@@ -45,6 +45,9 @@ pub enum LoadError {
 ///
 /// # Errors
 /// See [`LoadError`].
+// Parsers are generic, and a quarter of this crate's machine code if they are compiled here. `inline` leaves them to the
+// command line, which is compiled sooner.
+#[inline]
 pub fn load(disk: &dyn Disk, path: &Path) -> Result<Config, LoadError> {
     completed(mintmark_runtime::config::load(disk, path)?)
 }
@@ -53,6 +56,7 @@ pub fn load(disk: &dyn Disk, path: &Path) -> Result<Config, LoadError> {
 ///
 /// # Errors
 /// See [`LoadError`].
+#[inline]
 pub fn parse(content: &[u8], path: &Path) -> Result<Config, LoadError> {
     completed(mintmark_runtime::config::parse_file_content(content, path)?)
 }

@@ -33,9 +33,20 @@ impl DaemonConfig for Config {
 ///
 /// # Errors
 /// Why it did not start, or ended.
+#[inline]
 pub fn run_with_config_file(
     host: Host,
     path: PathBuf,
+    parent_process: Option<ParentProcess>,
+) -> LocalBoxFuture<'static, Result<(), RunError>> {
+    // Passed in, so that the caller compiles the parsers: see `config::load`.
+    run_process(host, path, load_file, parent_process)
+}
+
+fn run_process(
+    host: Host,
+    path: PathBuf,
+    load_file: fn(&Host, &Path) -> Result<Config, LoadError>,
     parent_process: Option<ParentProcess>,
 ) -> LocalBoxFuture<'static, Result<(), RunError>> {
     // Boxed, so that who calls it does not compile the whole server again.
@@ -76,6 +87,7 @@ impl From<ProcessError> for StartError {
 ///
 /// # Errors
 /// What is wrong with it.
+#[inline]
 pub fn load_file(host: &Host, path: &Path) -> Result<Config, LoadError> {
     load(host.disk.as_ref(), path, &environment)
 }
@@ -84,6 +96,7 @@ pub fn load_file(host: &Host, path: &Path) -> Result<Config, LoadError> {
 ///
 /// # Errors
 /// What is wrong with it.
+#[inline]
 pub fn parse_config(content: &[u8], path: &Path) -> Result<Config, LoadError> {
     parse(content, path, &environment)
 }
