@@ -40,3 +40,8 @@ pub mod tls;
 pub mod unix;
 
 pub use self::host::Host;
+
+/// A busy server spends half as much time in it as in the allocator of glibc. That of musl is slower still.
+#[cfg(feature = "allocator")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
