@@ -200,7 +200,6 @@ fn to_wire(selectors: &Selectors) -> Vec<pb::Selector> {
         .collect()
 }
 
-#[tonic::async_trait]
 impl AgentAdmin for AgentAdminService {
     async fn get_status(
         &self,

@@ -191,7 +191,6 @@ impl BrokerApi {
     }
 }
 
-#[tonic::async_trait]
 impl Api for BrokerApi {
     type SubscribeToX509SVIDStream = MessageStream<X509svidResponse>;
     type SubscribeToX509BundlesStream = MessageStream<X509BundlesResponse>;

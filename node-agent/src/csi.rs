@@ -99,7 +99,6 @@ fn failed(doing: &str, error: &io::Error) -> Status {
     grpc_status::status_with_code(Code::Internal, code::CANNOT_LISTEN, &text)
 }
 
-#[tonic::async_trait]
 impl Node for CsiDriver {
     async fn node_publish_volume(
         &self,
@@ -153,7 +152,6 @@ impl Node for CsiDriver {
     }
 }
 
-#[tonic::async_trait]
 impl Identity for CsiDriver {
     async fn get_plugin_info(
         &self,
@@ -180,7 +178,6 @@ impl Identity for CsiDriver {
     }
 }
 
-#[tonic::async_trait]
 impl Registration for CsiDriver {
     async fn get_info(
         &self,

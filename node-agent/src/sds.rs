@@ -52,7 +52,6 @@ impl SdsService {
     }
 }
 
-#[tonic::async_trait]
 impl SecretDiscoveryService for SdsService {
     type StreamSecretsStream = MessageStream<DiscoveryResponse>;
     type DeltaSecretsStream = MessageStream<DeltaDiscoveryResponse>;

@@ -103,7 +103,6 @@ pub fn check_security_header(
     }
 }
 
-#[tonic::async_trait]
 impl SpiffeWorkloadApi for WorkloadApi {
     type FetchX509SVIDStream = MessageStream<X509svidResponse>;
     type FetchX509BundlesStream = MessageStream<X509BundlesResponse>;

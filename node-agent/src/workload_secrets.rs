@@ -153,7 +153,6 @@ impl WorkloadSecretsService {
     }
 }
 
-#[tonic::async_trait]
 impl WorkloadSecrets for WorkloadSecretsService {
     type WatchSecretStream = MessageStream<WatchSecretResponse>;
 

@@ -16,6 +16,8 @@ pub mod any;
 pub mod convert;
 pub mod descriptors;
 mod redacted;
+#[cfg(feature = "services")]
+mod unary;
 
 /// Wraps generated files into the modules that their packages ask for.
 macro_rules! packages {

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_proto::mintmark::raft::v1::peer_server::PeerServer;
@@ -142,13 +143,14 @@ impl<S: ReplicatedState> Consensus<S> {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose(
+    pub fn propose(
         &self,
         body: pb::command::Body,
         actor: pb::Actor,
         idempotency: Option<[u8; 16]>,
-    ) -> Result<AppliedProposal, ProposeError> {
-        self.0.proposer.propose(body, actor, idempotency).await
+    ) -> BoxFuture<'_, Result<AppliedProposal, ProposeError>> {
+        // The future is large, and would be a part of that of nearly every request.
+        Box::pin(self.0.proposer.propose(body, actor, idempotency))
     }
 
     /// Looks at the state between two commands. Keep it short: commands wait meanwhile.

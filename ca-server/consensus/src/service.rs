@@ -183,7 +183,6 @@ fn stopped<E: std::fmt::Display>(error: E) -> Status {
     Status::unavailable("consensus has stopped on this server")
 }
 
-#[tonic::async_trait]
 impl Peer for PeerService {
     async fn hello(
         &self,

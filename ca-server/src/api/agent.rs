@@ -60,7 +60,6 @@ impl From<&ServerContext> for AgentService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::agent_server::Agent for AgentService {
     async fn count_agents(
         &self,

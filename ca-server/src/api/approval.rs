@@ -47,7 +47,6 @@ impl From<&ServerContext> for ApprovalService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::approvals_server::Approvals for ApprovalService {
     async fn get_rule(
         &self,

@@ -65,7 +65,6 @@ const LOOK_BACK_STEP: u64 = 256;
 /// Leaves that an answer of a search holds at the most: a quarter of a megabyte.
 const SEARCH_RESULTS_MAX: usize = 256;
 
-#[tonic::async_trait]
 impl wire::audit_server::Audit for AuditService {
     type TailStream = TailStream;
     type SearchStream = SearchStream;

@@ -41,7 +41,6 @@ fn not_offered(what: &'static str, alternative: &'static str) -> Status {
     ApiError::NotOffered { what, alternative }.into()
 }
 
-#[tonic::async_trait]
 impl wire::bundle_server::Bundle for BundleService {
     async fn get_bundle(
         &self,

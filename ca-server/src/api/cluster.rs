@@ -74,7 +74,6 @@ impl From<&ServerContext> for ClusterService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::cluster_server::Cluster for ClusterService {
     type CreateBackupStream = BackupStream;
 

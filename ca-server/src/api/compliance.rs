@@ -36,7 +36,6 @@ impl From<&ServerContext> for ComplianceService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::compliance_server::Compliance for ComplianceService {
     async fn record_report(
         &self,

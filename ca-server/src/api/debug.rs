@@ -38,7 +38,6 @@ impl From<&ServerContext> for DebugService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::debug_server::Debug for DebugService {
     async fn get_info(
         &self,

@@ -48,7 +48,6 @@ impl From<&ServerContext> for EntryService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::entry_server::Entry for EntryService {
     async fn count_entries(
         &self,

@@ -58,7 +58,6 @@ impl From<&ServerContext> for ExchangeService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::exchange_server::Exchange for ExchangeService {
     async fn exchange_token(
         &self,

@@ -33,7 +33,6 @@ impl From<&ServerContext> for FederationService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::federation_server::Federation for FederationService {
     async fn get_invitation(
         &self,

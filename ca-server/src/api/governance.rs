@@ -38,7 +38,6 @@ impl From<&ServerContext> for GovernanceService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::governance_server::Governance for GovernanceService {
     async fn get_status(
         &self,

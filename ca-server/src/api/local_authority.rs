@@ -313,7 +313,6 @@ fn revoke(authority_id: String) -> command::Body {
 }
 
 /// Methods of one kind of authority each. Those for WIT answer that they are not offered.
-#[tonic::async_trait]
 impl wire::local_authority_server::LocalAuthority for LocalAuthorityService {
     async fn get_jwt_authority_state(
         &self,

@@ -61,7 +61,6 @@ fn filter_for(level: i32) -> Result<&'static str, ApiError> {
     known.map(|(.., filter)| *filter)
 }
 
-#[tonic::async_trait]
 impl wire::logger_server::Logger for LoggerService {
     async fn get_logger(
         &self,

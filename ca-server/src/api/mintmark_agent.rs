@@ -77,7 +77,6 @@ impl From<&ServerContext> for MintmarkAgentService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::agent_server::Agent for MintmarkAgentService {
     type SyncStream = stream::ServerStream;
 

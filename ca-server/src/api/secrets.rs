@@ -47,7 +47,6 @@ impl From<&ServerContext> for SecretsService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::secrets_server::Secrets for SecretsService {
     async fn create_secret(
         &self,

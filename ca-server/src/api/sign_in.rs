@@ -48,7 +48,6 @@ impl From<&ServerContext> for SignInService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::sign_in_server::SignIn for SignInService {
     async fn get_nonce(
         &self,

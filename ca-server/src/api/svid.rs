@@ -45,7 +45,6 @@ impl From<&ServerContext> for SvidService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::svid_server::Svid for SvidService {
     async fn mint_x509svid(
         &self,

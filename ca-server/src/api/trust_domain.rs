@@ -44,7 +44,6 @@ impl From<&ServerContext> for TrustDomainService {
     }
 }
 
-#[tonic::async_trait]
 impl wire::trust_domain_server::TrustDomain for TrustDomainService {
     async fn list_federation_relationships(
         &self,

@@ -28,7 +28,6 @@ struct Server {
     rounds: u8,
 }
 
-#[tonic::async_trait]
 impl agent_server::Agent for Server {
     async fn attest_agent(
         &self,

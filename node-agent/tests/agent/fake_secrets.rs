@@ -36,7 +36,6 @@ impl FakeSecrets {
 
 macro_rules! for_operators {
     ($($method:ident: $request:ident -> $response:ident;)*) => {
-        #[tonic::async_trait]
         impl Secrets for FakeSecrets {
             async fn fetch_secret(
                 &self,

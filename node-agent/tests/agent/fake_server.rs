@@ -710,7 +710,6 @@ fn item(result: Result<pb::IssuedX509, Status>) -> issue_x509_response::Item {
 
 type Messages<M> = tokio_stream::wrappers::ReceiverStream<Result<M, Status>>;
 
-#[tonic::async_trait]
 impl agent_server::Agent for Service {
     type SyncStream = Messages<pb::ServerMessage>;
 
@@ -1013,7 +1012,6 @@ async fn serve_stream(
     }
 }
 
-#[tonic::async_trait]
 impl spire::Agent for Service {
     async fn attest_agent(
         &self,

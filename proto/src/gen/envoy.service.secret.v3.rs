@@ -197,7 +197,6 @@ pub mod secret_discovery_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SecretDiscoveryServiceServer.
-    #[async_trait]
     pub trait SecretDiscoveryService: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the DeltaSecrets method.
         type DeltaSecretsStream: tonic::codegen::tokio_stream::Stream<
@@ -208,17 +207,17 @@ pub mod secret_discovery_service_server {
             >
             + std::marker::Send
             + 'static;
-        async fn delta_secrets(
+        fn delta_secrets(
             &self,
             request: tonic::Request<
                 tonic::Streaming<
                     super::super::super::discovery::v3::DeltaDiscoveryRequest,
                 >,
             >,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::DeltaSecretsStream>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Server streaming response type for the StreamSecrets method.
         type StreamSecretsStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<
@@ -228,22 +227,22 @@ pub mod secret_discovery_service_server {
             >
             + std::marker::Send
             + 'static;
-        async fn stream_secrets(
+        fn stream_secrets(
             &self,
             request: tonic::Request<
                 tonic::Streaming<super::super::super::discovery::v3::DiscoveryRequest>,
             >,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::StreamSecretsStream>,
             tonic::Status,
-        >;
-        async fn fetch_secrets(
+        >> + Send;
+        fn fetch_secrets(
             &self,
             request: tonic::Request<super::super::super::discovery::v3::DiscoveryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::discovery::v3::DiscoveryResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct SecretDiscoveryServiceServer<T> {
@@ -433,56 +432,7 @@ pub mod secret_discovery_service_server {
                     Box::pin(fut)
                 }
                 "/envoy.service.secret.v3.SecretDiscoveryService/FetchSecrets" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchSecretsSvc<T: SecretDiscoveryService>(pub Arc<T>);
-                    impl<
-                        T: SecretDiscoveryService,
-                    > tonic::server::UnaryService<
-                        super::super::super::discovery::v3::DiscoveryRequest,
-                    > for FetchSecretsSvc<T> {
-                        type Response = super::super::super::discovery::v3::DiscoveryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::super::super::discovery::v3::DiscoveryRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as SecretDiscoveryService>::fetch_secrets(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchSecretsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as SecretDiscoveryService>::fetch_secrets)
                 }
                 _ => {
                     Box::pin(async move {

@@ -887,89 +887,88 @@ pub mod approvals_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ApprovalsServer.
-    #[async_trait]
     pub trait Approvals: std::marker::Send + std::marker::Sync + 'static {
         /// What critical actions need.
-        async fn get_rule(
+        fn get_rule(
             &self,
             request: tonic::Request<super::GetRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetRuleResponse>, tonic::Status>;
-        async fn change_rule(
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GetRuleResponse>, tonic::Status>> + Send;
+        fn change_rule(
             &self,
             request: tonic::Request<super::ChangeRuleRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ChangeRuleResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Requests that the caller may see: all of them, or its own.
-        async fn list_requests(
+        fn list_requests(
             &self,
             request: tonic::Request<super::ListRequestsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListRequestsResponse>,
             tonic::Status,
-        >;
-        async fn get_request(
+        >> + Send;
+        fn get_request(
             &self,
             request: tonic::Request<super::GetRequestRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetRequestResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Adds the approval of a person. The last one that is needed carries the action out.
-        async fn approve(
+        fn approve(
             &self,
             request: tonic::Request<super::ApproveRequest>,
-        ) -> std::result::Result<tonic::Response<super::ApproveResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ApproveResponse>, tonic::Status>> + Send;
         /// Denies a request, or withdraws the caller's own.
-        async fn deny(
+        fn deny(
             &self,
             request: tonic::Request<super::DenyRequest>,
-        ) -> std::result::Result<tonic::Response<super::DenyResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::DenyResponse>, tonic::Status>> + Send;
         /// Asks for a role for the caller that ends by itself.
-        async fn elevate(
+        fn elevate(
             &self,
             request: tonic::Request<super::ElevateRequest>,
-        ) -> std::result::Result<tonic::Response<super::ElevateResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ElevateResponse>, tonic::Status>> + Send;
         /// The caller approves with this authenticator too from now on.
-        async fn add_authenticator(
+        fn add_authenticator(
             &self,
             request: tonic::Request<super::AddAuthenticatorRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::AddAuthenticatorResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Authenticators that the caller may see: all of them, or its own.
-        async fn list_authenticators(
+        fn list_authenticators(
             &self,
             request: tonic::Request<super::ListAuthenticatorsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListAuthenticatorsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Its approvals count no more, and nobody can add it again.
-        async fn withdraw_authenticator(
+        fn withdraw_authenticator(
             &self,
             request: tonic::Request<super::WithdrawAuthenticatorRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::WithdrawAuthenticatorResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Rules of the site that add conditions.
-        async fn get_policy(
+        fn get_policy(
             &self,
             request: tonic::Request<super::GetPolicyRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetPolicyResponse>,
             tonic::Status,
-        >;
-        async fn change_policy(
+        >> + Send;
+        fn change_policy(
             &self,
             request: tonic::Request<super::ChangePolicyRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ChangePolicyResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct ApprovalsServer<T> {
@@ -1048,537 +1047,40 @@ pub mod approvals_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/mintmark.approval.v1.Approvals/GetRule" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetRuleSvc<T: Approvals>(pub Arc<T>);
-                    impl<T: Approvals> tonic::server::UnaryService<super::GetRuleRequest>
-                    for GetRuleSvc<T> {
-                        type Response = super::GetRuleResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetRuleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::get_rule(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetRuleSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::get_rule)
                 }
                 "/mintmark.approval.v1.Approvals/ChangeRule" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChangeRuleSvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::ChangeRuleRequest>
-                    for ChangeRuleSvc<T> {
-                        type Response = super::ChangeRuleResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChangeRuleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::change_rule(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChangeRuleSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::change_rule)
                 }
                 "/mintmark.approval.v1.Approvals/ListRequests" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListRequestsSvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::ListRequestsRequest>
-                    for ListRequestsSvc<T> {
-                        type Response = super::ListRequestsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequestsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::list_requests(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListRequestsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::list_requests)
                 }
                 "/mintmark.approval.v1.Approvals/GetRequest" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetRequestSvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::GetRequestRequest>
-                    for GetRequestSvc<T> {
-                        type Response = super::GetRequestResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetRequestRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::get_request(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetRequestSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::get_request)
                 }
                 "/mintmark.approval.v1.Approvals/Approve" => {
-                    #[allow(non_camel_case_types)]
-                    struct ApproveSvc<T: Approvals>(pub Arc<T>);
-                    impl<T: Approvals> tonic::server::UnaryService<super::ApproveRequest>
-                    for ApproveSvc<T> {
-                        type Response = super::ApproveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ApproveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::approve(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ApproveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::approve)
                 }
                 "/mintmark.approval.v1.Approvals/Deny" => {
-                    #[allow(non_camel_case_types)]
-                    struct DenySvc<T: Approvals>(pub Arc<T>);
-                    impl<T: Approvals> tonic::server::UnaryService<super::DenyRequest>
-                    for DenySvc<T> {
-                        type Response = super::DenyResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DenyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::deny(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DenySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::deny)
                 }
                 "/mintmark.approval.v1.Approvals/Elevate" => {
-                    #[allow(non_camel_case_types)]
-                    struct ElevateSvc<T: Approvals>(pub Arc<T>);
-                    impl<T: Approvals> tonic::server::UnaryService<super::ElevateRequest>
-                    for ElevateSvc<T> {
-                        type Response = super::ElevateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ElevateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::elevate(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ElevateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::elevate)
                 }
                 "/mintmark.approval.v1.Approvals/AddAuthenticator" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddAuthenticatorSvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::AddAuthenticatorRequest>
-                    for AddAuthenticatorSvc<T> {
-                        type Response = super::AddAuthenticatorResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddAuthenticatorRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::add_authenticator(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddAuthenticatorSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::add_authenticator)
                 }
                 "/mintmark.approval.v1.Approvals/ListAuthenticators" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListAuthenticatorsSvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::ListAuthenticatorsRequest>
-                    for ListAuthenticatorsSvc<T> {
-                        type Response = super::ListAuthenticatorsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListAuthenticatorsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::list_authenticators(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListAuthenticatorsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::list_authenticators)
                 }
                 "/mintmark.approval.v1.Approvals/WithdrawAuthenticator" => {
-                    #[allow(non_camel_case_types)]
-                    struct WithdrawAuthenticatorSvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::WithdrawAuthenticatorRequest>
-                    for WithdrawAuthenticatorSvc<T> {
-                        type Response = super::WithdrawAuthenticatorResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WithdrawAuthenticatorRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::withdraw_authenticator(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WithdrawAuthenticatorSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::withdraw_authenticator)
                 }
                 "/mintmark.approval.v1.Approvals/GetPolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetPolicySvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::GetPolicyRequest>
-                    for GetPolicySvc<T> {
-                        type Response = super::GetPolicyResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetPolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::get_policy(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetPolicySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::get_policy)
                 }
                 "/mintmark.approval.v1.Approvals/ChangePolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChangePolicySvc<T: Approvals>(pub Arc<T>);
-                    impl<
-                        T: Approvals,
-                    > tonic::server::UnaryService<super::ChangePolicyRequest>
-                    for ChangePolicySvc<T> {
-                        type Response = super::ChangePolicyResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChangePolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Approvals>::change_policy(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChangePolicySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Approvals>::change_policy)
                 }
                 _ => {
                     Box::pin(async move {

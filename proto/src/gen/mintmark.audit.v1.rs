@@ -542,12 +542,11 @@ pub mod audit_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AuditServer.
-    #[async_trait]
     pub trait Audit: std::marker::Send + std::marker::Sync + 'static {
-        async fn get_log_info(
+        fn get_log_info(
             &self,
             request: tonic::Request<super::GetLogInfoRequest>,
-        ) -> std::result::Result<tonic::Response<super::LogInfo>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::LogInfo>, tonic::Status>> + Send;
         /// Server streaming response type for the Tail method.
         type TailStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::TailResponse, tonic::Status>,
@@ -555,29 +554,29 @@ pub mod audit_server {
             + std::marker::Send
             + 'static;
         /// Leaves from `start` on; with `follow` the stream stays open.
-        async fn tail(
+        fn tail(
             &self,
             request: tonic::Request<super::TailRequest>,
-        ) -> std::result::Result<tonic::Response<Self::TailStream>, tonic::Status>;
-        async fn get_checkpoint(
+        ) -> impl Future<Output = std::result::Result<tonic::Response<Self::TailStream>, tonic::Status>> + Send;
+        fn get_checkpoint(
             &self,
             request: tonic::Request<super::GetCheckpointRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetCheckpointResponse>,
             tonic::Status,
-        >;
-        async fn get_inclusion_proof(
+        >> + Send;
+        fn get_inclusion_proof(
             &self,
             request: tonic::Request<super::GetInclusionProofRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetInclusionProofResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// A tile or a bundle of leaves below the last checkpoint, by its path of C2SP tlog-tiles.
-        async fn get_tile(
+        fn get_tile(
             &self,
             request: tonic::Request<super::GetTileRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetTileResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GetTileResponse>, tonic::Status>> + Send;
         /// Server streaming response type for the Search method.
         type SearchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::SearchResponse, tonic::Status>,
@@ -585,10 +584,10 @@ pub mod audit_server {
             + std::marker::Send
             + 'static;
         /// Leaves that fit every part that is given.
-        async fn search(
+        fn search(
             &self,
             request: tonic::Request<super::SearchRequest>,
-        ) -> std::result::Result<tonic::Response<Self::SearchStream>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<Self::SearchStream>, tonic::Status>> + Send;
     }
     #[derive(Debug)]
     pub struct AuditServer<T> {
@@ -667,47 +666,7 @@ pub mod audit_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/mintmark.audit.v1.Audit/GetLogInfo" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetLogInfoSvc<T: Audit>(pub Arc<T>);
-                    impl<T: Audit> tonic::server::UnaryService<super::GetLogInfoRequest>
-                    for GetLogInfoSvc<T> {
-                        type Response = super::LogInfo;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetLogInfoRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Audit>::get_log_info(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetLogInfoSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Audit>::get_log_info)
                 }
                 "/mintmark.audit.v1.Audit/Tail" => {
                     #[allow(non_camel_case_types)]
@@ -756,137 +715,13 @@ pub mod audit_server {
                     Box::pin(fut)
                 }
                 "/mintmark.audit.v1.Audit/GetCheckpoint" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetCheckpointSvc<T: Audit>(pub Arc<T>);
-                    impl<
-                        T: Audit,
-                    > tonic::server::UnaryService<super::GetCheckpointRequest>
-                    for GetCheckpointSvc<T> {
-                        type Response = super::GetCheckpointResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetCheckpointRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Audit>::get_checkpoint(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetCheckpointSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Audit>::get_checkpoint)
                 }
                 "/mintmark.audit.v1.Audit/GetInclusionProof" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetInclusionProofSvc<T: Audit>(pub Arc<T>);
-                    impl<
-                        T: Audit,
-                    > tonic::server::UnaryService<super::GetInclusionProofRequest>
-                    for GetInclusionProofSvc<T> {
-                        type Response = super::GetInclusionProofResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetInclusionProofRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Audit>::get_inclusion_proof(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetInclusionProofSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Audit>::get_inclusion_proof)
                 }
                 "/mintmark.audit.v1.Audit/GetTile" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetTileSvc<T: Audit>(pub Arc<T>);
-                    impl<T: Audit> tonic::server::UnaryService<super::GetTileRequest>
-                    for GetTileSvc<T> {
-                        type Response = super::GetTileResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetTileRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Audit>::get_tile(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetTileSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Audit>::get_tile)
                 }
                 "/mintmark.audit.v1.Audit/Search" => {
                     #[allow(non_camel_case_types)]

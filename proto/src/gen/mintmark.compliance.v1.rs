@@ -282,46 +282,45 @@ pub mod compliance_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ComplianceServer.
-    #[async_trait]
     pub trait Compliance: std::marker::Send + std::marker::Sync + 'static {
         /// Puts the hash of a report into the audit log, for whoever may read some of it.
-        async fn record_report(
+        fn record_report(
             &self,
             request: tonic::Request<super::RecordReportRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RecordReportResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// A grant stays until its next review. One that does not exist any more stays gone.
-        async fn confirm_grant(
+        fn confirm_grant(
             &self,
             request: tonic::Request<super::ConfirmGrantRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ConfirmGrantResponse>,
             tonic::Status,
-        >;
-        async fn open_incident(
+        >> + Send;
+        fn open_incident(
             &self,
             request: tonic::Request<super::OpenIncidentRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::state::v1::Incident>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Adds a note, marks a duty as done, closes it.
-        async fn change_incident(
+        fn change_incident(
             &self,
             request: tonic::Request<super::ChangeIncidentRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::state::v1::Incident>,
             tonic::Status,
-        >;
-        async fn list_incidents(
+        >> + Send;
+        fn list_incidents(
             &self,
             request: tonic::Request<super::ListIncidentsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListIncidentsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct ComplianceServer<T> {
@@ -400,229 +399,19 @@ pub mod compliance_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/mintmark.compliance.v1.Compliance/RecordReport" => {
-                    #[allow(non_camel_case_types)]
-                    struct RecordReportSvc<T: Compliance>(pub Arc<T>);
-                    impl<
-                        T: Compliance,
-                    > tonic::server::UnaryService<super::RecordReportRequest>
-                    for RecordReportSvc<T> {
-                        type Response = super::RecordReportResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RecordReportRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Compliance>::record_report(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RecordReportSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Compliance>::record_report)
                 }
                 "/mintmark.compliance.v1.Compliance/ConfirmGrant" => {
-                    #[allow(non_camel_case_types)]
-                    struct ConfirmGrantSvc<T: Compliance>(pub Arc<T>);
-                    impl<
-                        T: Compliance,
-                    > tonic::server::UnaryService<super::ConfirmGrantRequest>
-                    for ConfirmGrantSvc<T> {
-                        type Response = super::ConfirmGrantResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ConfirmGrantRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Compliance>::confirm_grant(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ConfirmGrantSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Compliance>::confirm_grant)
                 }
                 "/mintmark.compliance.v1.Compliance/OpenIncident" => {
-                    #[allow(non_camel_case_types)]
-                    struct OpenIncidentSvc<T: Compliance>(pub Arc<T>);
-                    impl<
-                        T: Compliance,
-                    > tonic::server::UnaryService<super::OpenIncidentRequest>
-                    for OpenIncidentSvc<T> {
-                        type Response = super::super::super::state::v1::Incident;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::OpenIncidentRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Compliance>::open_incident(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = OpenIncidentSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Compliance>::open_incident)
                 }
                 "/mintmark.compliance.v1.Compliance/ChangeIncident" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChangeIncidentSvc<T: Compliance>(pub Arc<T>);
-                    impl<
-                        T: Compliance,
-                    > tonic::server::UnaryService<super::ChangeIncidentRequest>
-                    for ChangeIncidentSvc<T> {
-                        type Response = super::super::super::state::v1::Incident;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChangeIncidentRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Compliance>::change_incident(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChangeIncidentSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Compliance>::change_incident)
                 }
                 "/mintmark.compliance.v1.Compliance/ListIncidents" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListIncidentsSvc<T: Compliance>(pub Arc<T>);
-                    impl<
-                        T: Compliance,
-                    > tonic::server::UnaryService<super::ListIncidentsRequest>
-                    for ListIncidentsSvc<T> {
-                        type Response = super::ListIncidentsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListIncidentsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Compliance>::list_incidents(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListIncidentsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Compliance>::list_incidents)
                 }
                 _ => {
                     Box::pin(async move {

@@ -475,61 +475,60 @@ pub mod exchange_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ExchangeServer.
-    #[async_trait]
     pub trait Exchange: std::marker::Send + std::marker::Sync + 'static {
         /// Gives an SVID for a token of an issuer that the cluster knows. Each token counts once.
-        async fn exchange_token(
+        fn exchange_token(
             &self,
             request: tonic::Request<super::ExchangeTokenRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ExchangeTokenResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Adds an issuer, or replaces the one with its name.
-        async fn put_issuer(
+        fn put_issuer(
             &self,
             request: tonic::Request<super::PutIssuerRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::PutIssuerResponse>,
             tonic::Status,
-        >;
-        async fn remove_issuer(
+        >> + Send;
+        fn remove_issuer(
             &self,
             request: tonic::Request<super::RemoveIssuerRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RemoveIssuerResponse>,
             tonic::Status,
-        >;
-        async fn list_issuers(
+        >> + Send;
+        fn list_issuers(
             &self,
             request: tonic::Request<super::ListIssuersRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListIssuersResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Lets a program get tokens that say that it acts for the caller, who is a person. The same again changes when it ends.
-        async fn create_delegation(
+        fn create_delegation(
             &self,
             request: tonic::Request<super::CreateDelegationRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::CreateDelegationResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// The caller's own.
-        async fn list_delegations(
+        fn list_delegations(
             &self,
             request: tonic::Request<super::ListDelegationsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListDelegationsResponse>,
             tonic::Status,
-        >;
-        async fn end_delegation(
+        >> + Send;
+        fn end_delegation(
             &self,
             request: tonic::Request<super::EndDelegationRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::EndDelegationResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct ExchangeServer<T> {
@@ -608,319 +607,25 @@ pub mod exchange_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/mintmark.exchange.v1.Exchange/ExchangeToken" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExchangeTokenSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::ExchangeTokenRequest>
-                    for ExchangeTokenSvc<T> {
-                        type Response = super::ExchangeTokenResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExchangeTokenRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::exchange_token(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExchangeTokenSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::exchange_token)
                 }
                 "/mintmark.exchange.v1.Exchange/PutIssuer" => {
-                    #[allow(non_camel_case_types)]
-                    struct PutIssuerSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::PutIssuerRequest>
-                    for PutIssuerSvc<T> {
-                        type Response = super::PutIssuerResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PutIssuerRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::put_issuer(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PutIssuerSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::put_issuer)
                 }
                 "/mintmark.exchange.v1.Exchange/RemoveIssuer" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveIssuerSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::RemoveIssuerRequest>
-                    for RemoveIssuerSvc<T> {
-                        type Response = super::RemoveIssuerResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveIssuerRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::remove_issuer(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveIssuerSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::remove_issuer)
                 }
                 "/mintmark.exchange.v1.Exchange/ListIssuers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListIssuersSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::ListIssuersRequest>
-                    for ListIssuersSvc<T> {
-                        type Response = super::ListIssuersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListIssuersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::list_issuers(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListIssuersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::list_issuers)
                 }
                 "/mintmark.exchange.v1.Exchange/CreateDelegation" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateDelegationSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::CreateDelegationRequest>
-                    for CreateDelegationSvc<T> {
-                        type Response = super::CreateDelegationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateDelegationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::create_delegation(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateDelegationSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::create_delegation)
                 }
                 "/mintmark.exchange.v1.Exchange/ListDelegations" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListDelegationsSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::ListDelegationsRequest>
-                    for ListDelegationsSvc<T> {
-                        type Response = super::ListDelegationsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDelegationsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::list_delegations(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListDelegationsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::list_delegations)
                 }
                 "/mintmark.exchange.v1.Exchange/EndDelegation" => {
-                    #[allow(non_camel_case_types)]
-                    struct EndDelegationSvc<T: Exchange>(pub Arc<T>);
-                    impl<
-                        T: Exchange,
-                    > tonic::server::UnaryService<super::EndDelegationRequest>
-                    for EndDelegationSvc<T> {
-                        type Response = super::EndDelegationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EndDelegationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Exchange>::end_delegation(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EndDelegationSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Exchange>::end_delegation)
                 }
                 _ => {
                     Box::pin(async move {

@@ -241,29 +241,28 @@ pub mod federation_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with FederationServer.
-    #[async_trait]
     pub trait Federation: std::marker::Send + std::marker::Sync + 'static {
         /// What another trust domain needs to federate with this one.
-        async fn get_invitation(
+        fn get_invitation(
             &self,
             request: tonic::Request<super::GetInvitationRequest>,
-        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Invitation>, tonic::Status>> + Send;
         /// The trust domains that this one federates with, and how their bundles stand.
-        async fn list_domains(
+        fn list_domains(
             &self,
             request: tonic::Request<super::ListDomainsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListDomainsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Ends a federation: workloads lose the bundle at once.
-        async fn remove_domain(
+        fn remove_domain(
             &self,
             request: tonic::Request<super::RemoveDomainRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RemoveDomainResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct FederationServer<T> {
@@ -342,139 +341,13 @@ pub mod federation_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/mintmark.federation.v1.Federation/GetInvitation" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetInvitationSvc<T: Federation>(pub Arc<T>);
-                    impl<
-                        T: Federation,
-                    > tonic::server::UnaryService<super::GetInvitationRequest>
-                    for GetInvitationSvc<T> {
-                        type Response = super::Invitation;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetInvitationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Federation>::get_invitation(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetInvitationSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Federation>::get_invitation)
                 }
                 "/mintmark.federation.v1.Federation/ListDomains" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListDomainsSvc<T: Federation>(pub Arc<T>);
-                    impl<
-                        T: Federation,
-                    > tonic::server::UnaryService<super::ListDomainsRequest>
-                    for ListDomainsSvc<T> {
-                        type Response = super::ListDomainsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDomainsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Federation>::list_domains(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListDomainsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Federation>::list_domains)
                 }
                 "/mintmark.federation.v1.Federation/RemoveDomain" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveDomainSvc<T: Federation>(pub Arc<T>);
-                    impl<
-                        T: Federation,
-                    > tonic::server::UnaryService<super::RemoveDomainRequest>
-                    for RemoveDomainSvc<T> {
-                        type Response = super::RemoveDomainResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveDomainRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Federation>::remove_domain(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveDomainSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Federation>::remove_domain)
                 }
                 _ => {
                     Box::pin(async move {

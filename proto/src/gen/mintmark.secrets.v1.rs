@@ -443,71 +443,70 @@ pub mod secrets_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SecretsServer.
-    #[async_trait]
     pub trait Secrets: std::marker::Send + std::marker::Sync + 'static {
         /// Stores a new secret.
-        async fn create_secret(
+        fn create_secret(
             &self,
             request: tonic::Request<super::CreateSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::CreateSecretResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Replaces the value of a secret, or what is known of it.
-        async fn update_secret(
+        fn update_secret(
             &self,
             request: tonic::Request<super::UpdateSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::UpdateSecretResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Forgets a secret with its value. Entries that named it do not name a later one of the same name.
-        async fn delete_secret(
+        fn delete_secret(
             &self,
             request: tonic::Request<super::DeleteSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteSecretResponse>,
             tonic::Status,
-        >;
-        async fn list_secrets(
+        >> + Send;
+        fn list_secrets(
             &self,
             request: tonic::Request<super::ListSecretsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListSecretsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Lets the workloads of an entry have a secret.
-        async fn allow_entry(
+        fn allow_entry(
             &self,
             request: tonic::Request<super::AllowEntryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::AllowEntryResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Takes that back.
-        async fn withdraw_entry(
+        fn withdraw_entry(
             &self,
             request: tonic::Request<super::WithdrawEntryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::WithdrawEntryResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// The value, for a person at a server's private socket.
-        async fn read_secret(
+        fn read_secret(
             &self,
             request: tonic::Request<super::ReadSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ReadSecretResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// The value, for a workload of the calling agent.
-        async fn fetch_secret(
+        fn fetch_secret(
             &self,
             request: tonic::Request<super::FetchSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::FetchSecretResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// On the servers.
     #[derive(Debug)]
@@ -587,364 +586,28 @@ pub mod secrets_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/mintmark.secrets.v1.Secrets/CreateSecret" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateSecretSvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::CreateSecretRequest>
-                    for CreateSecretSvc<T> {
-                        type Response = super::CreateSecretResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateSecretRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::create_secret(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateSecretSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::create_secret)
                 }
                 "/mintmark.secrets.v1.Secrets/UpdateSecret" => {
-                    #[allow(non_camel_case_types)]
-                    struct UpdateSecretSvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::UpdateSecretRequest>
-                    for UpdateSecretSvc<T> {
-                        type Response = super::UpdateSecretResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UpdateSecretRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::update_secret(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = UpdateSecretSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::update_secret)
                 }
                 "/mintmark.secrets.v1.Secrets/DeleteSecret" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteSecretSvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::DeleteSecretRequest>
-                    for DeleteSecretSvc<T> {
-                        type Response = super::DeleteSecretResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteSecretRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::delete_secret(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteSecretSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::delete_secret)
                 }
                 "/mintmark.secrets.v1.Secrets/ListSecrets" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSecretsSvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::ListSecretsRequest>
-                    for ListSecretsSvc<T> {
-                        type Response = super::ListSecretsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListSecretsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::list_secrets(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSecretsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::list_secrets)
                 }
                 "/mintmark.secrets.v1.Secrets/AllowEntry" => {
-                    #[allow(non_camel_case_types)]
-                    struct AllowEntrySvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::AllowEntryRequest>
-                    for AllowEntrySvc<T> {
-                        type Response = super::AllowEntryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AllowEntryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::allow_entry(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AllowEntrySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::allow_entry)
                 }
                 "/mintmark.secrets.v1.Secrets/WithdrawEntry" => {
-                    #[allow(non_camel_case_types)]
-                    struct WithdrawEntrySvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::WithdrawEntryRequest>
-                    for WithdrawEntrySvc<T> {
-                        type Response = super::WithdrawEntryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WithdrawEntryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::withdraw_entry(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WithdrawEntrySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::withdraw_entry)
                 }
                 "/mintmark.secrets.v1.Secrets/ReadSecret" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadSecretSvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::ReadSecretRequest>
-                    for ReadSecretSvc<T> {
-                        type Response = super::ReadSecretResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadSecretRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::read_secret(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadSecretSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::read_secret)
                 }
                 "/mintmark.secrets.v1.Secrets/FetchSecret" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchSecretSvc<T: Secrets>(pub Arc<T>);
-                    impl<
-                        T: Secrets,
-                    > tonic::server::UnaryService<super::FetchSecretRequest>
-                    for FetchSecretSvc<T> {
-                        type Response = super::FetchSecretResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FetchSecretRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Secrets>::fetch_secret(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchSecretSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Secrets>::fetch_secret)
                 }
                 _ => {
                     Box::pin(async move {
@@ -1109,7 +772,6 @@ pub mod workload_secrets_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WorkloadSecretsServer.
-    #[async_trait]
     pub trait WorkloadSecrets: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the WatchSecret method.
         type WatchSecretStream: tonic::codegen::tokio_stream::Stream<
@@ -1118,13 +780,13 @@ pub mod workload_secrets_server {
             + std::marker::Send
             + 'static;
         /// The value of a secret now, and each later one.
-        async fn watch_secret(
+        fn watch_secret(
             &self,
             request: tonic::Request<super::WatchSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::WatchSecretStream>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// On the agent's public socket, for workloads.
     #[derive(Debug)]

@@ -265,7 +265,6 @@ pub mod api_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ApiServer.
-    #[async_trait]
     pub trait Api: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the SubscribeToX509SVID method.
         type SubscribeToX509SVIDStream: tonic::codegen::tokio_stream::Stream<
@@ -276,13 +275,13 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        async fn subscribe_to_x509svid(
+        fn subscribe_to_x509svid(
             &self,
             request: tonic::Request<super::SubscribeToX509svidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::SubscribeToX509SVIDStream>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Server streaming response type for the SubscribeToX509Bundles method.
         type SubscribeToX509BundlesStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<
@@ -292,20 +291,20 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        async fn subscribe_to_x509_bundles(
+        fn subscribe_to_x509_bundles(
             &self,
             request: tonic::Request<super::SubscribeToX509BundlesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::SubscribeToX509BundlesStream>,
             tonic::Status,
-        >;
-        async fn fetch_jwtsvid(
+        >> + Send;
+        fn fetch_jwtsvid(
             &self,
             request: tonic::Request<super::FetchJwtsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<crate::spiffe::workload::JwtsvidResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Server streaming response type for the SubscribeToJWTBundles method.
         type SubscribeToJWTBundlesStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<
@@ -315,13 +314,13 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        async fn subscribe_to_jwt_bundles(
+        fn subscribe_to_jwt_bundles(
             &self,
             request: tonic::Request<super::SubscribeToJwtBundlesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::SubscribeToJWTBundlesStream>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct ApiServer<T> {
@@ -494,47 +493,7 @@ pub mod api_server {
                     Box::pin(fut)
                 }
                 "/spiffe.broker.API/FetchJWTSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchJWTSVIDSvc<T: Api>(pub Arc<T>);
-                    impl<T: Api> tonic::server::UnaryService<super::FetchJwtsvidRequest>
-                    for FetchJWTSVIDSvc<T> {
-                        type Response = crate::spiffe::workload::JwtsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FetchJwtsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Api>::fetch_jwtsvid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchJWTSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Api>::fetch_jwtsvid)
                 }
                 "/spiffe.broker.API/SubscribeToJWTBundles" => {
                     #[allow(non_camel_case_types)]

@@ -400,7 +400,6 @@ pub mod spiffe_workload_api_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SpiffeWorkloadApiServer.
-    #[async_trait]
     pub trait SpiffeWorkloadApi: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the FetchX509SVID method.
         type FetchX509SVIDStream: tonic::codegen::tokio_stream::Stream<
@@ -408,76 +407,76 @@ pub mod spiffe_workload_api_server {
             >
             + std::marker::Send
             + 'static;
-        async fn fetch_x509svid(
+        fn fetch_x509svid(
             &self,
             request: tonic::Request<super::X509svidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::FetchX509SVIDStream>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Server streaming response type for the FetchX509Bundles method.
         type FetchX509BundlesStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::X509BundlesResponse, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        async fn fetch_x509_bundles(
+        fn fetch_x509_bundles(
             &self,
             request: tonic::Request<super::X509BundlesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::FetchX509BundlesStream>,
             tonic::Status,
-        >;
-        async fn fetch_jwtsvid(
+        >> + Send;
+        fn fetch_jwtsvid(
             &self,
             request: tonic::Request<super::JwtsvidRequest>,
-        ) -> std::result::Result<tonic::Response<super::JwtsvidResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::JwtsvidResponse>, tonic::Status>> + Send;
         /// Server streaming response type for the FetchJWTBundles method.
         type FetchJWTBundlesStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::JwtBundlesResponse, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        async fn fetch_jwt_bundles(
+        fn fetch_jwt_bundles(
             &self,
             request: tonic::Request<super::JwtBundlesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::FetchJWTBundlesStream>,
             tonic::Status,
-        >;
-        async fn validate_jwtsvid(
+        >> + Send;
+        fn validate_jwtsvid(
             &self,
             request: tonic::Request<super::ValidateJwtsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ValidateJwtsvidResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Server streaming response type for the FetchWITSVID method.
         type FetchWITSVIDStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WitsvidResponse, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        async fn fetch_witsvid(
+        fn fetch_witsvid(
             &self,
             request: tonic::Request<super::WitsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::FetchWITSVIDStream>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Server streaming response type for the FetchWITBundles method.
         type FetchWITBundlesStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WitBundlesResponse, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        async fn fetch_wit_bundles(
+        fn fetch_wit_bundles(
             &self,
             request: tonic::Request<super::WitBundlesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<Self::FetchWITBundlesStream>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct SpiffeWorkloadApiServer<T> {
@@ -653,50 +652,7 @@ pub mod spiffe_workload_api_server {
                     Box::pin(fut)
                 }
                 "/SpiffeWorkloadAPI/FetchJWTSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchJWTSVIDSvc<T: SpiffeWorkloadApi>(pub Arc<T>);
-                    impl<
-                        T: SpiffeWorkloadApi,
-                    > tonic::server::UnaryService<super::JwtsvidRequest>
-                    for FetchJWTSVIDSvc<T> {
-                        type Response = super::JwtsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::JwtsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as SpiffeWorkloadApi>::fetch_jwtsvid(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchJWTSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as SpiffeWorkloadApi>::fetch_jwtsvid)
                 }
                 "/SpiffeWorkloadAPI/FetchJWTBundles" => {
                     #[allow(non_camel_case_types)]
@@ -746,50 +702,7 @@ pub mod spiffe_workload_api_server {
                     Box::pin(fut)
                 }
                 "/SpiffeWorkloadAPI/ValidateJWTSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct ValidateJWTSVIDSvc<T: SpiffeWorkloadApi>(pub Arc<T>);
-                    impl<
-                        T: SpiffeWorkloadApi,
-                    > tonic::server::UnaryService<super::ValidateJwtsvidRequest>
-                    for ValidateJWTSVIDSvc<T> {
-                        type Response = super::ValidateJwtsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ValidateJwtsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as SpiffeWorkloadApi>::validate_jwtsvid(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ValidateJWTSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as SpiffeWorkloadApi>::validate_jwtsvid)
                 }
                 "/SpiffeWorkloadAPI/FetchWITSVID" => {
                     #[allow(non_camel_case_types)]

@@ -519,84 +519,83 @@ pub mod entry_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with EntryServer.
-    #[async_trait]
     pub trait Entry: std::marker::Send + std::marker::Sync + 'static {
-        async fn count_entries(
+        fn count_entries(
             &self,
             request: tonic::Request<super::CountEntriesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::CountEntriesResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn list_entries(
+        fn list_entries(
             &self,
             request: tonic::Request<super::ListEntriesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListEntriesResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn get_entry(
+        fn get_entry(
             &self,
             request: tonic::Request<super::GetEntryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::super::types::Entry>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_create_entry(
+        fn batch_create_entry(
             &self,
             request: tonic::Request<super::BatchCreateEntryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchCreateEntryResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_update_entry(
+        fn batch_update_entry(
             &self,
             request: tonic::Request<super::BatchUpdateEntryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchUpdateEntryResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_delete_entry(
+        fn batch_delete_entry(
             &self,
             request: tonic::Request<super::BatchDeleteEntryRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchDeleteEntryResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Everything the calling agent may serve.
-        async fn get_authorized_entries(
+        fn get_authorized_entries(
             &self,
             request: tonic::Request<super::GetAuthorizedEntriesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetAuthorizedEntriesResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// The same in steps: a small set comes whole; of a large one first the
         /// revisions come, then the entries that the agent asks for by ID.
-        async fn sync_authorized_entries(
+        fn sync_authorized_entries(
             &self,
             request: tonic::Request<
                 tonic::Streaming<super::SyncAuthorizedEntriesRequest>,
             >,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<BoxStream<super::SyncAuthorizedEntriesResponse>>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
     #[derive(Debug)]
@@ -676,315 +675,25 @@ pub mod entry_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/spire.api.server.entry.v1.Entry/CountEntries" => {
-                    #[allow(non_camel_case_types)]
-                    struct CountEntriesSvc<T: Entry>(pub Arc<T>);
-                    impl<
-                        T: Entry,
-                    > tonic::server::UnaryService<super::CountEntriesRequest>
-                    for CountEntriesSvc<T> {
-                        type Response = super::CountEntriesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CountEntriesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::count_entries(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CountEntriesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::count_entries)
                 }
                 "/spire.api.server.entry.v1.Entry/ListEntries" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListEntriesSvc<T: Entry>(pub Arc<T>);
-                    impl<T: Entry> tonic::server::UnaryService<super::ListEntriesRequest>
-                    for ListEntriesSvc<T> {
-                        type Response = super::ListEntriesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListEntriesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::list_entries(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListEntriesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::list_entries)
                 }
                 "/spire.api.server.entry.v1.Entry/GetEntry" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetEntrySvc<T: Entry>(pub Arc<T>);
-                    impl<T: Entry> tonic::server::UnaryService<super::GetEntryRequest>
-                    for GetEntrySvc<T> {
-                        type Response = super::super::super::super::types::Entry;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetEntryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::get_entry(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetEntrySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::get_entry)
                 }
                 "/spire.api.server.entry.v1.Entry/BatchCreateEntry" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchCreateEntrySvc<T: Entry>(pub Arc<T>);
-                    impl<
-                        T: Entry,
-                    > tonic::server::UnaryService<super::BatchCreateEntryRequest>
-                    for BatchCreateEntrySvc<T> {
-                        type Response = super::BatchCreateEntryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchCreateEntryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::batch_create_entry(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchCreateEntrySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::batch_create_entry)
                 }
                 "/spire.api.server.entry.v1.Entry/BatchUpdateEntry" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchUpdateEntrySvc<T: Entry>(pub Arc<T>);
-                    impl<
-                        T: Entry,
-                    > tonic::server::UnaryService<super::BatchUpdateEntryRequest>
-                    for BatchUpdateEntrySvc<T> {
-                        type Response = super::BatchUpdateEntryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchUpdateEntryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::batch_update_entry(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchUpdateEntrySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::batch_update_entry)
                 }
                 "/spire.api.server.entry.v1.Entry/BatchDeleteEntry" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchDeleteEntrySvc<T: Entry>(pub Arc<T>);
-                    impl<
-                        T: Entry,
-                    > tonic::server::UnaryService<super::BatchDeleteEntryRequest>
-                    for BatchDeleteEntrySvc<T> {
-                        type Response = super::BatchDeleteEntryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchDeleteEntryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::batch_delete_entry(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchDeleteEntrySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::batch_delete_entry)
                 }
                 "/spire.api.server.entry.v1.Entry/GetAuthorizedEntries" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetAuthorizedEntriesSvc<T: Entry>(pub Arc<T>);
-                    impl<
-                        T: Entry,
-                    > tonic::server::UnaryService<super::GetAuthorizedEntriesRequest>
-                    for GetAuthorizedEntriesSvc<T> {
-                        type Response = super::GetAuthorizedEntriesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetAuthorizedEntriesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::get_authorized_entries(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetAuthorizedEntriesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Entry>::get_authorized_entries)
                 }
                 "/spire.api.server.entry.v1.Entry/SyncAuthorizedEntries" => {
                     #[allow(non_camel_case_types)]

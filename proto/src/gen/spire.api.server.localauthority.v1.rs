@@ -762,160 +762,159 @@ pub mod local_authority_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LocalAuthorityServer.
-    #[async_trait]
     pub trait LocalAuthority: std::marker::Send + std::marker::Sync + 'static {
-        async fn get_jwt_authority_state(
+        fn get_jwt_authority_state(
             &self,
             request: tonic::Request<super::GetJwtAuthorityStateRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetJwtAuthorityStateResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn prepare_jwt_authority(
+        fn prepare_jwt_authority(
             &self,
             request: tonic::Request<super::PrepareJwtAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::PrepareJwtAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn activate_jwt_authority(
+        fn activate_jwt_authority(
             &self,
             request: tonic::Request<super::ActivateJwtAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ActivateJwtAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn taint_jwt_authority(
+        fn taint_jwt_authority(
             &self,
             request: tonic::Request<super::TaintJwtAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TaintJwtAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn revoke_jwt_authority(
+        fn revoke_jwt_authority(
             &self,
             request: tonic::Request<super::RevokeJwtAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RevokeJwtAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn get_x509_authority_state(
+        fn get_x509_authority_state(
             &self,
             request: tonic::Request<super::GetX509AuthorityStateRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetX509AuthorityStateResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn prepare_x509_authority(
+        fn prepare_x509_authority(
             &self,
             request: tonic::Request<super::PrepareX509AuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::PrepareX509AuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn activate_x509_authority(
+        fn activate_x509_authority(
             &self,
             request: tonic::Request<super::ActivateX509AuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ActivateX509AuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn taint_x509_authority(
+        fn taint_x509_authority(
             &self,
             request: tonic::Request<super::TaintX509AuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TaintX509AuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn revoke_x509_authority(
+        fn revoke_x509_authority(
             &self,
             request: tonic::Request<super::RevokeX509AuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RevokeX509AuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn taint_x509_upstream_authority(
+        fn taint_x509_upstream_authority(
             &self,
             request: tonic::Request<super::TaintX509UpstreamAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TaintX509UpstreamAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn revoke_x509_upstream_authority(
+        fn revoke_x509_upstream_authority(
             &self,
             request: tonic::Request<super::RevokeX509UpstreamAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RevokeX509UpstreamAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn get_wit_authority_state(
+        fn get_wit_authority_state(
             &self,
             request: tonic::Request<super::GetWitAuthorityStateRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::GetWitAuthorityStateResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn prepare_wit_authority(
+        fn prepare_wit_authority(
             &self,
             request: tonic::Request<super::PrepareWitAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::PrepareWitAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn activate_wit_authority(
+        fn activate_wit_authority(
             &self,
             request: tonic::Request<super::ActivateWitAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ActivateWitAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn taint_wit_authority(
+        fn taint_wit_authority(
             &self,
             request: tonic::Request<super::TaintWitAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TaintWitAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn revoke_wit_authority(
+        fn revoke_wit_authority(
             &self,
             request: tonic::Request<super::RevokeWitAuthorityRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RevokeWitAuthorityResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
     /// In SPIRE each server has authorities of its own; here they are the cluster's.
@@ -996,828 +995,55 @@ pub mod local_authority_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetJWTAuthorityState" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetJWTAuthorityStateSvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::GetJwtAuthorityStateRequest>
-                    for GetJWTAuthorityStateSvc<T> {
-                        type Response = super::GetJwtAuthorityStateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetJwtAuthorityStateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::get_jwt_authority_state(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetJWTAuthorityStateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::get_jwt_authority_state)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareJWTAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct PrepareJWTAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::PrepareJwtAuthorityRequest>
-                    for PrepareJWTAuthoritySvc<T> {
-                        type Response = super::PrepareJwtAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PrepareJwtAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::prepare_jwt_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PrepareJWTAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::prepare_jwt_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateJWTAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct ActivateJWTAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::ActivateJwtAuthorityRequest>
-                    for ActivateJWTAuthoritySvc<T> {
-                        type Response = super::ActivateJwtAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ActivateJwtAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::activate_jwt_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ActivateJWTAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::activate_jwt_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintJWTAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct TaintJWTAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::TaintJwtAuthorityRequest>
-                    for TaintJWTAuthoritySvc<T> {
-                        type Response = super::TaintJwtAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TaintJwtAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::taint_jwt_authority(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TaintJWTAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_jwt_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeJWTAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeJWTAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::RevokeJwtAuthorityRequest>
-                    for RevokeJWTAuthoritySvc<T> {
-                        type Response = super::RevokeJwtAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeJwtAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::revoke_jwt_authority(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeJWTAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_jwt_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetX509AuthorityState" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetX509AuthorityStateSvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::GetX509AuthorityStateRequest>
-                    for GetX509AuthorityStateSvc<T> {
-                        type Response = super::GetX509AuthorityStateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetX509AuthorityStateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::get_x509_authority_state(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetX509AuthorityStateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::get_x509_authority_state)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareX509Authority" => {
-                    #[allow(non_camel_case_types)]
-                    struct PrepareX509AuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::PrepareX509AuthorityRequest>
-                    for PrepareX509AuthoritySvc<T> {
-                        type Response = super::PrepareX509AuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PrepareX509AuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::prepare_x509_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PrepareX509AuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::prepare_x509_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateX509Authority" => {
-                    #[allow(non_camel_case_types)]
-                    struct ActivateX509AuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::ActivateX509AuthorityRequest>
-                    for ActivateX509AuthoritySvc<T> {
-                        type Response = super::ActivateX509AuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ActivateX509AuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::activate_x509_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ActivateX509AuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::activate_x509_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintX509Authority" => {
-                    #[allow(non_camel_case_types)]
-                    struct TaintX509AuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::TaintX509AuthorityRequest>
-                    for TaintX509AuthoritySvc<T> {
-                        type Response = super::TaintX509AuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TaintX509AuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::taint_x509_authority(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TaintX509AuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_x509_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeX509Authority" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeX509AuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::RevokeX509AuthorityRequest>
-                    for RevokeX509AuthoritySvc<T> {
-                        type Response = super::RevokeX509AuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeX509AuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::revoke_x509_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeX509AuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_x509_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintX509UpstreamAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct TaintX509UpstreamAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<
-                        super::TaintX509UpstreamAuthorityRequest,
-                    > for TaintX509UpstreamAuthoritySvc<T> {
-                        type Response = super::TaintX509UpstreamAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::TaintX509UpstreamAuthorityRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::taint_x509_upstream_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TaintX509UpstreamAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_x509_upstream_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeX509UpstreamAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeX509UpstreamAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<
-                        super::RevokeX509UpstreamAuthorityRequest,
-                    > for RevokeX509UpstreamAuthoritySvc<T> {
-                        type Response = super::RevokeX509UpstreamAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::RevokeX509UpstreamAuthorityRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::revoke_x509_upstream_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeX509UpstreamAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_x509_upstream_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetWITAuthorityState" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetWITAuthorityStateSvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::GetWitAuthorityStateRequest>
-                    for GetWITAuthorityStateSvc<T> {
-                        type Response = super::GetWitAuthorityStateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetWitAuthorityStateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::get_wit_authority_state(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetWITAuthorityStateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::get_wit_authority_state)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareWITAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct PrepareWITAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::PrepareWitAuthorityRequest>
-                    for PrepareWITAuthoritySvc<T> {
-                        type Response = super::PrepareWitAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PrepareWitAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::prepare_wit_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PrepareWITAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::prepare_wit_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateWITAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct ActivateWITAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::ActivateWitAuthorityRequest>
-                    for ActivateWITAuthoritySvc<T> {
-                        type Response = super::ActivateWitAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ActivateWitAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::activate_wit_authority(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ActivateWITAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::activate_wit_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintWITAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct TaintWITAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::TaintWitAuthorityRequest>
-                    for TaintWITAuthoritySvc<T> {
-                        type Response = super::TaintWitAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TaintWitAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::taint_wit_authority(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TaintWITAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_wit_authority)
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeWITAuthority" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeWITAuthoritySvc<T: LocalAuthority>(pub Arc<T>);
-                    impl<
-                        T: LocalAuthority,
-                    > tonic::server::UnaryService<super::RevokeWitAuthorityRequest>
-                    for RevokeWITAuthoritySvc<T> {
-                        type Response = super::RevokeWitAuthorityResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeWitAuthorityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalAuthority>::revoke_wit_authority(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeWITAuthoritySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_wit_authority)
                 }
                 _ => {
                     Box::pin(async move {

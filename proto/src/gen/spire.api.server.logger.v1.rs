@@ -182,35 +182,34 @@ pub mod logger_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LoggerServer.
-    #[async_trait]
     pub trait Logger: std::marker::Send + std::marker::Sync + 'static {
-        async fn get_logger(
+        fn get_logger(
             &self,
             request: tonic::Request<super::GetLoggerRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::super::types::Logger>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn set_log_level(
+        fn set_log_level(
             &self,
             request: tonic::Request<super::SetLogLevelRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::super::types::Logger>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Back to the level that the server started with.
-        async fn reset_log_level(
+        fn reset_log_level(
             &self,
             request: tonic::Request<super::ResetLogLevelRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::super::types::Logger>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
     #[derive(Debug)]
@@ -290,137 +289,13 @@ pub mod logger_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/spire.api.server.logger.v1.Logger/GetLogger" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetLoggerSvc<T: Logger>(pub Arc<T>);
-                    impl<T: Logger> tonic::server::UnaryService<super::GetLoggerRequest>
-                    for GetLoggerSvc<T> {
-                        type Response = super::super::super::super::types::Logger;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetLoggerRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Logger>::get_logger(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetLoggerSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Logger>::get_logger)
                 }
                 "/spire.api.server.logger.v1.Logger/SetLogLevel" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetLogLevelSvc<T: Logger>(pub Arc<T>);
-                    impl<
-                        T: Logger,
-                    > tonic::server::UnaryService<super::SetLogLevelRequest>
-                    for SetLogLevelSvc<T> {
-                        type Response = super::super::super::super::types::Logger;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetLogLevelRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Logger>::set_log_level(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetLogLevelSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Logger>::set_log_level)
                 }
                 "/spire.api.server.logger.v1.Logger/ResetLogLevel" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResetLogLevelSvc<T: Logger>(pub Arc<T>);
-                    impl<
-                        T: Logger,
-                    > tonic::server::UnaryService<super::ResetLogLevelRequest>
-                    for ResetLogLevelSvc<T> {
-                        type Response = super::super::super::super::types::Logger;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResetLogLevelRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Logger>::reset_log_level(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResetLogLevelSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Logger>::reset_log_level)
                 }
                 _ => {
                     Box::pin(async move {

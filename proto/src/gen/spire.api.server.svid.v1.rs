@@ -409,71 +409,70 @@ pub mod svid_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SvidServer.
-    #[async_trait]
     pub trait Svid: std::marker::Send + std::marker::Sync + 'static {
         /// Mint\*: one SVID for any identity of the trust domain, without an entry.
-        async fn mint_x509svid(
+        fn mint_x509svid(
             &self,
             request: tonic::Request<super::MintX509svidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::MintX509svidResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn mint_jwtsvid(
+        fn mint_jwtsvid(
             &self,
             request: tonic::Request<super::MintJwtsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::MintJwtsvidResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_new_x509svid(
+        fn batch_new_x509svid(
             &self,
             request: tonic::Request<super::BatchNewX509svidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchNewX509svidResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn new_jwtsvid(
+        fn new_jwtsvid(
             &self,
             request: tonic::Request<super::NewJwtsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::NewJwtsvidResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn new_downstream_x509ca(
+        fn new_downstream_x509ca(
             &self,
             request: tonic::Request<super::NewDownstreamX509caRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::NewDownstreamX509caResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn mint_witsvid(
+        fn mint_witsvid(
             &self,
             request: tonic::Request<super::MintWitsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::MintWitsvidResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_new_witsvid(
+        fn batch_new_witsvid(
             &self,
             request: tonic::Request<super::BatchNewWitsvidRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchNewWitsvidResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
     #[derive(Debug)]
@@ -553,311 +552,25 @@ pub mod svid_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/spire.api.server.svid.v1.SVID/MintX509SVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct MintX509SVIDSvc<T: Svid>(pub Arc<T>);
-                    impl<T: Svid> tonic::server::UnaryService<super::MintX509svidRequest>
-                    for MintX509SVIDSvc<T> {
-                        type Response = super::MintX509svidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MintX509svidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::mint_x509svid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MintX509SVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::mint_x509svid)
                 }
                 "/spire.api.server.svid.v1.SVID/MintJWTSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct MintJWTSVIDSvc<T: Svid>(pub Arc<T>);
-                    impl<T: Svid> tonic::server::UnaryService<super::MintJwtsvidRequest>
-                    for MintJWTSVIDSvc<T> {
-                        type Response = super::MintJwtsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MintJwtsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::mint_jwtsvid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MintJWTSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::mint_jwtsvid)
                 }
                 "/spire.api.server.svid.v1.SVID/BatchNewX509SVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchNewX509SVIDSvc<T: Svid>(pub Arc<T>);
-                    impl<
-                        T: Svid,
-                    > tonic::server::UnaryService<super::BatchNewX509svidRequest>
-                    for BatchNewX509SVIDSvc<T> {
-                        type Response = super::BatchNewX509svidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchNewX509svidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::batch_new_x509svid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchNewX509SVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::batch_new_x509svid)
                 }
                 "/spire.api.server.svid.v1.SVID/NewJWTSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct NewJWTSVIDSvc<T: Svid>(pub Arc<T>);
-                    impl<T: Svid> tonic::server::UnaryService<super::NewJwtsvidRequest>
-                    for NewJWTSVIDSvc<T> {
-                        type Response = super::NewJwtsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NewJwtsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::new_jwtsvid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = NewJWTSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::new_jwtsvid)
                 }
                 "/spire.api.server.svid.v1.SVID/NewDownstreamX509CA" => {
-                    #[allow(non_camel_case_types)]
-                    struct NewDownstreamX509CASvc<T: Svid>(pub Arc<T>);
-                    impl<
-                        T: Svid,
-                    > tonic::server::UnaryService<super::NewDownstreamX509caRequest>
-                    for NewDownstreamX509CASvc<T> {
-                        type Response = super::NewDownstreamX509caResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NewDownstreamX509caRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::new_downstream_x509ca(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = NewDownstreamX509CASvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::new_downstream_x509ca)
                 }
                 "/spire.api.server.svid.v1.SVID/MintWITSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct MintWITSVIDSvc<T: Svid>(pub Arc<T>);
-                    impl<T: Svid> tonic::server::UnaryService<super::MintWitsvidRequest>
-                    for MintWITSVIDSvc<T> {
-                        type Response = super::MintWitsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MintWitsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::mint_witsvid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MintWITSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::mint_witsvid)
                 }
                 "/spire.api.server.svid.v1.SVID/BatchNewWITSVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchNewWITSVIDSvc<T: Svid>(pub Arc<T>);
-                    impl<
-                        T: Svid,
-                    > tonic::server::UnaryService<super::BatchNewWitsvidRequest>
-                    for BatchNewWITSVIDSvc<T> {
-                        type Response = super::BatchNewWitsvidResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchNewWitsvidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Svid>::batch_new_witsvid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchNewWITSVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as Svid>::batch_new_witsvid)
                 }
                 _ => {
                     Box::pin(async move {

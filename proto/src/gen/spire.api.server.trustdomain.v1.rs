@@ -397,59 +397,58 @@ pub mod trust_domain_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TrustDomainServer.
-    #[async_trait]
     pub trait TrustDomain: std::marker::Send + std::marker::Sync + 'static {
-        async fn list_federation_relationships(
+        fn list_federation_relationships(
             &self,
             request: tonic::Request<super::ListFederationRelationshipsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListFederationRelationshipsResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn get_federation_relationship(
+        fn get_federation_relationship(
             &self,
             request: tonic::Request<super::GetFederationRelationshipRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::super::super::super::types::FederationRelationship>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_create_federation_relationship(
+        fn batch_create_federation_relationship(
             &self,
             request: tonic::Request<super::BatchCreateFederationRelationshipRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchCreateFederationRelationshipResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_update_federation_relationship(
+        fn batch_update_federation_relationship(
             &self,
             request: tonic::Request<super::BatchUpdateFederationRelationshipRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchUpdateFederationRelationshipResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
-        async fn batch_delete_federation_relationship(
+        fn batch_delete_federation_relationship(
             &self,
             request: tonic::Request<super::BatchDeleteFederationRelationshipRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchDeleteFederationRelationshipResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        >> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Fetches it now.
-        async fn refresh_bundle(
+        fn refresh_bundle(
             &self,
             request: tonic::Request<super::RefreshBundleRequest>,
-        ) -> std::result::Result<tonic::Response<()>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
+        ) -> impl Future<Output = std::result::Result<tonic::Response<()>, tonic::Status>> + Send {
+            async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
     /// A relationship says where the bundle of another trust domain is fetched.
@@ -530,315 +529,22 @@ pub mod trust_domain_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/spire.api.server.trustdomain.v1.TrustDomain/ListFederationRelationships" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListFederationRelationshipsSvc<T: TrustDomain>(pub Arc<T>);
-                    impl<
-                        T: TrustDomain,
-                    > tonic::server::UnaryService<
-                        super::ListFederationRelationshipsRequest,
-                    > for ListFederationRelationshipsSvc<T> {
-                        type Response = super::ListFederationRelationshipsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::ListFederationRelationshipsRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustDomain>::list_federation_relationships(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListFederationRelationshipsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as TrustDomain>::list_federation_relationships)
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/GetFederationRelationship" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetFederationRelationshipSvc<T: TrustDomain>(pub Arc<T>);
-                    impl<
-                        T: TrustDomain,
-                    > tonic::server::UnaryService<
-                        super::GetFederationRelationshipRequest,
-                    > for GetFederationRelationshipSvc<T> {
-                        type Response = super::super::super::super::types::FederationRelationship;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::GetFederationRelationshipRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustDomain>::get_federation_relationship(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetFederationRelationshipSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as TrustDomain>::get_federation_relationship)
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchCreateFederationRelationship" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchCreateFederationRelationshipSvc<T: TrustDomain>(
-                        pub Arc<T>,
-                    );
-                    impl<
-                        T: TrustDomain,
-                    > tonic::server::UnaryService<
-                        super::BatchCreateFederationRelationshipRequest,
-                    > for BatchCreateFederationRelationshipSvc<T> {
-                        type Response = super::BatchCreateFederationRelationshipResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::BatchCreateFederationRelationshipRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustDomain>::batch_create_federation_relationship(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchCreateFederationRelationshipSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as TrustDomain>::batch_create_federation_relationship)
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchUpdateFederationRelationship" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchUpdateFederationRelationshipSvc<T: TrustDomain>(
-                        pub Arc<T>,
-                    );
-                    impl<
-                        T: TrustDomain,
-                    > tonic::server::UnaryService<
-                        super::BatchUpdateFederationRelationshipRequest,
-                    > for BatchUpdateFederationRelationshipSvc<T> {
-                        type Response = super::BatchUpdateFederationRelationshipResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::BatchUpdateFederationRelationshipRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustDomain>::batch_update_federation_relationship(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchUpdateFederationRelationshipSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as TrustDomain>::batch_update_federation_relationship)
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchDeleteFederationRelationship" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchDeleteFederationRelationshipSvc<T: TrustDomain>(
-                        pub Arc<T>,
-                    );
-                    impl<
-                        T: TrustDomain,
-                    > tonic::server::UnaryService<
-                        super::BatchDeleteFederationRelationshipRequest,
-                    > for BatchDeleteFederationRelationshipSvc<T> {
-                        type Response = super::BatchDeleteFederationRelationshipResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                super::BatchDeleteFederationRelationshipRequest,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustDomain>::batch_delete_federation_relationship(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchDeleteFederationRelationshipSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as TrustDomain>::batch_delete_federation_relationship)
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/RefreshBundle" => {
-                    #[allow(non_camel_case_types)]
-                    struct RefreshBundleSvc<T: TrustDomain>(pub Arc<T>);
-                    impl<
-                        T: TrustDomain,
-                    > tonic::server::UnaryService<super::RefreshBundleRequest>
-                    for RefreshBundleSvc<T> {
-                        type Response = ();
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RefreshBundleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustDomain>::refresh_bundle(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RefreshBundleSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::unary::serve!(self, req, <T as TrustDomain>::refresh_bundle)
                 }
                 _ => {
                     Box::pin(async move {

@@ -320,7 +320,6 @@ async fn single<M: Clone, Q>(
     }
 }
 
-#[tonic::async_trait]
 impl SpiffeWorkloadApi for Service {
     type FetchX509SVIDStream = Messages<X509svidResponse>;
     type FetchX509BundlesStream = Messages<X509BundlesResponse>;

@@ -99,7 +99,6 @@ fn stream<M: Clone + Send + Sync + 'static>(
     Ok(Response::new(Box::pin(said)))
 }
 
-#[tonic::async_trait]
 impl Api for FakeBrokerApi {
     type SubscribeToX509SVIDStream = Messages<X509svidResponse>;
     type SubscribeToX509BundlesStream = Messages<X509BundlesResponse>;

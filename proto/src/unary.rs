@@ -1,0 +1,143 @@
+//! One implementation for all unary methods of gRPC servers.
+//!
+//! Responsible for: calling tonic with types that are the same for every method. tonic is generic over request and
+//! response, so a server with 150 methods would compile it 150 times.
+//! Always holds: callers get the answers that tonic's own codec gives, also for a message that cannot be decoded.
+//! Not here: streaming methods, which are few and stay as tonic generates them.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use prost::Message;
+use prost::bytes::{Buf as _, Bytes};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::{Body, BoxFuture, StdError, http};
+use tonic::server::{Grpc, UnaryService};
+use tonic::{Request, Response, Status};
+
+/// A call of a method, under way.
+type MethodFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+/// Decodes a request and calls its method.
+type Handler = Box<dyn Fn(Request<Bytes>) -> MethodFuture<'static, BoxedMessage> + Send>;
+type BoxedMessage = Box<dyn EncodableMessage>;
+
+/// Answers an HTTP request with a method of a generated server, within that server's limits.
+macro_rules! serve {
+    ($server:ident, $request:ident, $method:expr) => {{
+        let grpc = tonic::server::Grpc::new(crate::unary::UntypedCodec)
+            .apply_compression_config(
+                $server.accept_compression_encodings,
+                $server.send_compression_encodings,
+            )
+            .apply_max_message_size_config(
+                $server.max_decoding_message_size,
+                $server.max_encoding_message_size,
+            );
+        let handler = crate::unary::handler_for(&$server.inner, |service, request| {
+            Box::pin($method(service, request))
+        });
+        crate::unary::respond(grpc, handler, $request)
+    }};
+}
+pub(crate) use serve;
+
+/// All that is compiled for each method.
+pub(crate) fn handler_for<S, In, Out>(
+    service: &Arc<S>,
+    method: for<'a> fn(&'a S, Request<In>) -> MethodFuture<'a, Out>,
+) -> Handler
+where
+    S: Send + Sync + 'static,
+    In: Message + Default + 'static,
+    Out: Message + 'static,
+{
+    let service = Arc::clone(service);
+    Box::new(move |request| {
+        let service = Arc::clone(&service);
+        Box::pin(async move {
+            let (metadata, extensions, bytes) = request.into_parts();
+            let message = In::decode(bytes).map_err(undecodable)?;
+            let request = Request::from_parts(metadata, extensions, message);
+            let response = method(&service, request).await?;
+            Ok(response.map(|message| Box::new(message) as BoxedMessage))
+        })
+    })
+}
+
+pub(crate) fn respond<B>(
+    mut grpc: Grpc<UntypedCodec>,
+    handler: Handler,
+    request: http::Request<B>,
+) -> BoxFuture<http::Response<tonic::body::Body>, Infallible>
+where
+    B: Body + Send + 'static,
+    B::Error: Into<StdError> + Send,
+{
+    Box::pin(async move { Ok(grpc.unary(HandlerService(handler), request).await) })
+}
+
+/// gRPC's list of status codes gives this one to a request that cannot be parsed.
+fn undecodable(error: prost::DecodeError) -> Status {
+    Status::internal(error.to_string())
+}
+
+struct HandlerService(Handler);
+
+impl UnaryService<Bytes> for HandlerService {
+    type Response = BoxedMessage;
+    type Future = MethodFuture<'static, BoxedMessage>;
+
+    fn call(&mut self, request: Request<Bytes>) -> Self::Future {
+        (self.0)(request)
+    }
+}
+
+/// The part of [`Message`] that a response needs, as a trait object.
+pub(crate) trait EncodableMessage: Send {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
+}
+
+impl<T: Message> EncodableMessage for T {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
+        self.encode(buffer)
+    }
+}
+
+/// Leaves requests as bytes, and lets responses encode themselves.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UntypedCodec;
+
+impl Codec for UntypedCodec {
+    type Encode = BoxedMessage;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for UntypedCodec {
+    type Item = BoxedMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: BoxedMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let encoded = message.encode_into(buffer);
+        encoded.map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl Decoder for UntypedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
