@@ -64,7 +64,7 @@ impl AlternativeAlgorithm {
     /// The algorithm that a whole AlgorithmIdentifier names; parameters must be absent
     /// (RFC 9881 section 2).
     #[must_use]
-    pub fn from_identifier(identifier: &[u8]) -> Option<Self> {
+    pub fn from_algorithm_identifier(identifier: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|algorithm| has_algorithm_id(identifier, &algorithm.id()))

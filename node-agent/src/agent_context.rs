@@ -25,7 +25,7 @@ pub struct AgentContext {
     /// Entries, bundles and SVIDs that the agent serves.
     pub cache: AgentCache,
     /// Up to where the disk agrees with that.
-    pub saved_position: watch::Receiver<Option<SavedPosition>>,
+    pub persisted_cache_position: watch::Receiver<Option<SavedPosition>>,
     /// The agent's own SVID as TLS shows it.
     pub own_svid: OwnSvid,
     /// Why servers do not accept the agent, while they do not.
@@ -39,7 +39,7 @@ pub struct AgentContext {
     /// When the agent started.
     pub started_at: Timestamp,
     /// Issued SVIDs, some of which are looked up in the audit log.
-    pub log_check_queue: LogCheckQueue,
+    pub audit_inclusion_check_queue: LogCheckQueue,
     /// TLS towards servers.
     pub tls: ClientTls,
 }

@@ -243,7 +243,7 @@ impl RunningAgent {
     /// Follows up to where a restart would serve the same.
     #[must_use]
     pub fn watch_saved_position(&self) -> watch::Receiver<Option<SavedPosition>> {
-        self.context.saved_position.clone()
+        self.context.persisted_cache_position.clone()
     }
 
     /// Where the probes are served: the configured port 0 is a real one here.

@@ -195,7 +195,7 @@ pub struct LogChecker {
     /// What says which key the log has.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     /// Where SVIDs are noted, and reported.
-    pub log_check_queue: LogCheckQueue,
+    pub audit_inclusion_check_queue: LogCheckQueue,
     /// The last epoch that was asked for, and the key of its log.
     pub log_key: Mutex<Option<(u64, String)>>,
 }
@@ -226,11 +226,12 @@ impl LogChecker {
         }
         match answer {
             CheckResult::Proved => {
-                self.log_check_queue.metrics.svids_in_log.inc();
+                self.audit_inclusion_check_queue.metrics.svids_in_log.inc();
             }
             // A log that is still too short after minutes never had it.
             CheckResult::Missing(problem) | CheckResult::Beyond(problem) => {
-                self.log_check_queue.report(Some(expected.leaf), &problem);
+                self.audit_inclusion_check_queue
+                    .report(Some(expected.leaf), &problem);
             }
             CheckResult::Unknown(problem) => {
                 tracing::debug!(
@@ -339,7 +340,9 @@ impl LogChecker {
             .fetch_log_key(self.servers.channel(server))
             .await;
         let (epoch, key) = told.map_err(|error| describe_with_causes(&error).to_string())?;
-        self.log_check_queue.epoch.fetch_max(epoch, Relaxed);
+        self.audit_inclusion_check_queue
+            .epoch
+            .fetch_max(epoch, Relaxed);
         Ok((epoch, key))
     }
 }

@@ -36,7 +36,7 @@ pub struct RemoteIssuer {
     /// The machine.
     pub host: Host,
     /// Looks some of them up in the audit log.
-    pub log_check_queue: LogCheckQueue,
+    pub audit_inclusion_check_queue: LogCheckQueue,
 }
 
 #[async_trait]
@@ -61,7 +61,8 @@ impl SvidIssuer for RemoteIssuer {
         let answers: Vec<_> = answers
             .map(|answer| answer.map_err(|error| error.with_request_id(id)))
             .collect();
-        self.log_check_queue.add_chains(answers.iter().flatten());
+        self.audit_inclusion_check_queue
+            .add_chains(answers.iter().flatten());
         Ok(answers)
     }
 
@@ -105,7 +106,8 @@ impl RemoteIssuer {
         };
         let checked = self.check(response.token, subject, actor, audience, issued_at);
         let issued = checked.map_err(|error| error.with_request_id(id))?;
-        self.log_check_queue.add_token(&issued.token, response.leaf);
+        self.audit_inclusion_check_queue
+            .add_token(&issued.token, response.leaf);
         Ok(issued)
     }
 

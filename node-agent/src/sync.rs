@@ -63,7 +63,7 @@ pub struct UpdateStream {
     /// Rises whenever the agent has a new SVID of its own; 0 while it has none that holds.
     pub identity: watch::Receiver<u64>,
     /// Up to where the disk agrees with the cache.
-    pub saved_position: watch::Receiver<Option<SavedPosition>>,
+    pub persisted_cache_position: watch::Receiver<Option<SavedPosition>>,
     /// Up to which bundle a restart would verify servers with the same.
     pub saved_trust_sequence: watch::Receiver<u64>,
     /// Which identity servers do not accept, because another of this agent is in use.
@@ -371,7 +371,7 @@ impl UpdateStream {
             return end;
         }
         // This server has heard no acknowledgement yet, so the last one is repeated.
-        self.saved_position.mark_changed();
+        self.persisted_cache_position.mark_changed();
         loop {
             tokio::select! {
                 message = session.incoming.message() => {
@@ -392,8 +392,8 @@ impl UpdateStream {
                         return end;
                     }
                 }
-                saved_position = self.saved_position.changed() => {
-                    if saved_position.is_err() {
+                persisted_cache_position = self.persisted_cache_position.changed() => {
+                    if persisted_cache_position.is_err() {
                         return SessionEnd::Stopped;
                     }
                     self.acknowledge(&session, &mut acknowledged);
@@ -422,19 +422,21 @@ impl UpdateStream {
     /// everything again.
     fn acknowledge(&mut self, session: &OpenStream, acknowledged: &mut Option<SavedPosition>) {
         let saved_trust_sequence = *self.saved_trust_sequence.borrow_and_update();
-        let saved_position = self
-            .saved_position
-            .borrow_and_update()
-            .map(|saved_position| SavedPosition {
-                bundle_sequence: saved_position.bundle_sequence.min(saved_trust_sequence),
-                ..saved_position
-            });
+        let persisted_cache_position =
+            self.persisted_cache_position
+                .borrow_and_update()
+                .map(|persisted_cache_position| SavedPosition {
+                    bundle_sequence: persisted_cache_position
+                        .bundle_sequence
+                        .min(saved_trust_sequence),
+                    ..persisted_cache_position
+                });
         // What is on disk may still be of the cluster before.
         let position = self.cache.current().position;
-        let saved_position =
-            saved_position.filter(|saved_position| Some(saved_position.position) <= position);
-        let Some(now) =
-            saved_position.filter(|saved_position| Some(*saved_position) != *acknowledged)
+        let persisted_cache_position = persisted_cache_position
+            .filter(|persisted_cache_position| Some(persisted_cache_position.position) <= position);
+        let Some(now) = persisted_cache_position
+            .filter(|persisted_cache_position| Some(*persisted_cache_position) != *acknowledged)
         else {
             return;
         };
@@ -447,9 +449,9 @@ impl UpdateStream {
             body: Some(pb::agent_message::Body::Acknowledge(acknowledge)),
         };
         if session.outgoing.try_send(message).is_ok() {
-            *acknowledged = saved_position;
+            *acknowledged = persisted_cache_position;
         } else {
-            self.saved_position.mark_changed();
+            self.persisted_cache_position.mark_changed();
         }
     }
 

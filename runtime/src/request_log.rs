@@ -72,7 +72,7 @@ pub async fn with_request_log(
 #[must_use]
 pub fn may_log_caller() -> bool {
     let may_tell = REQUEST.try_with(|told| {
-        let caller = told.connection.as_ref().map(ConnectionInfo::client_key);
+        let caller = told.connection.as_ref().map(ConnectionInfo::rate_limit_key);
         told.lines.may_log(&caller.unwrap_or_default())
     });
     may_tell.unwrap_or(true)

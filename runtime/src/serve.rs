@@ -52,11 +52,11 @@ impl ConnectionInfo {
 
     /// What its requests are counted by: the name in its certificate, its user, or else its address.
     #[must_use]
-    pub fn client_key(&self) -> String {
+    pub fn rate_limit_key(&self) -> String {
         match (&self.peer, self.peer_certificates.first()) {
             (ConnectionPeer::Unix(peer), _) => format!("uid {}", peer.uid),
             (ConnectionPeer::Tcp(_), Some(certificate)) => {
-                admission::certificate_name(certificate).into()
+                admission::uri_or_serial(certificate).into()
             }
             (ConnectionPeer::Tcp(address), None) => {
                 format!("address {}", rate_limit_address(address.ip()))

@@ -37,10 +37,10 @@ use thiserror::Error;
 
 /// How long an agent that can attest again gets SVIDs by its key while nobody can confirm its evidence. An API that
 /// does not answer then costs no identity, and who stole the key does not keep it for long.
-pub const UNCONFIRMED_RENEWAL_MAX: Duration = Duration::from_secs(6 * 3600);
+pub const DEFAULT_MAX_TIME_WITHOUT_REATTESTATION: Duration = Duration::from_secs(6 * 3600);
 
 /// Notes that the value of a key in the configuration is wrong, and what would be right.
-pub type ReportFault<'a> = dyn FnMut(&'static str, String) + 'a;
+pub type ConfigFaultReporter<'a> = dyn FnMut(&'static str, String) + 'a;
 
 /// One way for a node to show which node it is. `docs/extending.md` explains how to write another.
 #[async_trait]
@@ -50,7 +50,7 @@ pub trait NodeAttestor: Send + Sync + Debug {
 
     /// How long after an attestation an agent may get SVIDs by its key alone, because nobody can confirm its evidence.
     fn max_time_without_reattestation(&self) -> Duration {
-        UNCONFIRMED_RENEWAL_MAX
+        DEFAULT_MAX_TIME_WITHOUT_REATTESTATION
     }
 
     /// Verifies what a node sent, and challenges it as often as needed.

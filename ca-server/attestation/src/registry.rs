@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::join_token::JoinTokenAttestor;
 use super::k8s_psat::{K8sPsatAttestor, settings as k8s_psat};
 use super::x509pop::{X509PopAttestor, settings as x509pop};
-use super::{AttestationError, NodeAttestor, ReportFault};
+use super::{AttestationError, ConfigFaultReporter, NodeAttestor};
 
 /// `[attestation]`: one table for each attestor.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -34,7 +34,7 @@ pub struct AttestationSettings {
 }
 
 impl RawAttestation {
-    pub fn check(&self, report_fault: &mut ReportFault<'_>) -> AttestationSettings {
+    pub fn check(&self, report_fault: &mut ConfigFaultReporter<'_>) -> AttestationSettings {
         AttestationSettings {
             k8s_psat: self.k8s_psat.check(report_fault),
             x509pop: self

@@ -85,7 +85,7 @@ impl QuorumTracker {
     }
 
     /// Notes the age that the leader sent. It had then seen this member's answer of `echoed_clock_ms`; 0 if none.
-    pub fn record_leader_age(&self, age: Duration, echoed_clock_ms: u64) {
+    pub fn record_quorum_age_from_leader(&self, age: Duration, echoed_clock_ms: u64) {
         let mut inner = self.lock();
         let Some(as_of) = inner
             .start
@@ -219,7 +219,7 @@ mod tests {
         wall.sleep(SECOND * 60);
         assert_eq!(clock.age(), Some(SECOND * 60), "a leader");
         clock.update_leadership(Vote::new_committed(4, 2), false, &[voters(&[1, 2, 3])]);
-        clock.record_leader_age(SECOND, clock.clock_ms());
+        clock.record_quorum_age_from_leader(SECOND, clock.clock_ms());
         wall.sleep(SECOND * 60);
         assert_eq!(clock.age(), Some(SECOND * 61), "a follower");
     }
@@ -230,12 +230,12 @@ mod tests {
         clock.update_leadership(Vote::new_committed(1, 1), false, &[voters(&[1, 2])]);
         tokio::time::advance(SECOND).await;
         let echo = clock.clock_ms();
-        clock.record_leader_age(SECOND / 10, 0);
+        clock.record_quorum_age_from_leader(SECOND / 10, 0);
         assert_eq!(clock.age(), None, "nothing bounds the way of this one");
         tokio::time::advance(SECOND * 5).await;
-        clock.record_leader_age(SECOND / 10, echo);
+        clock.record_quorum_age_from_leader(SECOND / 10, echo);
         assert_eq!(clock.age(), Some(SECOND * 5 + SECOND / 10));
-        clock.record_leader_age(SECOND, u64::MAX);
+        clock.record_quorum_age_from_leader(SECOND, u64::MAX);
         assert_eq!(
             clock.age(),
             Some(SECOND * 5 + SECOND / 10),

@@ -232,7 +232,7 @@ impl Peer for PeerService {
         // A leader that was replaced knows nothing of today's quorum.
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) && age_ms != u64::MAX {
             self.quorum
-                .record_leader_age(Duration::from_millis(age_ms), echo_ms);
+                .record_quorum_age_from_leader(Duration::from_millis(age_ms), echo_ms);
         }
         let mut answer = convert::append_response_to_pb(&answer);
         answer.clock_ms = self.quorum.clock_ms();

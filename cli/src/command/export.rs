@@ -55,7 +55,7 @@ A configuration file has a table for each program. Its keys are the names of the
   reload = \"nginx\"")]
 pub struct ExportArgs {
     #[command(flatten)]
-    export_spec: ExportSpec,
+    export_spec: SvidFileExportSpec,
     /// TOML or YAML file that describes many exports.
     #[arg(long, value_name = "FILE", conflicts_with = "ExportSpec")]
     config: Option<PathBuf>,
@@ -70,7 +70,7 @@ pub struct ExportArgs {
 /// One export as people write it, by flags or in a file.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct ExportSpec {
+pub struct SvidFileExportSpec {
     /// Directory for the files.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     dir: Option<PathBuf>,
@@ -113,7 +113,7 @@ pub struct ExportSpec {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
-    export: Vec<ExportSpec>,
+    export: Vec<SvidFileExportSpec>,
 }
 
 /// A set of files that was written, as it is printed.
@@ -195,7 +195,7 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
 
 /// The exports that can be made, and what is wrong with the others: a user that is gone with its program, say, keeps nobody
 /// else from new certificates.
-fn usable(wishes: Vec<ExportSpec>, context: &Context) -> (Vec<ExportTarget>, Vec<Failure>) {
+fn usable(wishes: Vec<SvidFileExportSpec>, context: &Context) -> (Vec<ExportTarget>, Vec<Failure>) {
     let (mut targets, mut failures) = (Vec::new(), Vec::new());
     for wish in wishes {
         match wish.parse(context) {
@@ -263,7 +263,7 @@ fn check_directories(targets: &[ExportTarget]) -> Result<(), Failure> {
     Ok(())
 }
 
-impl ExportSpec {
+impl SvidFileExportSpec {
     fn parse(self, context: &Context) -> Result<ExportTarget, Failure> {
         let directory = self.dir.as_ref().filter(|dir| !dir.as_os_str().is_empty());
         let directory =
@@ -469,10 +469,10 @@ mod tests {
 
     #[test]
     fn a_mistake_in_one_export_leaves_the_others_as_they_are() {
-        let wish = |dir: &str, owner: Option<&str>| ExportSpec {
+        let wish = |dir: &str, owner: Option<&str>| SvidFileExportSpec {
             dir: Some(dir.into()),
             owner: owner.map(str::to_owned),
-            ..ExportSpec::default()
+            ..SvidFileExportSpec::default()
         };
         let wishes = vec![wish("/a", Some("nobody-has-this-name")), wish("/b", None)];
         let (targets, failures) = usable(wishes, &context());
@@ -509,10 +509,10 @@ mod tests {
         use std::os::unix::fs::PermissionsExt as _;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("password");
-        let wish = || ExportSpec {
+        let wish = || SvidFileExportSpec {
             pkcs12: true,
             pkcs12_password_file: Some(path.clone()),
-            ..ExportSpec::default()
+            ..SvidFileExportSpec::default()
         };
         std::fs::write(&path, "secret\r\n").unwrap();
         let mode = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));

@@ -31,7 +31,7 @@ Examples:
         #[arg(value_name = "LABEL")]
         label: String,
         #[command(flatten)]
-        making: SecretArgs,
+        secret_args: SecretArgs,
     },
     /// List the keys.
     #[command(after_help = "Example:\n  mintmark key list")]
@@ -49,7 +49,7 @@ Examples:
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = overlap)]
         overlap: u64,
         #[command(flatten)]
-        making: SecretArgs,
+        secret_args: SecretArgs,
     },
     /// Revoke a key, and end every session that began with it.
     #[command(after_help = "Example:\n  mintmark key revoke 4f…")]
@@ -120,14 +120,14 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
     let channel = context.args.connect_server(&context.host).await?;
     let mut client = SignInClient::new(channel);
     match command {
-        KeyCommand::Create { label, making } => {
-            let life_seconds = making.ttl.0.into();
+        KeyCommand::Create { label, secret_args } => {
+            let life_seconds = secret_args.ttl.0.into();
             let asked = wire::CreateKeyRequest {
                 label,
                 life_seconds,
             };
             let made = send_request("make a key", client.create_key(asked)).await?;
-            hand_out(made, making.write, context)
+            hand_out(made, secret_args.write, context)
         }
         KeyCommand::List => {
             let asked = client.list_keys(wire::ListKeysRequest {});
@@ -138,16 +138,16 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
         KeyCommand::Rotate {
             id,
             overlap,
-            making,
+            secret_args,
         } => {
             let asked = wire::RotateKeyRequest {
                 id,
-                life_seconds: making.ttl.0.into(),
+                life_seconds: secret_args.ttl.0.into(),
                 overlap_seconds: overlap,
             };
             let call = async |asked| client.rotate_key(asked).await;
             let made = send_with_approval(context, "rotate the key", asked, call).await?;
-            hand_out(made, making.write, context)
+            hand_out(made, secret_args.write, context)
         }
         KeyCommand::Revoke { id } => {
             #[derive(Serialize)]

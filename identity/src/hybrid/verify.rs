@@ -69,7 +69,8 @@ pub fn alternative_spki<'a>(tbs: &TbsParts<'a>) -> Result<Option<&'a [u8]>, Hybr
     let oid = SUBJECT_ALT_PUBLIC_KEY_INFO;
     let key = PublicKeyParts::parse(extension.value)
         .map_err(|_| HybridError::MalformedExtension { oid })?;
-    AlternativeAlgorithm::from_identifier(key.algorithm).ok_or(HybridError::UnknownAlgorithm)?;
+    AlternativeAlgorithm::from_algorithm_identifier(key.algorithm)
+        .ok_or(HybridError::UnknownAlgorithm)?;
     Ok(Some(extension.value))
 }
 
@@ -84,7 +85,7 @@ pub fn verify_alternative(
     let key = PublicKeyParts::parse(issuer_spki).map_err(|_| HybridError::MalformedExtension {
         oid: SUBJECT_ALT_PUBLIC_KEY_INFO,
     })?;
-    let algorithm = AlternativeAlgorithm::from_identifier(key.algorithm)
+    let algorithm = AlternativeAlgorithm::from_algorithm_identifier(key.algorithm)
         .ok_or(HybridError::UnknownAlgorithm)?;
     let named = demand(&certificate.tbs, ALT_SIGNATURE_ALGORITHM)?;
     let value = demand(&certificate.tbs, ALT_SIGNATURE_VALUE)?;

@@ -66,7 +66,7 @@ impl AgentContext {
             Arc::clone(&metrics),
         );
         servers.add_learned_addresses(&opened.state.defaults.servers);
-        let (log_check_queue, pending_log_checks) = LogCheckQueue::new(
+        let (audit_inclusion_check_queue, pending_log_checks) = LogCheckQueue::new(
             Arc::clone(&host.entropy),
             cache.clone(),
             Arc::clone(&metrics),
@@ -76,7 +76,7 @@ impl AgentContext {
                 servers: servers.clone(),
                 cache: cache.clone(),
                 host: host.clone(),
-                log_check_queue: log_check_queue.clone(),
+                audit_inclusion_check_queue: audit_inclusion_check_queue.clone(),
             },
             metrics: Arc::clone(&metrics),
         });
@@ -96,14 +96,14 @@ impl AgentContext {
         let core = Self {
             local_api: surface,
             cache,
-            saved_position: opened.cache_writer.watch_saved(),
+            persisted_cache_position: opened.cache_writer.watch_saved(),
             own_svid: own,
             refusal: CurrentRefusal::default(),
             servers,
             connected: Arc::new(watch::Sender::new(false)),
             metrics,
             started_at: host.clock.now(),
-            log_check_queue,
+            audit_inclusion_check_queue,
             tls: ClientTls(tls),
         };
         Ok((core, pending_log_checks))
@@ -140,7 +140,7 @@ impl AgentContext {
             servers: self.servers.clone(),
             own_svid: self.own_svid.clone(),
             identity: identity.subscribe(),
-            saved_position: cache_writer.watch_saved(),
+            persisted_cache_position: cache_writer.watch_saved(),
             saved_trust_sequence: trust.watch_saved(),
             superseded,
             trust: trust.clone(),
@@ -174,7 +174,7 @@ impl AgentContext {
             svid_version: shown,
             superseded: SupersededSvid::new(heard_superseded),
             recertified_serial: None,
-            log_checks: self.log_check_queue.clone(),
+            log_checks: self.audit_inclusion_check_queue.clone(),
             metrics: Arc::clone(&self.metrics),
         };
         let health = HealthMonitor::new(self, config.limits.x509_svids, readiness);
@@ -237,7 +237,7 @@ impl AgentContext {
         let lookup = LogChecker {
             servers: self.servers.clone(),
             pinned_trust_domain_key,
-            log_check_queue: self.log_check_queue.clone(),
+            audit_inclusion_check_queue: self.audit_inclusion_check_queue.clone(),
             log_key: Mutex::default(),
         };
         tasks.spawn(

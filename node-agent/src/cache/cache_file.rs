@@ -121,7 +121,7 @@ pub struct CacheFileWriter {
     /// Whose cache it is; what is sealed for one agent does not open for another.
     agent: Option<String>,
     written: Option<WrittenFile>,
-    saved_position: watch::Sender<Option<SavedPosition>>,
+    persisted_cache_position: watch::Sender<Option<SavedPosition>>,
     empty_state: AgentState,
 }
 
@@ -134,7 +134,7 @@ impl CacheFileWriter {
             cache_file: None,
             agent: None,
             written: None,
-            saved_position: watch::Sender::new(None),
+            persisted_cache_position: watch::Sender::new(None),
             empty_state,
         }
     }
@@ -182,7 +182,7 @@ impl CacheFileWriter {
                 cache_file: Some(cache_file),
                 agent,
                 written,
-                saved_position: kept,
+                persisted_cache_position: kept,
                 empty_state,
             },
             state,
@@ -192,7 +192,7 @@ impl CacheFileWriter {
     /// Follows the position up to which the disk agrees with the cache.
     #[must_use]
     pub fn watch_saved(&self) -> watch::Receiver<Option<SavedPosition>> {
-        self.saved_position.subscribe()
+        self.persisted_cache_position.subscribe()
     }
 
     /// Follows the cache until the token is cancelled, and writes what is left then. `own_svid` tells
@@ -250,14 +250,16 @@ impl CacheFileWriter {
     /// no SVIDs after a restart are better than those that were taken back.
     async fn keep(&mut self, state: &AgentState) -> io::Result<()> {
         let Some(place) = &self.cache_file else {
-            self.saved_position.send_replace(SavedPosition::of(state));
+            self.persisted_cache_position
+                .send_replace(SavedPosition::of(state));
             return Ok(());
         };
         if state.denied.is_some() {
             self.written = None;
             // A restart must not bring back what the trust domain has denied.
             remove_checked(&self.host, &place.file)?;
-            self.saved_position.send_replace(SavedPosition::of(state));
+            self.persisted_cache_position
+                .send_replace(SavedPosition::of(state));
             return Ok(());
         }
         let appended = match &mut self.written {
@@ -279,7 +281,8 @@ impl CacheFileWriter {
             }
             tracing::warn!(code = %code::DISK, %error, "the cache is in memory only for now");
         }
-        self.saved_position.send_replace(SavedPosition::of(state));
+        self.persisted_cache_position
+            .send_replace(SavedPosition::of(state));
         Ok(())
     }
 

@@ -157,7 +157,7 @@ impl PeerIdentity {
 
 /// The name in a certificate that the TLS verifier has accepted. An SVID has exactly one URI; another
 /// certificate goes by its serial number.
-pub(super) fn certificate_name(certificate: &CertificateDer<'_>) -> Box<str> {
+pub(super) fn uri_or_serial(certificate: &CertificateDer<'_>) -> Box<str> {
     let Ok(certificate) = Certificate::parse(certificate) else {
         return Box::default();
     };
@@ -320,7 +320,7 @@ impl ConnectionSlot {
             return true;
         };
         self.peer_identity = match certificates.first() {
-            Some(certificate) => PeerIdentity::Certified(certificate_name(certificate)),
+            Some(certificate) => PeerIdentity::Certified(uri_or_serial(certificate)),
             None => PeerIdentity::Stranger(from),
         };
         let next = self.peer_identity.parties(self.id);

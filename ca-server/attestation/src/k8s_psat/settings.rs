@@ -12,7 +12,7 @@ use mintmark_runtime::kubernetes::KubernetesAccess;
 use serde::Deserialize;
 
 use super::METHOD;
-use crate::ReportFault;
+use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 
 /// What tokens are for when nobody says; SPIRE's agents ask for the same.
@@ -68,7 +68,7 @@ pub struct ClusterSettings {
 }
 
 impl RawPsat {
-    pub fn check(&self, report_fault: &mut ReportFault<'_>) -> Vec<ClusterSettings> {
+    pub fn check(&self, report_fault: &mut ConfigFaultReporter<'_>) -> Vec<ClusterSettings> {
         let mut known = BTreeSet::new();
         let mut checked = Vec::new();
         for (name, raw) in &self.clusters {

@@ -11,7 +11,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::METHOD;
 use serde::Deserialize;
 
-use crate::ReportFault;
+use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 
 /// What templates of paths call the values of a certificate, as SPIRE's do.
@@ -83,7 +83,7 @@ impl X509PopSettings {
 }
 
 impl RawX509Pop {
-    pub fn check(&self, report_fault: &mut ReportFault<'_>) -> Option<X509PopSettings> {
+    pub fn check(&self, report_fault: &mut ConfigFaultReporter<'_>) -> Option<X509PopSettings> {
         let trusted_nodes = match self.mode {
             CertificateIssuerMode::ExternalPki => self.check_external(report_fault),
             CertificateIssuerMode::Spiffe => self.check_spiffe(report_fault),
@@ -91,7 +91,7 @@ impl RawX509Pop {
         trusted_nodes.map(|trusted_nodes| X509PopSettings { trusted_nodes })
     }
 
-    fn check_external(&self, fault: &mut ReportFault<'_>) -> Option<TrustedNodes> {
+    fn check_external(&self, fault: &mut ConfigFaultReporter<'_>) -> Option<TrustedNodes> {
         if self.ca_bundle_paths.is_empty() {
             let problem = "must name the files with the authorities' certificates";
             fault("attestation.x509pop.ca_bundle_paths", problem.to_owned());
@@ -114,7 +114,7 @@ impl RawX509Pop {
         }
     }
 
-    fn check_spiffe(&self, fault: &mut ReportFault<'_>) -> Option<TrustedNodes> {
+    fn check_spiffe(&self, fault: &mut ConfigFaultReporter<'_>) -> Option<TrustedNodes> {
         let not_here = "belongs to mode = \"external_pki\"";
         if !self.ca_bundle_paths.is_empty() {
             fault("attestation.x509pop.ca_bundle_paths", not_here.to_owned());

@@ -161,7 +161,7 @@ impl CaCertificate {
 
     pub(crate) fn alternative_algorithm(&self) -> Option<AlternativeAlgorithm> {
         let key = super::structure::PublicKeyParts::parse(self.alternative_spki()?).ok()?;
-        AlternativeAlgorithm::from_identifier(key.algorithm)
+        AlternativeAlgorithm::from_algorithm_identifier(key.algorithm)
     }
 }
 

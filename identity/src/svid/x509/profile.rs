@@ -372,7 +372,8 @@ fn lint_alternative(
         "alternative public key",
     )?;
     let named = value(ALT_SIGNATURE_ALGORITHM);
-    let algorithm = named.and_then(|(_, value)| AlternativeAlgorithm::from_identifier(value));
+    let algorithm =
+        named.and_then(|(_, value)| AlternativeAlgorithm::from_algorithm_identifier(value));
     rule(
         algorithm == draft.alternative && named.is_none_or(|(critical, _)| !critical),
         "alternative signature algorithm",

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use mintmark_attestation::conformance::{known_key_attestor, sign_challenge};
-use mintmark_attestation::{NodeAttestor, UNCONFIRMED_RENEWAL_MAX};
+use mintmark_attestation::{DEFAULT_MAX_TIME_WITHOUT_REATTESTATION, NodeAttestor};
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::Certificate;
@@ -200,12 +200,12 @@ async fn an_agent_that_can_attest_again_has_to() {
     // Ours may go on for a while when nobody can confirm what they show.
     let agent = SpiffeId::parse("spiffe://example.org/spire/agent/known_key/web-1").unwrap();
     let gate = &bed.server.context.guard;
-    gate.check_renewal_by_key(&agent, UNCONFIRMED_RENEWAL_MAX)
+    gate.check_renewal_by_key(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
         .unwrap();
-    let hours = i64::try_from(UNCONFIRMED_RENEWAL_MAX.as_secs()).unwrap();
+    let hours = i64::try_from(DEFAULT_MAX_TIME_WITHOUT_REATTESTATION.as_secs()).unwrap();
     bed.server.clock.set_offset(hours);
     assert!(
-        gate.check_renewal_by_key(&agent, UNCONFIRMED_RENEWAL_MAX)
+        gate.check_renewal_by_key(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
             .is_err()
     );
 }
