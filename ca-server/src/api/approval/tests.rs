@@ -111,7 +111,7 @@ impl Place {
             rule,
             ..wire::ChangeRuleRequest::default()
         });
-        place.approvals.change_rule(asked).await.unwrap();
+        Box::pin(place.approvals.change_rule(asked)).await.unwrap();
         place
     }
 
@@ -256,7 +256,7 @@ async fn the_calls_of_spire_wait_for_the_other_person_too() {
     let old = place.authority();
     let prepare = || {
         let asked = spire::PrepareX509AuthorityRequest {};
-        service.prepare_x509_authority(request_with_chain(asked, &grace.chain))
+        Box::pin(service.prepare_x509_authority(request_with_chain(asked, &grace.chain)))
     };
     let id = needed(&prepare().await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
@@ -322,7 +322,7 @@ async fn what_takes_a_servers_secrets_is_given_once() {
     let mint = || {
         let (csr, ttl) = (csr.clone(), 600);
         let asked = MintX509svidRequest { csr, ttl };
-        service.mint_x509svid(request_with_chain(asked, &grace.chain))
+        Box::pin(service.mint_x509svid(request_with_chain(asked, &grace.chain)))
     };
     let id = needed(&mint().await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
