@@ -57,7 +57,7 @@ pub struct ExportArgs {
     #[command(flatten)]
     export_spec: SvidFileExportSpec,
     /// TOML or YAML file that describes many exports.
-    #[arg(long, value_name = "FILE", conflicts_with = "ExportSpec")]
+    #[arg(long, value_name = "FILE", conflicts_with = "SvidFileExportSpec")]
     config: Option<PathBuf>,
     /// Write the files, notify the program, and exit.
     #[arg(long)]
