@@ -18,4 +18,4 @@ dev *args:
 
 # The measurements of docs/performance.md.
 bench:
-    cargo run --profile dist -p benches --bin measure
+    cargo run --release -p benches --bin measure

@@ -1,7 +1,7 @@
 //! Compares builds of `mintmark` on one machine, one after the other: what an SVID costs a server, and what
 //! many entries do.
 //!
-//!     cargo run --profile dist -p benches --bin compare -- ENTRIES BINARY...
+//!     cargo run --release -p benches --bin compare -- ENTRIES BINARY...
 //!
 //! A binary whose name is `spire-server` is SPIRE's, and measured by the same callers.
 

@@ -1,6 +1,6 @@
 //! What the audit log costs for each SVID: processor time for one leaf, step by step.
 //!
-//!     cargo run --profile dist -p benches --bin leaf -- LEAVES
+//!     cargo run --release -p benches --bin leaf -- LEAVES
 
 #![allow(
     clippy::print_stdout,

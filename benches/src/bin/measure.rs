@@ -1,6 +1,6 @@
 //! Measures a development cluster and prints a Markdown table for `docs/performance.md`.
 //!
-//!     cargo run --profile dist -p benches --bin measure
+//!     cargo run --release -p benches --bin measure
 
 #![allow(
     clippy::print_stdout,

@@ -1,6 +1,6 @@
 //! How soon a new pod has its registration entry, among few pods and among many.
 //!
-//!     cargo run --profile dist -p benches --bin pod_entries -- [PODS]
+//!     cargo run --release -p benches --bin pod_entries -- [PODS]
 //!
 //! The Kubernetes API is a small one in this process. 100 new pods come each second. If they came faster than their entries,
 //! the last ones would wait for seconds.

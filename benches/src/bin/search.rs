@@ -1,6 +1,6 @@
 //! How long it takes to find something in a long audit log, by the index that each server keeps.
 //!
-//!     cargo run --profile dist -p benches --bin search -- LEAVES
+//!     cargo run --release -p benches --bin search -- LEAVES
 
 #![allow(
     clippy::print_stdout,

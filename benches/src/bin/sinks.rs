@@ -1,6 +1,6 @@
 //! How many leaves of the audit log a second each kind of sink takes.
 //!
-//!     cargo run --profile dist -p benches --bin sinks
+//!     cargo run --release -p benches --bin sinks
 //!
 //! The receivers run in this process and only read, so the figures are about the sinks.
 

@@ -21,7 +21,7 @@ const STOOD_IN: [&str; 6] = [
     "cargo test --workspace",
     "cargo install --path cli --locked",
     "cargo install --git REPOSITORY --locked mintmark",
-    "curl -fsSLO RELEASE/install.sh",
+    "curl -fsSLO REPOSITORY/raw/HEAD/deploy/install.sh",
     "sh install.sh RELEASE KEY",
 ];
 /// How the documents run what they have built.
