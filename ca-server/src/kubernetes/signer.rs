@@ -42,6 +42,8 @@ const ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// An entry from a custom resource is made when its pod appears, and the kubelet may ask sooner. For so long, each change of
 /// the state may bring the entry, and no event says that it is missing.
 const ENTRY_GRACE: Duration = Duration::from_secs(1);
+/// Between two such looks. Each SVID changes the state too, and a look goes through all pods that wait.
+const GRACE_CHECK_PAUSE: Duration = Duration::from_millis(10);
 /// Selectors that the nearest entry may need besides those of a pod.
 const MISSING_SELECTORS_MAX: usize = 3;
 
@@ -126,6 +128,7 @@ impl PodCertificateSigner {
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut position = self.context.consensus.watch_position();
         let mut grace_end = Instant::now();
+        let mut pause_end = Instant::now();
         loop {
             while answers.len() < CONCURRENT_REQUESTS_MAX
                 && let Some(request) = open.take_due(Instant::now())
@@ -135,6 +138,12 @@ impl PodCertificateSigner {
                     (request, answered)
                 });
             }
+            let state_changed = async {
+                if Instant::now() < pause_end {
+                    tokio::time::sleep_until(pause_end).await;
+                }
+                position.changed().await
+            };
             tokio::select! {
                 Some(change) = changes.next() => open.update(change, Instant::now()),
                 Some((request, answered)) = answers.next() => match answered {
@@ -147,7 +156,8 @@ impl PodCertificateSigner {
                     },
                 },
                 Some(()) = events.next() => {}
-                Ok(()) = position.changed(), if Instant::now() < grace_end => {
+                Ok(()) = state_changed, if Instant::now() < grace_end => {
+                    pause_end = Instant::now() + GRACE_CHECK_PAUSE;
                     open.wake_requests_with_entries(Instant::now(), |pod| self.has_entry(pod));
                 }
                 _ = look.tick() => {
