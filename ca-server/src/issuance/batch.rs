@@ -275,7 +275,8 @@ impl BatchWorker {
                     self.take_waiting(&mut pending);
                 }
                 in_flight.push(self.propose(next_batch(&mut pending)));
-                since = (!pending.is_empty()).then(Instant::now);
+                // Those that did not fit have waited already.
+                since = since.filter(|_| !pending.is_empty());
                 continue;
             }
             let deadline = since.map(|since| since + BATCH_WAIT_MAX);

@@ -79,3 +79,21 @@ async fn only_callers_of_a_busy_server_wait_for_each_other() {
     let after_a_pause = time_of_calls(1).await;
     assert_eq!(after_a_pause, alone);
 }
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_cannot_share_a_command_wait_only_once() {
+    let fixture = TestServer::new().await;
+    let tasks = Tasks::new();
+    let batcher = IntentBatcher::start(fixture.context.consensus.clone(), 1, &tasks);
+    let started = Instant::now();
+    let calls = (0..100).map(|caller| {
+        let actor = Actor::server(caller % 2 + 1);
+        batcher.commit(Some(actor), vec![Asked(Intent::default())])
+    });
+    drop(futures_util::future::join_all(calls).await);
+    assert!(
+        started.elapsed() <= BATCH_WAIT_MAX,
+        "{:?}",
+        started.elapsed()
+    );
+}
