@@ -9,6 +9,7 @@ use super::program::Kubectl;
 use crate::command::explain::{self, Subject};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
+use crate::output::to_one_line;
 
 /// Names the container that kubectl takes if none is given.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
@@ -102,7 +103,7 @@ async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<Str
         .volumes
         .iter()
         .filter_map(Volume::certificate_signer);
-    if pod.status.phase != "Pending" || signers.next().is_none() {
+    if !pod.is_being_set_up() || signers.next().is_none() {
         return None;
     }
     // Events outlive their pod, and the next pod may have the same name.
@@ -122,7 +123,7 @@ async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<Str
         .max_by_key(|event| &event.last_timestamp)?;
     Some(format!(
         "the pod has not started. The servers last said: {}",
-        last.message
+        to_one_line(&last.message)
     ))
 }
 

@@ -136,7 +136,16 @@ impl Container {
 
 impl Pod {
     pub fn is_ready(&self) -> bool {
+        self.has_condition("Ready")
+    }
+
+    /// Whether it still waits for its volumes or its network, and not for images or containers.
+    pub fn is_being_set_up(&self) -> bool {
+        self.status.phase == "Pending" && !self.has_condition("PodReadyToStartContainers")
+    }
+
+    fn has_condition(&self, name: &str) -> bool {
         let mut conditions = self.status.conditions.iter();
-        conditions.any(|one| one.r#type == "Ready" && one.status == "True")
+        conditions.any(|one| one.r#type == name && one.status == "True")
     }
 }
