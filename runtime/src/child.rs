@@ -27,8 +27,7 @@ pub async fn run_with_input(
 ) -> io::Result<Vec<u8>> {
     let mut command = Command::new(program);
     command.args(arguments).env_clear().kill_on_drop(true);
-    // Otherwise mimalloc maps a gigabyte at the start. The child would be over its limit of memory at once, and still
-    // free to fill that gigabyte.
+    // Otherwise mimalloc maps a gigabyte at the start. The child could fill it without reaching its limit.
     command.env("MIMALLOC_ARENA_RESERVE", "0");
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.stderr(Stdio::null()).spawn()?;

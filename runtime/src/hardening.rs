@@ -18,15 +18,29 @@ pub fn disable_dumps_and_ptrace() {
     }
 }
 
-/// Ends this process when it needs more memory, in bytes, or time of a processor, in seconds. For one that works for another.
+/// Ends this process when it needs so many more bytes of memory than it has now, or more than so many seconds of a processor.
+/// For one that works for another.
 ///
 /// # Errors
 /// When the system sets no limits.
 pub fn limit_own_process(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
-    setrlimit(Resource::RLIMIT_DATA, memory_bytes, memory_bytes)?;
+    // The limit counts what is mapped, used or not: the allocator's reserve, and a stack for each processor.
+    let data_max = mapped_data_bytes()
+        .unwrap_or(0)
+        .saturating_add(memory_bytes);
+    setrlimit(Resource::RLIMIT_DATA, data_max, data_max)?;
     setrlimit(Resource::RLIMIT_CPU, cpu_seconds, cpu_seconds)?;
     Ok(())
+}
+
+/// What the kernel compares with `RLIMIT_DATA`.
+#[allow(clippy::disallowed_methods, reason = "it is about this very process")]
+fn mapped_data_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let (_, after) = status.split_once("VmData:")?;
+    let kibibytes: u64 = after.split_whitespace().next()?.parse().ok()?;
+    kibibytes.checked_mul(1024)
 }
 
 /// Descriptors that connections leave to files, other daemons and probes.
