@@ -16,7 +16,7 @@ use tonic::codegen::{Body, BoxFuture, StdError, http};
 use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Status};
 
-/// A call of a method, under way.
+/// The future that a method returns.
 type MethodFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 /// Decodes a request and calls its method.
 type Handler = Box<dyn Fn(Request<Bytes>) -> MethodFuture<'static, BoxedMessage> + Send>;
@@ -42,7 +42,7 @@ macro_rules! serve {
 }
 pub(crate) use serve;
 
-/// All that is compiled for each method.
+/// The only part that is compiled once per method.
 pub(crate) fn handler_for<S, In, Out>(
     service: &Arc<S>,
     method: for<'a> fn(&'a S, Request<In>) -> MethodFuture<'a, Out>,
@@ -139,5 +139,41 @@ impl Decoder for UntypedCodec {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use tonic::Code;
+    use tonic::codegen::Service as _;
+
+    use super::*;
+    use crate::spire::logger::logger_server::{Logger, LoggerServer};
+
+    /// Answers every request that reaches it with `Unimplemented`.
+    struct Stub;
+
+    impl Logger for Stub {}
+
+    fn code_for(body: &str) -> Option<Code> {
+        let mut server = LoggerServer::new(Stub).max_decoding_message_size(4);
+        let request = http::Request::post("/spire.api.server.logger.v1.Logger/GetLogger");
+        let mut call = server.call(request.body(body.to_owned()).ok()?);
+        match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Ok(response)) => Some(Status::from_header_map(response.headers())?.code()),
+            Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn only_a_valid_message_within_the_limit_reaches_its_method() {
+        // A flag for compression, four bytes of length, and the message.
+        let (empty, undecodable, too_long) =
+            ("\0\0\0\0\0", "\0\0\0\0\x01\x0f", "\0\0\0\0\x05aaaaa");
+        assert_eq!(code_for(empty), Some(Code::Unimplemented));
+        assert_eq!(code_for(undecodable), Some(Code::Internal));
+        assert_eq!(code_for(too_long), Some(Code::OutOfRange));
     }
 }
