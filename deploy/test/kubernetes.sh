@@ -37,6 +37,11 @@ explain() {
 trap '[ $? = 0 ] || explain' EXIT
 . deploy/test/kubernetes/node.sh
 
+# The same binary is a plugin of kubectl.
+mkdir "$folder/kubectl-plugins"
+ln -s "$binary" "$folder/kubectl-plugins/kubectl-mintmark"
+PATH=$folder/kubectl-plugins:$PATH
+
 ask() { kubectl -n mintmark exec ca-server-0 -- mintmark "$@"; }
 # Fails, and says that the case is left out, where kubelets write no certificates into pods.
 needs_pod_certificates() {

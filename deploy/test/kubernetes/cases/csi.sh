@@ -11,10 +11,8 @@ sed "s|VOLUME|$volume/spiffe-workload-api/mount|" deploy/test/kubernetes/other-p
 kubectl -n default wait --for=jsonpath='{.status.phase}'=Failed pod/other --timeout=60s
 kubectl -n default logs other | grep 'another pod'
 
-# The same binary is a plugin of kubectl.
-ln -sf "$binary" "$folder/kubectl-mintmark"
-PATH=$folder:$PATH kubectl mintmark explain pod web -n shop | grep 'this node serves spiffe://example.org/shop'
-PATH=$folder:$PATH kubectl mintmark entry list | grep 'spiffe://example.org/shop'
+kubectl mintmark explain pod web -n shop | grep 'this node serves spiffe://example.org/shop'
+kubectl mintmark entry list | grep 'spiffe://example.org/shop'
 
 rollout restart daemonset/ca-agent
 answers shop

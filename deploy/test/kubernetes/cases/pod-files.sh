@@ -10,8 +10,7 @@ request_of() { kubectl -n strict get podcertificaterequests --field-selector "sp
 
 answers start_pod files files ECDSAP256
 answers is_told files 'no registration entry is for this pod'
-ln -sf "$binary" "$folder/kubectl-mintmark"
-is_explained() { PATH=$folder:$PATH kubectl mintmark explain pod files -n strict | grep 'verdict.*create one with the selectors k8s:ns:strict'; }
+is_explained() { kubectl mintmark explain pod files -n strict | grep 'verdict.*create one with the selectors k8s:ns:strict'; }
 answers is_explained
 ask entry create --parent-id spiffe://example.org/nodes --spiffe-id spiffe://example.org/files \
   --selector k8s:ns:strict --selector k8s:sa:files
