@@ -44,8 +44,7 @@ pub enum LoadError {
 ///
 /// # Errors
 /// [`LoadError`], with every fault that there is.
-// Parsers are generic, and a fifth of this crate's machine code if they are compiled here. `inline` leaves them to the
-// command line, which is compiled sooner.
+// The parsers are generic and large. With `inline` they are compiled in the CLI, which is not optimised and so builds faster.
 #[inline]
 pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::load(disk, path)?;

@@ -45,8 +45,7 @@ pub enum LoadError {
 ///
 /// # Errors
 /// See [`LoadError`].
-// Parsers are generic, and a quarter of this crate's machine code if they are compiled here. `inline` leaves them to the
-// command line, which is compiled sooner.
+// The parsers are generic and large. With `inline` they are compiled in the CLI, which is not optimised and so builds faster.
 #[inline]
 pub fn load(disk: &dyn Disk, path: &Path) -> Result<Config, LoadError> {
     completed(mintmark_runtime::config::load(disk, path)?)

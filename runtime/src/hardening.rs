@@ -18,8 +18,8 @@ pub fn disable_dumps_and_ptrace() {
     }
 }
 
-/// Ends this process when it needs so many more bytes of memory than it has now, or more than so many seconds of a processor.
-/// For one that works for another.
+/// Limits this process to `memory_bytes` on top of what it has already mapped, and to `cpu_seconds` of CPU time. A child process
+/// calls this before it runs untrusted work.
 ///
 /// # Errors
 /// When the system sets no limits.
@@ -35,7 +35,10 @@ pub fn limit_own_process(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result
 }
 
 /// What the kernel compares with `RLIMIT_DATA`.
-#[allow(clippy::disallowed_methods, reason = "it is about this very process")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the limit applies to the real process, not to a simulated host"
+)]
 fn mapped_data_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let (_, after) = status.split_once("VmData:")?;

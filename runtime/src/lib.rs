@@ -41,7 +41,8 @@ pub mod unix;
 
 pub use self::host::Host;
 
-/// A busy server spends half as much time in it as in the allocator of glibc. That of musl is slower still.
+/// A busy server allocates from several threads at once, and musl's allocator is slow at that. Builds from source use it too, so
+/// that they behave like released ones.
 #[cfg(feature = "allocator")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -39,10 +39,10 @@ use crate::state::{NearMatch, PodOnNode, State};
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// How often entries are looked for that are for pods that wait.
 const ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// An entry from a custom resource is made when its pod appears, and the kubelet may ask sooner. For so long, each change of
-/// the state may bring the entry, and no event says that it is missing.
+/// The kubelet may ask before the pod's entry has been created from a custom resource. During this period, the signer looks for
+/// the entry whenever the state changes, and does not yet warn that it is missing.
 const ENTRY_GRACE: Duration = Duration::from_secs(1);
-/// Between two such looks. Each SVID changes the state too, and a look goes through all pods that wait.
+/// Minimum time between those checks. Every SVID changes the state too, and each check goes through all waiting pods.
 const GRACE_CHECK_PAUSE: Duration = Duration::from_millis(10);
 /// Selectors that the nearest entry may need besides those of a pod.
 const MISSING_SELECTORS_MAX: usize = 3;

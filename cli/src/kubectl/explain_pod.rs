@@ -122,7 +122,7 @@ async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<Str
         .iter()
         .max_by_key(|event| &event.last_timestamp)?;
     Some(format!(
-        "the pod has not started. The servers last said: {}",
+        "the pod has not started. Last warning from the servers: {}",
         to_one_line(&last.message)
     ))
 }

@@ -172,7 +172,7 @@ impl CachedEntries {
                 entry: held.clone(),
                 missing: held.entry.missing_selectors(caller_selectors),
             })
-            // Each pod of a node has an entry with its UID, and no change would make another pod's fit.
+            // Every pod on the node may have an entry for its own UID. Those of other pods can never match.
             .filter(|near| {
                 !near
                     .missing
