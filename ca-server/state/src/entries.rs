@@ -8,6 +8,7 @@
 //! took its id.
 //! Not here: which agent may serve an entry (`authorization`).
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -39,7 +40,9 @@ pub(super) struct RegistrationEntries {
     /// state goes on.
     by_id: BTreeMap<EntryId, Arc<RegistrationEntry>>,
     by_parent: SortedMultimap<SpiffeId, EntryId>,
-    by_spiffe_id: SortedMultimap<SpiffeId, EntryId>,
+    /// Points to the entries themselves: a search reads them all in this order, and a lookup for each would cost more than
+    /// the search.
+    by_spiffe_id: SortedMultimap<SpiffeId, EntryOrderedById>,
     by_selector: SortedMultimap<Selector, EntryId>,
     /// Entries that name nodes (their parent is the servers' ID), each under
     /// its first selector only: a node that has them all has that one.
@@ -50,6 +53,29 @@ pub(super) struct RegistrationEntries {
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Highest revision that a deleted entry had.
     pub(super) deleted_revision_max: u64,
+}
+
+#[derive(Debug, Clone)]
+struct EntryOrderedById(Arc<RegistrationEntry>);
+
+impl PartialEq for EntryOrderedById {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.id == other.0.id
+    }
+}
+
+impl Eq for EntryOrderedById {}
+
+impl PartialOrd for EntryOrderedById {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for EntryOrderedById {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.id.cmp(&other.0.id)
+    }
 }
 
 impl RegistrationEntries {
@@ -89,7 +115,7 @@ impl RegistrationEntries {
     }
 
     pub(super) fn with_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
-        self.by_spiffe_id.get(id).filter_map(|id| self.get(id))
+        self.by_spiffe_id.get(id).map(|entry| entry.0.as_ref())
     }
 
     /// Entries after this one, in the order of their SPIFFE IDs and then of their own ids.
@@ -98,11 +124,10 @@ impl RegistrationEntries {
         after: Option<&(SpiffeId, EntryId)>,
     ) -> impl Iterator<Item = &RegistrationEntry> {
         let pairs = self.by_spiffe_id.iter_from(after.map(|(first, _)| first));
-        let is_before = move |pair: &(&SpiffeId, &EntryId)| {
-            after.is_some_and(|(id, entry)| *pair <= (id, entry))
-        };
-        let pairs = pairs.skip_while(is_before);
-        pairs.filter_map(|(_, entry)| self.get(entry))
+        let entries = pairs.map(|(_, entry)| entry.0.as_ref());
+        entries.skip_while(move |entry| {
+            after.is_some_and(|(spiffe_id, id)| (&entry.spiffe_id, &entry.id) <= (spiffe_id, id))
+        })
     }
 
     pub(super) fn with_selector(
@@ -172,9 +197,11 @@ impl RegistrationEntries {
         entry.spiffe_id = entry
             .spiffe_id
             .with_shared_trust_domain(entry.parent_id.trust_domain());
+        let entry = Arc::new(entry);
         let id = &entry.id;
         self.by_parent.insert(&entry.parent_id, id);
-        self.by_spiffe_id.insert(&entry.spiffe_id, id);
+        self.by_spiffe_id
+            .insert(&entry.spiffe_id, &EntryOrderedById(Arc::clone(&entry)));
         for selector in &entry.selectors {
             self.by_selector.insert(selector, id);
         }
@@ -190,7 +217,7 @@ impl RegistrationEntries {
         for domain in &entry.federates_with {
             self.by_federated_domain.insert(domain, id);
         }
-        self.by_id.insert(id.clone(), Arc::new(entry));
+        self.by_id.insert(id.clone(), entry);
         old
     }
 
@@ -202,9 +229,10 @@ impl RegistrationEntries {
     }
 
     fn unlink(&mut self, id: &EntryId) -> Option<RegistrationEntry> {
-        let old = Arc::unwrap_or_clone(self.by_id.remove(id)?);
+        let old = EntryOrderedById(self.by_id.remove(id)?);
+        self.by_spiffe_id.remove(&old.0.spiffe_id, &old);
+        let old = Arc::unwrap_or_clone(old.0);
         self.by_parent.remove(&old.parent_id, id);
-        self.by_spiffe_id.remove(&old.spiffe_id, id);
         for selector in &old.selectors {
             self.by_selector.remove(selector, id);
         }

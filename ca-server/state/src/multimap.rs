@@ -21,6 +21,13 @@ struct Values<V> {
     others: Option<Box<BTreeSet<V>>>,
 }
 
+impl<V> Values<V> {
+    fn iter(&self) -> impl Iterator<Item = &V> {
+        let others = self.others.iter().flat_map(|others| others.iter());
+        std::iter::once(&self.least).chain(others)
+    }
+}
+
 impl<K, V> Default for SortedMultimap<K, V> {
     fn default() -> Self {
         Self(BTreeMap::new())
@@ -68,11 +75,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
     }
 
     pub(super) fn get(&self, key: &K) -> impl Iterator<Item = &V> {
-        let values = self.0.get(key).into_iter();
-        values.flat_map(|values| {
-            std::iter::once(&values.least)
-                .chain(values.others.iter().flat_map(|others| others.iter()))
-        })
+        self.0.get(key).into_iter().flat_map(Values::iter)
     }
 
     /// All pairs from this key on, in order.
@@ -80,7 +83,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         use std::ops::Bound::{Included, Unbounded};
         let from = first.map_or(Unbounded, Included);
         let keys = self.0.range::<K, _>((from, Unbounded));
-        keys.flat_map(|(key, _)| self.get(key).map(move |value| (key, value)))
+        keys.flat_map(|(key, values)| values.iter().map(move |value| (key, value)))
     }
 
     pub(super) fn count(&self, key: &K) -> usize {
