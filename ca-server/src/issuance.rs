@@ -27,6 +27,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{Audience, JwtClaims, JwtIssueError};
 use mintmark_identity::svid::x509::authority::CaCertificateError;
 use mintmark_identity::svid::x509::prepare::ProfileError;
+use mintmark_identity::svid::x509::verify::X509SvidVerifier;
 use mintmark_identity::svid::x509::{CaCertificate, Serial, VerifiedCsr};
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor};
@@ -282,7 +283,7 @@ impl SvidIssuer {
         count: usize,
         actor: Option<Actor>,
         prepare: impl Fn(usize) -> Result<P, IssueError>,
-        sign: impl Fn(Committed<P>, &BundleSet, Timestamp) -> Result<S, ReleaseError>,
+        sign: impl Fn(Committed<P>, &mut X509SvidVerifier<'_>, Timestamp) -> Result<S, ReleaseError>,
     ) -> Vec<Result<S, IssueError>> {
         let mut outcomes: BTreeMap<usize, Result<Committed<P>, IssueError>> = BTreeMap::new();
         let mut open: Vec<usize> = (0..count).collect();
@@ -317,7 +318,7 @@ impl SvidIssuer {
     async fn release<P: PreparedSvid, S>(
         &self,
         outcomes: BTreeMap<usize, Result<Committed<P>, IssueError>>,
-        sign: impl Fn(Committed<P>, &BundleSet, Timestamp) -> Result<S, ReleaseError>,
+        sign: impl Fn(Committed<P>, &mut X509SvidVerifier<'_>, Timestamp) -> Result<S, ReleaseError>,
     ) -> Vec<Result<S, IssueError>> {
         let contact = QuorumStatus {
             quorum_age: self.consensus.quorum_age(),
@@ -337,14 +338,13 @@ impl SvidIssuer {
                 .collect();
             (own_bundles(state), checked)
         });
+        let mut verifier = X509SvidVerifier::new(&bundles);
         let mut signed = Vec::with_capacity(checked.len());
         for (index, outcome) in checked.into_iter().enumerate() {
             let now = self.host.clock.now();
-            signed.push(
-                outcome.and_then(|committed| {
-                    sign(committed, &bundles, now).map_err(IssueError::Release)
-                }),
-            );
+            signed.push(outcome.and_then(|committed| {
+                sign(committed, &mut verifier, now).map_err(IssueError::Release)
+            }));
             yield_between_svids(index).await;
         }
         signed

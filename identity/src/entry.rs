@@ -48,8 +48,8 @@ impl EntryId {
     ///
     /// # Errors
     /// When the text is empty, longer than 255 bytes or holds another character.
-    pub fn parse(text: impl Into<String>) -> Result<Self, EntryIdError> {
-        let text = text.into();
+    pub fn parse(text: impl AsRef<str>) -> Result<Self, EntryIdError> {
+        let text = text.as_ref();
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
         if text.is_empty() || text.len() > ENTRY_ID_MAX || !text.bytes().all(allowed) {
             return Err(EntryIdError);

@@ -10,12 +10,11 @@
 pub mod pretbs;
 pub mod verify;
 
-use der::Encode as _;
 use der::asn1::ObjectIdentifier;
 use rustls_pki_types::{AlgorithmIdentifier, SignatureVerificationAlgorithm};
 
 use crate::key_manager::KeyAlgorithm;
-use crate::svid::x509::structure::{encode_sequence, has_algorithm_id};
+use crate::svid::x509::structure::{encode_extension, encode_sequence, has_algorithm_id};
 
 pub use verify::HybridError;
 
@@ -101,8 +100,5 @@ impl AlternativeAlgorithm {
 
 /// An extension that is not critical.
 pub(crate) fn non_critical_extension(oid: ObjectIdentifier, value: &[u8]) -> der::Result<Vec<u8>> {
-    encode_sequence(&[
-        &oid.to_der()?,
-        &der::asn1::OctetStringRef::new(value)?.to_der()?,
-    ])
+    encode_extension(oid, false, value)
 }

@@ -10,12 +10,12 @@
 use std::time::Duration;
 
 use mintmark_consensus::{ClockOffset, ClockState};
-use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::verify_jwt_svid;
-use mintmark_identity::svid::x509::{Serial, Usage, verify_x509_svid};
+use mintmark_identity::svid::x509::verify::X509SvidVerifier;
+use mintmark_identity::svid::x509::{Serial, Usage};
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::{Intent, intent};
 use mintmark_proto::mintmark::state::v1::AuthorityState;
@@ -216,7 +216,7 @@ fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), R
 /// When the key does not sign, or the result is not what was agreed on.
 pub fn sign_x509(
     committed: Committed<PreparedX509>,
-    bundles: &BundleSet,
+    verifier: &mut X509SvidVerifier<'_>,
     now: Timestamp,
 ) -> Result<SignedX509, ReleaseError> {
     let leaf = committed.leaf();
@@ -236,7 +236,8 @@ pub fn sign_x509(
         .iter()
         .map(|der| CertificateDer::from(der.as_slice()))
         .collect();
-    let verified = verify_x509_svid(&all, bundles, now, Usage::Either)
+    let verified = verifier
+        .verify(&all, now, Usage::Either)
         .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
     if verified.spiffe_id != prepared.spiffe_id || verified.serial != prepared.serial.to_string() {
         return Err(wrong("it names another identity or serial number"));
@@ -261,7 +262,7 @@ pub fn sign_x509(
 /// When the key does not sign, or the result is not what was agreed on.
 pub fn sign_jwt(
     committed: Committed<PreparedJwt>,
-    bundles: &BundleSet,
+    verifier: &mut X509SvidVerifier<'_>,
     now: Timestamp,
 ) -> Result<SignedJwt, ReleaseError> {
     let leaf = committed.leaf();
@@ -279,8 +280,14 @@ pub fn sign_jwt(
     }
     let claims = prepared.claims;
     let token = prepared.input.into_signed_token(&signature);
-    let verified = verify_jwt_svid(&token, &claims.audience, bundles, now, Duration::ZERO)
-        .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
+    let verified = verify_jwt_svid(
+        &token,
+        &claims.audience,
+        verifier.bundles(),
+        now,
+        Duration::ZERO,
+    )
+    .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
     if verified.spiffe_id != claims.spiffe_id {
         return Err(ReleaseError::SelfCheck(
             "it names another identity".to_owned(),

@@ -220,18 +220,22 @@ impl State {
         at: Option<Timestamp>,
         mut visit: impl FnMut(&SpiffeId) -> bool,
     ) -> bool {
+        // Most walks end here, and there are three for each SVID.
+        if visit(from) {
+            return true;
+        }
         let mut seen = BTreeSet::from([from.clone()]);
         let mut level = vec![from.clone()];
-        for _ in 0..ENTRY_DEPTH_MAX {
-            if level.iter().any(&mut visit) {
-                return true;
-            }
+        for _ in 1..ENTRY_DEPTH_MAX {
             let mut next = Vec::new();
             let above = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));
             for entry in above.filter(|entry| at.is_none_or(|at| entry.is_live(at))) {
                 if !entry.parent_id.is_server() && seen.insert(entry.parent_id.clone()) {
                     next.push(entry.parent_id.clone());
                 }
+            }
+            if next.iter().any(&mut visit) {
+                return true;
             }
             level = next;
         }

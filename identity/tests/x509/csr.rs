@@ -102,7 +102,6 @@ fn names_are_shown_and_nothing_more() {
     );
     let csr = VerifiedCsr::verify(&der).unwrap();
     let asked = csr.requested_names();
-    assert!(asked.subject.contains("CN=root"), "{}", asked.subject);
     assert_eq!(asked.uris, ["spiffe://example.org/admin"]);
     assert_eq!(asked.dns_names, ["admin.example.org"]);
     assert_eq!(asked.other_name_count, 1);

@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, Selector};
 
 use mintmark_identity::authority_key::AuthorityKey;
-use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::ManualClock;
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_identity::svid::x509::self_signed_authority;
@@ -373,7 +373,7 @@ async fn a_clock_that_is_a_little_behind_signs_with_an_authority_that_is_new() {
     let behind = START_TIME.saturating_sub(Duration::from_secs(4));
     let (prepared, bundles) = agreed_at(behind, &SeededEntropy::new(4));
     let accepted = Committed::accepted(prepared, now());
-    let signed = sign_x509(accepted, &bundles, behind).unwrap();
+    let signed = sign_x509(accepted, &mut X509SvidVerifier::new(&bundles), behind).unwrap();
     assert_eq!(signed.spiffe_id.as_str(), WEB);
 }
 
@@ -382,7 +382,12 @@ async fn a_certificate_that_the_server_itself_would_refuse_is_not_released() {
     let entropy = SeededEntropy::new(3);
     let accepted = |prepared| Committed::accepted(prepared, now());
     let (prepared, bundles) = agreed(&entropy);
-    let signed = sign_x509(accepted(prepared), &bundles, START_TIME).unwrap();
+    let signed = sign_x509(
+        accepted(prepared),
+        &mut X509SvidVerifier::new(&bundles),
+        START_TIME,
+    )
+    .unwrap();
     assert_eq!(signed.spiffe_id.as_str(), WEB);
 
     let (mut other_hash, bundles) = agreed(&entropy);
@@ -398,7 +403,12 @@ async fn a_certificate_that_the_server_itself_would_refuse_is_not_released() {
         (other_key, of_key, "it holds another key"),
         (strange, BundleSet::new(), ""),
     ] {
-        let error = sign_x509(accepted(prepared), &bundles, START_TIME).unwrap_err();
+        let error = sign_x509(
+            accepted(prepared),
+            &mut X509SvidVerifier::new(&bundles),
+            START_TIME,
+        )
+        .unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
         assert_eq!(told(error), code::SELF_CHECK);
     }

@@ -18,7 +18,6 @@ use super::structure::{
     CertificateError, PublicKeyParts, bit_string_bytes, has_algorithm_id, parse_extensions,
     read_element,
 };
-use super::subject::format_distinguished_name;
 use crate::key_manager::spki_sha256;
 
 /// The largest request that is looked at; real ones have a few hundred bytes.
@@ -172,14 +171,12 @@ pub enum CsrError {
 pub struct VerifiedCsr {
     spki: Vec<u8>,
     key: AllowedKey,
-    wishes: RequestedNames,
+    requested_names: RequestedNames,
 }
 
-/// What a request wishes to be called. Nothing of it is ever granted.
+/// The names and extensions that a request asks for. They are never copied into a certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestedNames {
-    /// The subject in the notation of RFC 4514.
-    pub subject: String,
     /// URIs in their order.
     pub uris: Vec<String>,
     /// DNS names in their order.
@@ -205,7 +202,7 @@ impl VerifiedCsr {
         Ok(Self {
             spki: request.spki.to_vec(),
             key,
-            wishes: request.wishes,
+            requested_names: request.requested_names,
         })
     }
 
@@ -230,14 +227,14 @@ impl VerifiedCsr {
     /// The names that were asked for, to be compared and reported, never granted.
     #[must_use]
     pub const fn requested_names(&self) -> &RequestedNames {
-        &self.wishes
+        &self.requested_names
     }
 }
 
 struct CsrParts<'a> {
     info: &'a [u8],
     spki: &'a [u8],
-    wishes: RequestedNames,
+    requested_names: RequestedNames,
     signature_algorithm: &'a [u8],
     signature: &'a [u8],
 }
@@ -254,7 +251,7 @@ impl<'a> CsrParts<'a> {
         reader.finish()?;
         let signature = bit_string_bytes(signature)?;
         let mut reader = SliceReader::new(info)?;
-        let (spki, wishes) = reader.sequence(|reader| {
+        let (spki, requested_names) = reader.sequence(|reader| {
             let version: u8 = reader.decode()?;
             if version != 0 {
                 return Err(CsrError::Malformed(reader.error(der::ErrorKind::Failed)));
@@ -263,15 +260,14 @@ impl<'a> CsrParts<'a> {
             Name::from_der(subject)?;
             let spki = read_element(reader, Tag::Sequence)?;
             let attributes = read_element(reader, TagNumber(0).context_specific(true))?;
-            let mut wishes = parse_attributes(AnyRef::from_der(attributes)?.value())?;
-            wishes.subject = format_distinguished_name(subject);
-            Ok((spki, wishes))
+            let requested_names = parse_attributes(AnyRef::from_der(attributes)?.value())?;
+            Ok((spki, requested_names))
         })?;
         reader.finish()?;
         Ok(Self {
             info,
             spki,
-            wishes,
+            requested_names,
             signature_algorithm,
             signature,
         })
@@ -292,38 +288,41 @@ impl<'a> CsrParts<'a> {
 
 fn parse_attributes(attributes: &[u8]) -> Result<RequestedNames, CsrError> {
     let mut reader = SliceReader::new(attributes)?;
-    let mut wishes = RequestedNames::default();
+    let mut requested_names = RequestedNames::default();
     for _ in 0..ATTRIBUTES_MAX {
         if reader.is_finished() {
-            return Ok(wishes);
+            return Ok(requested_names);
         }
         let (oid, values) = reader.sequence(|reader| {
             let oid: ObjectIdentifier = reader.decode()?;
             Ok::<_, der::Error>((oid, read_element(reader, Tag::Set)?))
         })?;
         if oid == EXTENSION_REQUEST {
-            parse_extension_request(AnyRef::from_der(values)?.value(), &mut wishes)?;
+            parse_extension_request(AnyRef::from_der(values)?.value(), &mut requested_names)?;
         }
     }
     if reader.is_finished() {
-        Ok(wishes)
+        Ok(requested_names)
     } else {
         Err(CsrError::TooManyAttributes)
     }
 }
 
-fn parse_extension_request(values: &[u8], wishes: &mut RequestedNames) -> Result<(), CsrError> {
+fn parse_extension_request(
+    values: &[u8],
+    requested_names: &mut RequestedNames,
+) -> Result<(), CsrError> {
     for extension in parse_extensions(values)? {
-        wishes.extensions.push(extension.oid);
+        requested_names.extensions.push(extension.oid);
         if extension.oid == SUBJECT_ALT_NAME {
             let names = SubjectAltNames::parse(extension.value)?;
-            wishes
+            requested_names
                 .uris
                 .extend(names.uris.into_iter().map(str::to_owned));
-            wishes
+            requested_names
                 .dns_names
                 .extend(names.dns_names.into_iter().map(str::to_owned));
-            wishes.other_name_count = wishes
+            requested_names.other_name_count = requested_names
                 .other_name_count
                 .saturating_add(names.other_name_count);
         }

@@ -7,6 +7,8 @@
 //! the native one if the caller verifies the chain; a prepared certificate can be signed once.
 //! Not here: whether it may be issued at all (the replicated state).
 
+use std::borrow::Cow;
+
 use der::Encode as _;
 use der::asn1::BitString;
 use sha2::{Digest as _, Sha256};
@@ -20,6 +22,7 @@ use super::profile::{
 use super::serial::Serial;
 use super::structure::{
     CERTIFICATE_MAX, CertificateError, CertificateParts, TbsParts, encode_sequence,
+    split_certificate,
 };
 use super::subject::{CaSubject, LeafSubject};
 use crate::authority_key::AuthorityKey;
@@ -350,11 +353,12 @@ impl PreparedTbs {
             return Err(SignError::WrongKey);
         }
         let tbs = match alternative {
-            None => self.tbs.clone(),
+            None => Cow::Borrowed(&self.tbs),
             Some(alternative) => {
                 let parts = TbsParts::parse(&self.tbs)?;
                 let signature = alternative.sign(&pre_tbs(&parts)?)?;
-                with_extension(&parts, &encode_alternative_signature_extension(&signature)?)?
+                let extension = encode_alternative_signature_extension(&signature)?;
+                Cow::Owned(with_extension(&parts, &extension)?)
             }
         };
         let signature = BitString::from_bytes(&native.sign(&tbs)?)?.to_der()?;
@@ -365,27 +369,30 @@ impl PreparedTbs {
 
     /// Whether `certificate` is what was prepared, correctly signed.
     fn check(&self, certificate: &[u8]) -> Result<(), SignError> {
-        let parts = self.check_content(certificate)?;
+        self.check_content(certificate)?;
+        let parts = CertificateParts::parse(certificate)?;
         verify_signature(&self.issuer_spki, parts.tbs.der, parts.signature)?;
         Ok(())
     }
 
     /// Whether `certificate` is what was prepared. The alternative signature is verified as well, for a relying party
     /// with a classical anchor does not look at it.
-    fn check_content<'a>(&self, certificate: &'a [u8]) -> Result<CertificateParts<'a>, SignError> {
-        let parts = CertificateParts::parse(certificate)?;
-        // The hash is what was committed. The bytes in memory may have changed since.
-        let hash = match self.is_hybrid() {
-            true => Sha256::digest(without_alternative_signature(&parts.tbs)?),
-            false => Sha256::digest(parts.tbs.der),
+    fn check_content(&self, certificate: &[u8]) -> Result<(), SignError> {
+        let Some(alternative_spki) = &self.issuer_alternative_spki else {
+            let [tbs, ..] = split_certificate(certificate)?;
+            return self.check_hash(tbs);
         };
-        if <[u8; 32]>::from(hash) != self.svid_hash {
+        let parts = CertificateParts::parse(certificate)?;
+        self.check_hash(&without_alternative_signature(&parts.tbs)?)?;
+        Ok(verify_alternative(&parts, alternative_spki)?)
+    }
+
+    /// The hash is what was committed. The bytes in memory may have changed since.
+    fn check_hash(&self, tbs: &[u8]) -> Result<(), SignError> {
+        if <[u8; 32]>::from(Sha256::digest(tbs)) != self.svid_hash {
             return Err(SignError::TbsMismatch);
         }
-        if let Some(spki) = &self.issuer_alternative_spki {
-            verify_alternative(&parts, spki)?;
-        }
-        Ok(parts)
+        Ok(())
     }
 }
 

@@ -6,9 +6,10 @@
 //! in one shows in the other.
 //! Not here: signing (`prepare`), and certificates of others (`verify`).
 
-use der::asn1::{BitString, ObjectIdentifier, OctetStringRef};
-use der::flagset::FlagSet;
-use der::{Encode as _, TagNumber};
+use std::sync::LazyLock;
+
+use der::asn1::{BitString, ObjectIdentifier};
+use der::{Encode as _, Tag, TagNumber};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages};
 use x509_cert::time::Time;
 
@@ -18,7 +19,8 @@ use super::certificate::{
 };
 use super::serial::Serial;
 use super::structure::{
-    CertificateError, PublicKeyParts, TbsParts, VERSION_3, encode_element, encode_sequence,
+    CertificateError, PublicKeyParts, TbsParts, VERSION_3, encode_element, encode_extension,
+    encode_sequence,
 };
 use crate::clock::Timestamp;
 use crate::hybrid::{
@@ -133,35 +135,42 @@ fn time(at: Timestamp) -> der::Result<Time> {
     Ok(Time::from(date))
 }
 
-fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
-    let key_usage = |usage: FlagSet<KeyUsages>| KeyUsage(usage).to_der();
-    let constraints = |ca| {
-        BasicConstraints {
-            ca,
-            path_len_constraint: None,
-        }
-        .to_der()
+/// The extensions that say what a leaf's key is for. They are the same in all leaves.
+static LEAF_USAGE_EXTENSIONS: LazyLock<der::Result<Vec<u8>>> = LazyLock::new(|| {
+    // digitalSignature alone: SPIRE adds keyEncipherment, which RFC 8813 forbids for EC
+    // keys, and keyAgreement, which only static Diffie-Hellman needs.
+    let usage = KeyUsage(KeyUsages::DigitalSignature.into());
+    let roles = ExtendedKeyUsage(vec![SERVER_AUTH, CLIENT_AUTH]);
+    Ok([
+        critical_extension(KEY_USAGE, &usage.to_der()?)?,
+        non_critical_extension(EXTENDED_KEY_USAGE, &roles.to_der()?)?,
+        basic_constraints_extension(false)?,
+    ]
+    .concat())
+});
+
+fn basic_constraints_extension(is_ca: bool) -> der::Result<Vec<u8>> {
+    let constraints = BasicConstraints {
+        ca: is_ca,
+        path_len_constraint: None,
     };
+    critical_extension(BASIC_CONSTRAINTS, &constraints.to_der()?)
+}
+
+/// The encoded extensions, in pieces that are to be joined.
+fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
     let mut list = Vec::new();
     match draft.profile {
         CertificateProfile::Authority { .. } => {
             // No EKU: verifiers disagree on what it means here (X509-SVID section 4.4). No
             // name constraints: rustls refuses every chain that has one for URIs.
-            let usage = KeyUsages::KeyCertSign | KeyUsages::CRLSign;
-            list.push(critical_extension(BASIC_CONSTRAINTS, &constraints(true)?)?);
-            list.push(critical_extension(KEY_USAGE, &key_usage(usage)?)?);
+            let usage = KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign);
+            list.push(basic_constraints_extension(true)?);
+            list.push(critical_extension(KEY_USAGE, &usage.to_der()?)?);
         }
-        CertificateProfile::Leaf { .. } => {
-            // digitalSignature alone: SPIRE adds keyEncipherment, which RFC 8813 forbids for EC
-            // keys, and keyAgreement, which only static Diffie-Hellman needs.
-            let usage = FlagSet::from(KeyUsages::DigitalSignature);
-            let roles = ExtendedKeyUsage(vec![SERVER_AUTH, CLIENT_AUTH]).to_der()?;
-            list.push(critical_extension(KEY_USAGE, &key_usage(usage)?)?);
-            list.push(non_critical_extension(EXTENDED_KEY_USAGE, &roles)?);
-            list.push(critical_extension(BASIC_CONSTRAINTS, &constraints(false)?)?);
-        }
+        CertificateProfile::Leaf { .. } => list.push(LEAF_USAGE_EXTENSIONS.clone()?),
     }
-    let subject_key_id = OctetStringRef::new(&compute_key_id(draft.spki)?)?.to_der()?;
+    let subject_key_id = encode_element(Tag::OctetString, &[&compute_key_id(draft.spki)?])?;
     list.push(non_critical_extension(
         SUBJECT_KEY_IDENTIFIER,
         &subject_key_id,
@@ -202,11 +211,7 @@ pub(crate) fn encode_alternative_signature_extension(signature: &[u8]) -> der::R
 }
 
 fn critical_extension(oid: ObjectIdentifier, value: &[u8]) -> der::Result<Vec<u8>> {
-    encode_sequence(&[
-        &oid.to_der()?,
-        &true.to_der()?,
-        &OctetStringRef::new(value)?.to_der()?,
-    ])
+    encode_extension(oid, true, value)
 }
 
 fn authority_key_identifier(id: &[u8]) -> der::Result<Vec<u8>> {

@@ -18,6 +18,15 @@ pub const CERTIFICATE_MAX: usize = 16 * 1_024;
 /// More extensions than this are a sign of abuse; our own certificates have at most ten.
 pub const EXTENSIONS_MAX: usize = 64;
 
+/// As many as a hybrid leaf has.
+const USUAL_EXTENSION_COUNT: usize = 8;
+
+/// Room for the tag and the length of any element.
+const HEADER_MAX: usize = 16;
+
+/// `BOOLEAN TRUE`.
+const BOOLEAN_TRUE: &[u8] = &[0x01, 0x01, 0xff];
+
 /// `[0] { INTEGER 2 }`: the version field of an X.509 v3 certificate.
 pub(crate) const VERSION_3: &[u8] = &[0xa0, 0x03, 0x02, 0x01, 0x02];
 
@@ -79,18 +88,7 @@ impl<'a> CertificateParts<'a> {
     /// # Errors
     /// The rule that the bytes break.
     pub fn parse(der: &'a [u8]) -> Result<Self, CertificateError> {
-        if der.len() > CERTIFICATE_MAX {
-            return Err(CertificateError::TooLarge { length: der.len() });
-        }
-        let mut reader = SliceReader::new(der)?;
-        let [tbs, signature_algorithm, signature] = reader.sequence(|reader| {
-            Ok::<_, der::Error>([
-                read_element(reader, Tag::Sequence)?,
-                read_element(reader, Tag::Sequence)?,
-                read_element(reader, Tag::BitString)?,
-            ])
-        })?;
-        reader.finish()?;
+        let [tbs, signature_algorithm, signature] = split_certificate(der)?;
         let tbs = TbsParts::parse(tbs)?;
         // RFC 5280 section 4.1.1.2; else one of them would be unsigned and could be swapped.
         if tbs.signature_algorithm != signature_algorithm {
@@ -104,6 +102,23 @@ impl<'a> CertificateParts<'a> {
             signature,
         })
     }
+}
+
+/// The TBSCertificate, the signature algorithm and the signature, each with its header. Their content is not checked.
+pub(crate) fn split_certificate(der: &[u8]) -> Result<[&[u8]; 3], CertificateError> {
+    if der.len() > CERTIFICATE_MAX {
+        return Err(CertificateError::TooLarge { length: der.len() });
+    }
+    let mut reader = SliceReader::new(der)?;
+    let elements = reader.sequence(|reader| {
+        Ok::<_, der::Error>([
+            read_element(reader, Tag::Sequence)?,
+            read_element(reader, Tag::Sequence)?,
+            read_element(reader, Tag::BitString)?,
+        ])
+    })?;
+    reader.finish()?;
+    Ok(elements)
 }
 
 /// A TBSCertificate, cut into its parts; each is a whole element with its header.
@@ -214,7 +229,7 @@ impl<'a> ExtensionParts<'a> {
 pub(crate) fn parse_extensions(der: &[u8]) -> Result<Vec<ExtensionParts<'_>>, CertificateError> {
     let mut reader = SliceReader::new(der)?;
     let extensions = reader.sequence(|reader| {
-        let mut extensions: Vec<ExtensionParts<'_>> = Vec::new();
+        let mut extensions: Vec<ExtensionParts<'_>> = Vec::with_capacity(USUAL_EXTENSION_COUNT);
         while !reader.is_finished() {
             let extension = ExtensionParts::parse(reader.tlv_bytes()?)?;
             if extensions
@@ -292,12 +307,37 @@ pub(crate) fn next_has_tag(reader: &SliceReader<'_>, tag: Tag) -> bool {
 /// An element with `tag` around `parts`.
 pub(crate) fn encode_element(tag: Tag, parts: &[&[u8]]) -> der::Result<Vec<u8>> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
-    let mut bytes = Header::new(tag, Length::try_from(length)?).to_der()?;
-    bytes.reserve_exact(length);
+    let mut buffer = [0; HEADER_MAX];
+    let header = encode_header(tag, length, &mut buffer)?;
+    let mut bytes = Vec::with_capacity(header.len().saturating_add(length));
+    bytes.extend_from_slice(header);
     for part in parts {
         bytes.extend_from_slice(part);
     }
     Ok(bytes)
+}
+
+/// An Extension (RFC 5280 section 4.1).
+pub(crate) fn encode_extension(
+    oid: ObjectIdentifier,
+    is_critical: bool,
+    value: &[u8],
+) -> der::Result<Vec<u8>> {
+    let (mut oid_buffer, mut value_buffer) = ([0; HEADER_MAX], [0; HEADER_MAX]);
+    let oid = oid.as_bytes();
+    // DER leaves out the default, which is false.
+    let critical: &[u8] = if is_critical { BOOLEAN_TRUE } else { &[] };
+    encode_sequence(&[
+        encode_header(Tag::ObjectIdentifier, oid.len(), &mut oid_buffer)?,
+        oid,
+        critical,
+        encode_header(Tag::OctetString, value.len(), &mut value_buffer)?,
+        value,
+    ])
+}
+
+fn encode_header(tag: Tag, length: usize, buffer: &mut [u8; HEADER_MAX]) -> der::Result<&[u8]> {
+    Header::new(tag, Length::try_from(length)?).encode_to_slice(buffer)
 }
 
 /// A SEQUENCE of `parts`.

@@ -5,6 +5,8 @@
 //! Always holds: every attribute has the type that RFC 5280 appendix A wants.
 //! Not here: identity. Nobody is to authorise by a subject; the SPIFFE ID stands in the SAN.
 
+use std::sync::LazyLock;
+
 use der::asn1::{ObjectIdentifier, PrintableStringRef, Utf8StringRef};
 use der::{Decode as _, Encode as _, Tag};
 use x509_cert::ext::pkix::name::DirectoryString;
@@ -45,7 +47,7 @@ impl CaSubject {
 
     pub(crate) fn to_der(&self, serial: Serial) -> der::Result<Vec<u8>> {
         let number = u128::from_be_bytes(*serial.as_bytes()).to_string();
-        let mut attributes = organization_attributes()?;
+        let mut attributes = vec![ORGANIZATION_ATTRIBUTES.clone()?];
         if self.is_development {
             attributes.push(text(ORGANIZATIONAL_UNIT, DEVELOPMENT_SUBJECT_MARKER)?);
         }
@@ -81,7 +83,7 @@ impl LeafSubject {
         let Self::DistinguishedName(common_name) = self else {
             return encode_name(&[]);
         };
-        let mut attributes = organization_attributes()?;
+        let mut attributes = vec![ORGANIZATION_ATTRIBUTES.clone()?];
         if let Some(name) = common_name {
             attributes.push(text(COMMON_NAME, name)?);
         }
@@ -114,12 +116,8 @@ pub fn common_name(name: &[u8]) -> Option<String> {
 }
 
 /// What all subjects with attributes begin with.
-fn organization_attributes() -> der::Result<Vec<Vec<u8>>> {
-    Ok(vec![
-        printable(COUNTRY, "US")?,
-        text(ORGANIZATION, "Mintmark")?,
-    ])
-}
+static ORGANIZATION_ATTRIBUTES: LazyLock<der::Result<Vec<u8>>> =
+    LazyLock::new(|| Ok([printable(COUNTRY, "US")?, text(ORGANIZATION, "Mintmark")?].concat()));
 
 fn text(oid: ObjectIdentifier, value: &str) -> der::Result<Vec<u8>> {
     attribute(oid, &Utf8StringRef::new(value)?.to_der()?)

@@ -9,7 +9,7 @@
 pub mod foreign;
 mod path;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
@@ -219,23 +219,75 @@ pub(crate) fn verify_signed_by(
     usage: Usage,
     policy: &VerificationPolicy,
 ) -> Result<VerifiedX509Svid, X509SvidError> {
-    let (leaf, spiffe_id) = check_leaf(chain)?;
-    let trust_domain = spiffe_id.trust_domain();
-    let bundle = bundles
-        .get(trust_domain)
-        .ok_or_else(|| X509SvidError::NoBundle(trust_domain.clone()))?;
-    let anchors = PathAnchor::from_bundle(bundle);
-    if anchors.is_empty() {
-        return Err(X509SvidError::NoAuthorities(trust_domain.clone()));
+    X509SvidVerifier::new(bundles).verify_signed_by(authorities, chain, now, usage, policy)
+}
+
+/// Verifies many chains by the same bundles. It parses the anchors of a bundle only once.
+#[derive(Debug)]
+pub struct X509SvidVerifier<'a> {
+    bundles: &'a BundleSet,
+    anchors: BTreeMap<&'a TrustDomain, Vec<PathAnchor<'a>>>,
+}
+
+impl<'a> X509SvidVerifier<'a> {
+    /// Nothing is parsed until a chain needs it.
+    #[must_use]
+    pub const fn new(bundles: &'a BundleSet) -> Self {
+        Self {
+            bundles,
+            anchors: BTreeMap::new(),
+        }
     }
-    let requirements = PathRequirements {
-        now,
-        usage,
-        hybrid: policy.pq_required.contains(trust_domain),
-        refuse_tainted: policy.refuse_tainted,
-        authorities,
-    };
-    verify_chain(chain, &leaf, spiffe_id, &anchors, requirements)
+
+    /// The bundles that it trusts.
+    #[must_use]
+    pub const fn bundles(&self) -> &'a BundleSet {
+        self.bundles
+    }
+
+    /// The same as [`verify_x509_svid`].
+    ///
+    /// # Errors
+    /// Why it is nobody's X.509-SVID.
+    pub fn verify(
+        &mut self,
+        chain: &[CertificateDer<'_>],
+        now: Timestamp,
+        usage: Usage,
+    ) -> Result<VerifiedX509Svid, X509SvidError> {
+        self.verify_signed_by(None, chain, now, usage, &VerificationPolicy::default())
+    }
+
+    fn verify_signed_by(
+        &mut self,
+        authorities: Option<&BTreeSet<CertificateHash>>,
+        chain: &[CertificateDer<'_>],
+        now: Timestamp,
+        usage: Usage,
+        policy: &VerificationPolicy,
+    ) -> Result<VerifiedX509Svid, X509SvidError> {
+        let (leaf, spiffe_id) = check_leaf(chain)?;
+        let trust_domain = spiffe_id.trust_domain();
+        let bundle = self
+            .bundles
+            .get(trust_domain)
+            .ok_or_else(|| X509SvidError::NoBundle(trust_domain.clone()))?;
+        let anchors = self
+            .anchors
+            .entry(&bundle.trust_domain)
+            .or_insert_with(|| PathAnchor::from_bundle(bundle));
+        if anchors.is_empty() {
+            return Err(X509SvidError::NoAuthorities(trust_domain.clone()));
+        }
+        let requirements = PathRequirements {
+            now,
+            usage,
+            hybrid: policy.pq_required.contains(trust_domain),
+            refuse_tainted: policy.refuse_tainted,
+            authorities,
+        };
+        verify_chain(chain, &leaf, spiffe_id, anchors, requirements)
+    }
 }
 
 /// How far the clock of a node may be behind the server that issued its SVID.

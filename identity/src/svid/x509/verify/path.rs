@@ -52,6 +52,7 @@ pub(super) static NATIVE_SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgor
 ];
 
 /// An anchor, read again: to `webpki` it is only a name and a key.
+#[derive(Debug)]
 pub(crate) struct PathAnchor<'a> {
     pub(super) certificate: Certificate<'a>,
     pub(super) trust_anchor: TrustAnchor<'static>,
@@ -83,6 +84,16 @@ impl<'a> PathAnchor<'a> {
 
     pub(crate) fn validity(&self) -> Validity {
         self.certificate.content.validity
+    }
+
+    /// A clone would copy the name and the key.
+    fn borrow_trust_anchor(&self) -> TrustAnchor<'_> {
+        let anchor = &self.trust_anchor;
+        TrustAnchor {
+            subject: anchor.subject.as_ref().into(),
+            subject_public_key_info: anchor.subject_public_key_info.as_ref().into(),
+            name_constraints: anchor.name_constraints.as_deref().map(Into::into),
+        }
     }
 
     fn id(&self) -> String {
@@ -189,7 +200,10 @@ pub(crate) fn verify_chain(
     let intermediates = candidate_intermediates(intermediates, anchors)?;
     let foreign = |error| from_webpki(error, trust_domain);
     let end_entity = EndEntityCert::try_from(end_entity).map_err(foreign)?;
-    let trust_anchors: Vec<_> = anchors.iter().map(|a| a.trust_anchor.clone()).collect();
+    let trust_anchors: Vec<_> = anchors
+        .iter()
+        .map(PathAnchor::borrow_trust_anchor)
+        .collect();
     let refusal = RefCell::new(None);
     let found = RefCell::new(None);
     let check = |path: &webpki::VerifiedPath<'_>| {
