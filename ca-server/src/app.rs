@@ -43,7 +43,7 @@ use self::startup::ServerStartup;
 use crate::cluster::removal;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
-use crate::kubernetes::server_pod::{ServerPod, find_cluster};
+use crate::kubernetes::server_pod::{ServerPod, discover_join_config};
 use crate::server_context::ServerContext;
 
 /// How long requests may still run when a server ends.
@@ -135,9 +135,9 @@ async fn choose_join(host: &Host, config: &Config) -> Result<Option<JoinConfig>,
         .is_some_and(|one| one.servers.is_some());
     match config.join.clone() {
         // Its pod's token will do.
-        Some(join) if runs_in_pod && is_missing(&join) => find_cluster(host, config).await,
+        Some(join) if runs_in_pod && is_missing(&join) => discover_join_config(host, config).await,
         Some(join) => Ok(Some(join)),
-        None => find_cluster(host, config).await,
+        None => discover_join_config(host, config).await,
     }
 }
 
@@ -186,7 +186,7 @@ impl RunningServer {
     /// What it is not ready for yet.
     #[must_use]
     pub fn unmet_conditions(&self) -> Vec<&'static str> {
-        self.readiness.pending()
+        self.readiness.pending_conditions()
     }
 
     /// Waits until it has to stop, and returns the reason.
@@ -195,7 +195,7 @@ impl RunningServer {
         let hashes = self.context.audit.hashes().clone();
         tokio::select! {
             fault = fault.wait_for_failure() => RunError::Consensus(fault),
-            () = removal::wait_until_forgotten(&fault, fault.node_id()) => RunError::Consensus(RaftFault::Removed),
+            () = removal::wait_until_server_removed(&fault, fault.node_id()) => RunError::Consensus(RaftFault::Removed),
             fault = hashes.wait_for_failure() => RunError::Consensus(RaftFault::Store(fault)),
             Some(error) = self.kek_fault.recv() => RunError::Kek(error),
             panic = self.tasks.wait_for_panic() => RunError::Task {
@@ -265,9 +265,9 @@ pub async fn run(
     };
     let own = server.drain.clone();
     let ending = server.shutdown(DRAIN_GRACE);
-    own.limit_to_outer_drain(&drain, ending).await;
+    own.run_within_outer_drain(&drain, ending).await;
     if let Some(pod) = pod.filter(|_| has_left) {
-        pod.forget_cluster();
+        pod.delete_cluster_data();
     }
     ended
 }

@@ -18,7 +18,9 @@ use http::StatusCode;
 use mintmark_identity::approval::{RequestId, short_action_code};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::{ApprovalPageOrigin, registration_challenge, to_fixed_signature};
+use mintmark_identity::webauthn::{
+    ApprovalPageOrigin, der_to_fixed_width_signature, registration_challenge,
+};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, Assertion};
 use mintmark_proto::mintmark::raft::v1::ApproveAction;
@@ -76,7 +78,7 @@ impl SignedForm {
             credential_id: decode(&self.credential)?,
             authenticator_data: decode(&self.authenticator_data)?,
             client_data: decode(&self.client_data)?,
-            signature: to_fixed_signature(&decode(&self.signature)?)?,
+            signature: der_to_fixed_width_signature(&decode(&self.signature)?)?,
         })
     }
 }
@@ -108,9 +110,9 @@ impl IntoResponse for PageError {
     }
 }
 
-fn missing(what: &str) -> ApiError {
+fn missing(item_name: &str) -> ApiError {
     ApiError::NotFound {
-        what: what.to_owned(),
+        item_name: item_name.to_owned(),
     }
 }
 

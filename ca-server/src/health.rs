@@ -29,11 +29,11 @@ pub async fn report_health(context: ServerContext, data_dir: PathBuf) {
     while schedule.next().await {
         let space = context.host.disk.space(&data_dir).unwrap_or_default();
         let health = Health {
-            disk_free_bytes: space.free,
-            disk_size_bytes: space.size,
+            disk_free_bytes: space.free_bytes,
+            disk_size_bytes: space.total_bytes,
             ..present(&context)
         };
-        context.consensus.member_health().set_own(health);
+        context.consensus.member_health().set_own_health(health);
     }
 }
 

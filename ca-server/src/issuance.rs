@@ -43,7 +43,7 @@ use self::release::{
 };
 use self::subject::{POD_SVID_TTL_MIN, ResolvedSubject, SvidForm, SvidSubject};
 use crate::policy::Permit;
-use crate::state::{ISSUANCE_CLOCK_SKEW_MAX, PodOnNode, State, authority_kind_name};
+use crate::state::{ISSUANCE_CLOCK_SKEW_MAX, ScheduledPod, State, authority_kind_name};
 
 /// Why an SVID was not issued.
 #[derive(Debug, Error)]
@@ -266,7 +266,7 @@ impl SvidIssuer {
     /// When no entry is for the pod, and as for any SVID.
     pub async fn issue_pod_svid(
         &self,
-        pod: PodOnNode,
+        pod: ScheduledPod,
         ttl_max: Duration,
         csr: VerifiedCsr,
     ) -> Result<SignedX509, IssueError> {
@@ -321,10 +321,10 @@ impl SvidIssuer {
         sign: impl Fn(Committed<P>, &mut X509SvidVerifier<'_>, Timestamp) -> Result<S, ReleaseError>,
     ) -> Vec<Result<S, IssueError>> {
         let contact = QuorumStatus {
-            quorum_age: self.consensus.quorum_age(),
+            time_since_quorum: self.consensus.time_since_quorum(),
             clock: self.consensus.check_clock(),
-            now: self.consensus.now(),
-            time: self.host.clock.now(),
+            monotonic_now: self.consensus.now(),
+            wall_clock_now: self.host.clock.now(),
         };
         // Looked up after the commit: what was denied in the meantime must not be signed.
         let (bundles, checked) = self.consensus.read(|state| {
@@ -518,7 +518,7 @@ fn command_actor(permit: &Permit) -> Option<Actor> {
 
 /// Whether a second try may help: the entry changed, or another authority signs now.
 fn is_stale(error: &CommitError) -> bool {
-    let CommitError::Refused { refusal, .. } = error else {
+    let CommitError::Refused { kind: refusal, .. } = error else {
         return false;
     };
     matches!(

@@ -173,9 +173,9 @@ pub struct GaugeReadings {
     /// Open push streams on this server.
     pub push_streams: usize,
     /// End of each authority in the bundle, in Unix seconds: kind, state, end.
-    pub authorities: Vec<(&'static str, &'static str, i64)>,
+    pub authority_expiries: Vec<(&'static str, &'static str, i64)>,
     /// When each authority that signs is replaced at the latest, in Unix seconds: kind, time.
-    pub rotations: Vec<(&'static str, i64)>,
+    pub rotation_deadlines: Vec<(&'static str, i64)>,
     /// Sequence number of the bundle.
     pub bundle_sequence: u64,
     /// Bundles of other trust domains.
@@ -185,7 +185,7 @@ pub struct GaugeReadings {
     /// Whether this server leads.
     pub is_leader: bool,
     /// Who leads, 0 if unknown.
-    pub leader: u64,
+    pub leader_id: u64,
     pub term: u64,
     /// Last applied log entry.
     pub applied_index: u64,
@@ -196,7 +196,7 @@ pub struct GaugeReadings {
     /// Bytes that they take on the disk.
     pub audit_bytes: u64,
     /// When the last checkpoint was signed, in Unix seconds.
-    pub checkpoint_at: i64,
+    pub checkpoint_signed_at: i64,
     /// When the last backup was made, in Unix seconds.
     pub backed_up_at: i64,
     /// Deadlines of open incidents, in Unix seconds: incident, duty, deadline.
@@ -214,11 +214,11 @@ pub struct GaugeReadings {
     /// Whether that is longer than the cluster allows.
     pub is_witness_quorum_late: bool,
     /// Room for the data.
-    pub space: DiskSpace,
+    pub disk_space: DiskSpace,
     /// Whether the vault is sealed.
-    pub sealed: bool,
+    pub is_vault_sealed: bool,
     /// This server's clock beside the voters'.
-    pub clock: ClockState,
+    pub clock_state: ClockState,
     /// How far the cluster's time is ahead of this server's clock.
     pub cluster_time_ahead: Duration,
     /// Members whose state differs from this one's.
@@ -490,13 +490,13 @@ impl Metrics {
         self.streaming_agents.set(number(readings.streaming_agents));
         self.push_streams.set(number(readings.push_streams));
         self.ca_expiry.clear();
-        for (authority, state, end) in readings.authorities.iter().copied() {
+        for (authority, state, end) in readings.authority_expiries.iter().copied() {
             self.ca_expiry
                 .get_or_create(&ExpiryLabels { authority, state })
                 .set(end);
         }
         self.ca_rotation_due.clear();
-        for (authority, due) in readings.rotations.iter().copied() {
+        for (authority, due) in readings.rotation_deadlines.iter().copied() {
             self.ca_rotation_due
                 .get_or_create(&RotationLabels { authority })
                 .set(due);
@@ -512,7 +512,7 @@ impl Metrics {
         self.raft_last_log_index.set(readings.last_log_index);
         self.audit_leaves.set(readings.audit_leaves);
         self.audit_bytes.set(readings.audit_bytes);
-        self.audit_checkpoint.set(readings.checkpoint_at);
+        self.audit_checkpoint.set(readings.checkpoint_signed_at);
         self.backup.set(readings.backed_up_at);
         self.incident_deadlines.clear();
         for (incident, duty, deadline) in readings.incident_deadlines.iter().copied() {
@@ -529,21 +529,22 @@ impl Metrics {
         self.witness_quorum_age.set(age);
         self.witness_quorum_late
             .set(readings.is_witness_quorum_late.into());
-        self.data_free.set(readings.space.free);
-        self.data_size.set(readings.space.size);
-        self.sealed.set(i64::from(readings.sealed));
-        if let ClockState::Good(offset) | ClockState::Skewed(offset) = readings.clock {
+        self.data_free.set(readings.disk_space.free_bytes);
+        self.data_size.set(readings.disk_space.total_bytes);
+        self.sealed.set(i64::from(readings.is_vault_sealed));
+        if let ClockState::Good(offset) | ClockState::Skewed(offset) = readings.clock_state {
             self.clock_offset.set(offset.as_secs_f64());
         }
-        self.clock_good.set(i64::from(readings.clock.is_good()));
+        self.clock_good
+            .set(i64::from(readings.clock_state.is_good()));
         let ahead = readings.cluster_time_ahead.as_secs_f64();
         self.cluster_time_ahead.set(ahead);
         self.differing_members
             .set(number(readings.differing_members));
         self.servers_in_other_epochs
             .set(number(readings.servers_in_other_epochs));
-        let before = self.last_leader.swap(readings.leader, Ordering::Relaxed);
-        if readings.leader != 0 && readings.leader != before {
+        let before = self.last_leader.swap(readings.leader_id, Ordering::Relaxed);
+        if readings.leader_id != 0 && readings.leader_id != before {
             self.raft_leader_changes.inc();
         }
     }
@@ -566,11 +567,14 @@ mod tests {
         let authorities = vec![("x509", "active", 1_800_000_000)];
         let readings = GaugeReadings {
             entries: 7,
-            leader: 1,
-            authorities,
-            rotations: vec![("x509", 1_700_000_000)],
-            space: DiskSpace { free: 5, size: 9 },
-            clock: ClockState::Skewed(ClockOffset(-7_250)),
+            leader_id: 1,
+            authority_expiries: authorities,
+            rotation_deadlines: vec![("x509", 1_700_000_000)],
+            disk_space: DiskSpace {
+                free_bytes: 5,
+                total_bytes: 9,
+            },
+            clock_state: ClockState::Skewed(ClockOffset(-7_250)),
             differing_members: 1,
             servers_in_other_epochs: 2,
             incident_deadlines: vec![(3, "gdpr", 1_800_000_001)],

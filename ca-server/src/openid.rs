@@ -49,7 +49,7 @@ pub fn spawn_openid_listener(
     if let Some(files) = settings.and_then(|settings| settings.certificate.as_ref()) {
         let options = WebCertificateOptions {
             files: files.clone(),
-            host: None,
+            public_hostname: None,
             job: ServerJob::OpenIdListener,
         };
         let certificate = Arc::new(spawn_web_certificate(context, options));
@@ -102,7 +102,9 @@ async fn show(Shared(consensus): Shared<Consensus>, method: Method, uri: Uri) ->
     let Some((resource, issuer, keys)) = found else {
         return answer(StatusCode::NOT_FOUND, TEXT, "Not found.\n".into());
     };
-    let is_old = consensus.quorum_age().is_none_or(|age| age > CACHE_MAX_AGE);
+    let is_old = consensus
+        .time_since_quorum()
+        .is_none_or(|age| age > CACHE_MAX_AGE);
     if is_old || keys.is_empty() {
         let text = "Not available now. Try again in a moment.\n";
         return answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, text.into());

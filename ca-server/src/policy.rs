@@ -2,7 +2,7 @@
 //!
 //! Always: an API method that reads or changes anything first turns its caller into a [`Permit`] for
 //! one [`Action`]; a permit is not `Clone` and is used up by the act. What is not listed is denied. What an operator
-//! reads comes out of the permit's [`StateView`], and what one changes is looked at again by `apply()`, with the same
+//! reads comes out of the permit's [`ScopedState`], and what one changes is looked at again by `apply()`, with the same
 //! table of roles: both go by the thing as it stands in the state, not as the request names it.
 //!
 //! Not here: who the caller is (`request::caller`), and what is true of the subject at the moment of the
@@ -22,7 +22,7 @@ use crate::state::refusal_code;
 
 pub use self::permit::{AgentCaller, AgentDenial, Caller, CallerIdentity, OperatorDenial, Permit};
 pub use self::roles::{Action, CallerRole};
-pub use self::view::StateView;
+pub use self::view::ScopedState;
 
 /// Why a caller may not do something.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

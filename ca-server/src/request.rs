@@ -37,7 +37,7 @@ use self::error::ApiError;
 use self::query_limiter::{CallerQueryLimiter, QuerySlot};
 use crate::fanout::acknowledgements::AcknowledgementQueue;
 use crate::issuance::IssueError;
-use crate::issuance::limits::{ATTEST_RATE, REPORT_RATE};
+use crate::issuance::limits::{ATTEST_RATE, REPORTS_PER_AGENT_RATE};
 use crate::metrics::Metrics;
 use crate::policy::{self, AccessDenied, Action, AgentCaller, Caller, CallerIdentity, Permit};
 use crate::request::denials::DenialRecorder;
@@ -49,7 +49,7 @@ pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
 
 /// How long a server may hear nothing from the leader before it is stale: it then says so to its streams, and
 /// answers no poll.
-pub const STALE_AFTER: Duration = Duration::from_secs(2);
+pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// The same for what is answered by a role. A role that was ended is of no use after a second, on whichever server.
 const ROLES_STALE_AFTER: Duration = Duration::from_secs(1);
@@ -91,7 +91,7 @@ impl RequestGuard {
             policy_evaluator,
             denials,
             attempts: Arc::new(RateLimiter::new(ATTEST_RATE)),
-            reports: Arc::new(RateLimiter::new(REPORT_RATE)),
+            reports: Arc::new(RateLimiter::new(REPORTS_PER_AGENT_RATE)),
             query_limiter: CallerQueryLimiter::default(),
         }
     }
@@ -194,7 +194,7 @@ impl RequestGuard {
         );
         let has_roles = |state: &State| state.governance_enabled_at().is_some();
         if is_local && is_reading && self.consensus.read(has_roles) {
-            self.denials.socket_uses.record(action);
+            self.denials.admin_socket_uses.record(action);
         }
     }
 
@@ -252,21 +252,21 @@ impl RequestGuard {
     pub fn record_failed_attestation(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
-            .record_unidentified(caller, "agent.attest", String::new(), refusal);
+            .record_anonymous_refusal(caller, "agent.attest", String::new(), refusal);
     }
 
     /// The same of an operator.
     pub fn record_failed_sign_in(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
-            .record_unidentified(caller, "operator.sign-in", String::new(), refusal);
+            .record_anonymous_refusal(caller, "operator.sign-in", String::new(), refusal);
     }
 
     /// The same of a token that somebody wanted to exchange.
     pub fn record_refused_token(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
-            .record_unidentified(caller, "token.exchange", String::new(), refusal);
+            .record_anonymous_refusal(caller, "token.exchange", String::new(), refusal);
     }
 
     /// Notes that an agent was refused a secret for one of its workloads.
@@ -281,7 +281,11 @@ impl RequestGuard {
     ///
     /// # Errors
     /// [`ApiError::MustReattest`].
-    pub fn check_renewal_by_key(&self, agent: &SpiffeId, grace: Duration) -> Result<(), ApiError> {
+    pub fn check_may_renew_without_attesting(
+        &self,
+        agent: &SpiffeId,
+        grace: Duration,
+    ) -> Result<(), ApiError> {
         let now = self.host.clock.now();
         let is_due = self.consensus.read(|state| {
             let node = state.agent_record(agent);
@@ -322,10 +326,10 @@ impl RequestGuard {
                 .consensus
                 .read(|state| (foreseen(state), subject(state)));
             if let Err(error) = refused {
-                if let ApiError::Refused { refusal, .. } = &error {
+                if let ApiError::Refused { kind: refusal, .. } = &error {
                     let action = leaf_action(&body);
                     self.denials
-                        .record_unidentified(caller, action, subject, *refusal);
+                        .record_anonymous_refusal(caller, action, subject, *refusal);
                 }
                 return Err(error);
             }
@@ -349,9 +353,9 @@ impl RequestGuard {
     /// what they have, and ask another server.
     ///
     /// # Errors
-    /// [`ApiError::StaleState`] when no quorum was heard for [`STALE_AFTER`].
+    /// [`ApiError::StaleState`] when no quorum was heard for [`LEADER_SILENCE_MAX`].
     pub fn check_fresh(&self) -> Result<(), ApiError> {
-        self.fresh_within(STALE_AFTER)
+        self.fresh_within(LEADER_SILENCE_MAX)
     }
 
     /// Whether this server is up to date enough to know if the role behind a permit has ended.
@@ -366,7 +370,7 @@ impl RequestGuard {
     }
 
     fn fresh_within(&self, longest: Duration) -> Result<(), ApiError> {
-        match self.consensus.quorum_age() {
+        match self.consensus.time_since_quorum() {
             Some(age) if age <= longest => Ok(()),
             _ => Err(ApiError::StaleState),
         }
@@ -381,19 +385,19 @@ impl RequestGuard {
         &self,
         actor: Actor,
         body: command::Body,
-        idempotency: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<AppliedProposal, ApiError> {
-        let actor = Box::pin(self.evaluate_site_policy(actor, &body, idempotency)).await?;
+        let actor = Box::pin(self.evaluate_site_policy(actor, &body, idempotency_key)).await?;
         let needs_approval = |state: &State| state.needs_approval(&actor, &body);
         // Most commands come from agents, which need none: they do not wait for the state.
         let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
             && actor.approved_request.is_empty();
         if may_need_approval && self.consensus.read(needs_approval) {
-            return Box::pin(self.propose_with_approval(actor, body, idempotency)).await;
+            return Box::pin(self.propose_with_approval(actor, body, idempotency_key)).await;
         }
         let proposed = self
             .consensus
-            .propose(body, actor, idempotency)
+            .propose(body, actor, idempotency_key)
             .await
             .map_err(ApiError::Propose)?;
         check_accepted(&proposed.result)?;
@@ -405,13 +409,13 @@ impl RequestGuard {
     ///
     /// # Errors
     /// [`ApiError::Refused`], with what to do.
-    pub fn check_format(&self, min_format: u32) -> Result<(), ApiError> {
+    pub fn check_cluster_format(&self, min_format: u32) -> Result<(), ApiError> {
         let present = self.consensus.read(State::format_version);
         if present >= min_format {
             return Ok(());
         }
         Err(ApiError::Refused {
-            refusal: Refusal::Format,
+            kind: Refusal::Format,
             detail: newer_format_needed_message(present, min_format),
         })
     }
@@ -439,13 +443,13 @@ impl RequestGuard {
 }
 
 fn take(limiter: &RateLimiter, key: &str) -> Result<(), ApiError> {
-    let taken = limiter.take(key, 1);
+    let taken = limiter.try_acquire(key, 1);
     taken.map_err(|wait| ApiError::RateLimited { wait })
 }
 
 /// The agent that a refusal is about, if there is one of this name. Otherwise its path is what the caller
 /// sent: perhaps a token of something else.
-pub fn known_agent_subject(agent: &SpiffeId) -> impl Fn(&State) -> String {
+pub fn audit_subject_if_agent_known(agent: &SpiffeId) -> impl Fn(&State) -> String {
     move |state| match state.agent_record(agent) {
         Some(_) => agent.to_string(),
         None => String::new(),
@@ -473,7 +477,7 @@ pub fn check_accepted(result: &CommandResult) -> Result<(), ApiError> {
     match result.refusal() {
         Refusal::Unspecified => Ok(()),
         refusal => Err(ApiError::Refused {
-            refusal,
+            kind: refusal,
             detail: result.detail.clone(),
         }),
     }

@@ -119,7 +119,7 @@ pub struct RestoreReport {
     pub entries: usize,
     pub agents: usize,
     /// Denials that were repeated.
-    pub denials: usize,
+    pub replayed_denial_count: usize,
     /// Denials that a person has to repeat.
     pub manual_denials: Vec<LostDenial>,
     /// Pin of the trust-domain key, which stays.
@@ -160,7 +160,7 @@ pub async fn examine_backup(
     })
 }
 
-/// Makes this machine the first server of the cluster that a backup holds. `open` gives the decrypted content,
+/// Makes this machine the first server of the cluster that a backup holds. `open_backup` gives the decrypted content,
 /// again each time; `lost_denials` is what was denied after it was made.
 ///
 /// # Errors
@@ -168,7 +168,7 @@ pub async fn examine_backup(
 pub async fn restore_from_backup<R: Read>(
     host: &Host,
     config: &Config,
-    mut open: impl FnMut() -> Result<R, BackupContentError>,
+    mut open_backup: impl FnMut() -> Result<R, BackupContentError>,
     backup: RestorableBackup,
     lost_denials: &[LostDenial],
 ) -> Result<RestoreReport, RestoreError> {
@@ -185,9 +185,9 @@ pub async fn restore_from_backup<R: Read>(
                 .map(|key| (key.version, key.key.as_slice())),
         )?;
     let paths = fresh(host, &place, reborn.node_id())?;
-    let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves())?;
+    let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?;
     // The second reading of the same file; the first one has verified all of it.
-    let mut input = open()?;
+    let mut input = open_backup()?;
     let take = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
     content::read_backup(&mut input, Some(&verified.pin), take).await?;
     reborn
@@ -212,7 +212,7 @@ pub async fn restore_from_survivor(
     let reborn = NewEpoch::begin(host, config, &place, salvaged.state, lost_denials)?;
     let reborn = reborn.with_vault_data_keys(&wrapped)?;
     let paths = fresh(host, &place, reborn.node_id())?;
-    let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves())?;
+    let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?;
     salvage::copy_leaves(&salvaged.leaves, &leaves).await?;
     reborn
         .write_to_disk(host, place, &paths, &leaves, pin)
@@ -263,7 +263,12 @@ fn fresh(
     };
     disk.create_dir_all(paths.folder(), mintmark_runtime::disk::MODE_DIRECTORY)
         .map_err(failed)?;
-    for file in [paths.owner(), paths.log(), paths.state(), paths.leaves()] {
+    for file in [
+        paths.owner_file(),
+        paths.log_file(),
+        paths.state_file(),
+        paths.leaves_file(),
+    ] {
         if disk.exists(&file).map_err(failed)? {
             disk.remove_file(&file).map_err(failed)?;
         }

@@ -59,7 +59,7 @@ pub struct ServerContext {
     /// What this server shows to callers.
     pub own_svid: OwnSvid,
     /// Fetches the bundles of other trust domains.
-    pub refresher: BundleRefresher,
+    pub bundle_refresher: BundleRefresher,
     /// Where others fetch the trust bundle from this server, if it lets them.
     pub bundle_endpoint: Option<BundleEndpoint>,
     pub metrics: Metrics,
@@ -152,7 +152,7 @@ impl ServerContext {
             push_streams: PushStreams::start(consensus.clone(), Arc::clone(&host.clock), tasks),
             metrics,
             own_svid: OwnSvid::default(),
-            refresher: BundleRefresher {
+            bundle_refresher: BundleRefresher {
                 consensus: consensus.clone(),
                 fetcher,
             },
@@ -175,8 +175,8 @@ impl ServerContext {
 struct ReplicatedTrust(Consensus);
 
 impl ClusterAuthoritiesSource for ReplicatedTrust {
-    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
-        self.0.read(State::cluster_trust)
+    fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
+        self.0.read(State::cluster_authorities)
     }
 }
 

@@ -150,7 +150,7 @@ impl PolicyEvent {
 
 /// A policy, and what it is to judge.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct PolicyQuestion {
+pub struct PolicyQuery {
     /// In Rego.
     pub policy: String,
     pub events: Vec<PolicyEvent>,
@@ -190,7 +190,7 @@ impl PolicyEvaluator {
     /// # Errors
     /// What is wrong with it.
     pub async fn check(&self, policy: &str) -> Result<(), String> {
-        let question = PolicyQuestion {
+        let question = PolicyQuery {
             policy: policy.to_owned(),
             events: vec![PolicyEvent::from(&Leaf::default())],
         };
@@ -201,7 +201,7 @@ impl PolicyEvaluator {
     ///
     /// # Errors
     /// Why it says nothing, or what is wrong with it.
-    pub async fn evaluate(&self, question: &PolicyQuestion) -> Result<Vec<PolicyVerdict>, String> {
+    pub async fn evaluate(&self, question: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
         let _turn = self.turns.acquire().await;
         let input = serde_json::to_vec(question).map_err(|error| error.to_string())?;
         let arguments = ["policy", "evaluate"];
@@ -293,7 +293,7 @@ mod tests {
                 continue;
             }
             let (state, actor) = (&cluster.state, operator_actor(1));
-            let leaves = state.expected_leaves(&actor, &body, cluster.timestamp());
+            let leaves = state.predicted_audit_leaves(&actor, &body, cluster.timestamp());
             let event = PolicyEvent::from(leaves.first().unwrap());
             let is_asked = state.is_subject_to_policy(&actor, &body);
             assert_eq!(event.is_subject_to_policy(), is_asked, "{body:?}");

@@ -70,13 +70,13 @@ async fn show(
 ) -> Result<Response, PageAccessDenied> {
     page.access.check(&caller.peer, &headers)?;
     let recent = page.recent.get(&page.context).await;
-    let facts = PageData::collect(&page.context, page.readiness.pending(), recent);
+    let facts = PageData::collect(&page.context, page.readiness.pending_conditions(), recent);
     let html = document::render_page(&facts, STYLE, SCRIPT);
     Ok(to_page_response(html, &page.policy))
 }
 
 /// A page that no other site can show or read, and that nobody keeps.
-pub fn to_page_response(html: String, policy: &str) -> Response {
+pub fn to_page_response(html: String, csp_header: &str) -> Response {
     let mut response = axum::response::Html(html).into_response();
     let headers = response.headers_mut();
     for (name, value) in [
@@ -87,8 +87,8 @@ pub fn to_page_response(html: String, policy: &str) -> Response {
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    if let Ok(policy) = HeaderValue::from_str(policy) {
-        headers.insert(header::CONTENT_SECURITY_POLICY, policy);
+    if let Ok(csp_header) = HeaderValue::from_str(csp_header) {
+        headers.insert(header::CONTENT_SECURITY_POLICY, csp_header);
     }
     response
 }

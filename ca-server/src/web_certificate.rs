@@ -42,7 +42,7 @@ pub struct WebCertificate(Arc<WebCertificateState>);
 struct WebCertificateState {
     files: WebCertificateFiles,
     /// The name that clients call, if they trust public authorities only.
-    host: Option<String>,
+    public_hostname: Option<String>,
     shown: RwLock<Option<Arc<CertifiedKey>>>,
     parsed: Mutex<Option<ParsedFiles>>,
 }
@@ -50,7 +50,7 @@ struct WebCertificateState {
 /// What the files held when they were last parsed, and what came of it.
 struct ParsedFiles {
     content: FileContents,
-    outcome: Result<ClientVerdict, String>,
+    outcome: Result<CertificateCheck, String>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -60,7 +60,7 @@ struct FileContents {
 }
 
 /// Whether clients accept a certificate.
-struct ClientVerdict {
+struct CertificateCheck {
     validity: Validity,
     /// Why they refuse it at any time.
     objection: Option<String>,
@@ -80,12 +80,12 @@ impl ResolvesServerCert for WebCertificate {
 }
 
 impl WebCertificate {
-    /// Shows nothing until the files are loaded. `host`: the name that clients call, if they trust public authorities only.
+    /// Shows nothing until the files are loaded. `public_hostname`: the name that clients call, if they trust public authorities only.
     #[must_use]
-    pub fn new(files: WebCertificateFiles, host: Option<String>) -> Self {
+    pub fn new(files: WebCertificateFiles, public_hostname: Option<String>) -> Self {
         Self(Arc::new(WebCertificateState {
             files,
-            host,
+            public_hostname,
             shown: RwLock::default(),
             parsed: Mutex::default(),
         }))
@@ -119,10 +119,10 @@ impl WebCertificate {
     }
 
     /// Shows what the files held, if that is a certificate with its key.
-    fn take_over(&self, content: &FileContents) -> Result<ClientVerdict, String> {
+    fn take_over(&self, content: &FileContents) -> Result<CertificateCheck, String> {
         let files = &self.0.files;
         let certified = parse(files, content)?;
-        let verdict = judge(&certified, self.0.host.as_deref());
+        let verdict = judge(&certified, self.0.public_hostname.as_deref());
         let mut shown = self.0.shown.write().unwrap_or_else(PoisonError::into_inner);
         *shown = Some(Arc::new(certified));
         verdict.map_err(|problem| failed(&files.certificate, &problem))
@@ -168,10 +168,10 @@ fn parse(files: &WebCertificateFiles, content: &FileContents) -> Result<Certifie
     }
 }
 
-fn judge(certified: &CertifiedKey, host: Option<&str>) -> Result<ClientVerdict, String> {
+fn judge(certified: &CertifiedKey, host: Option<&str>) -> Result<CertificateCheck, String> {
     let leaf = certified.end_entity_cert().map_err(|e| e.to_string())?;
     let read = Certificate::parse(leaf).map_err(|error| describe_with_causes(&error))?;
-    Ok(ClientVerdict {
+    Ok(CertificateCheck {
         validity: read.content.validity,
         objection: host.and_then(|host| check_for_host(leaf, &read, host).err()),
     })
@@ -196,7 +196,7 @@ fn check_for_host(
     Ok(())
 }
 
-impl ClientVerdict {
+impl CertificateCheck {
     fn check(&self, now: Timestamp) -> Result<(), String> {
         if !self.validity.contains(now) {
             let (begin, end) = (self.validity.not_before, self.validity.not_after);
@@ -210,7 +210,7 @@ impl ClientVerdict {
 pub struct WebCertificateOptions {
     pub files: WebCertificateFiles,
     /// See [`WebCertificate::new`].
-    pub host: Option<String>,
+    pub public_hostname: Option<String>,
     /// What `mintmark doctor` calls a problem with them.
     pub job: ServerJob,
 }
@@ -220,7 +220,11 @@ pub fn spawn_web_certificate(
     context: &ServerContext,
     options: WebCertificateOptions,
 ) -> WebCertificate {
-    let WebCertificateOptions { files, host, job } = options;
+    let WebCertificateOptions {
+        files,
+        public_hostname: host,
+        job,
+    } = options;
     let certificate = WebCertificate::new(files, host);
     let following = follow_files(context.clone(), certificate.clone(), job);
     context.tasks.spawn("web certificate", following);

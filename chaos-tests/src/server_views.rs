@@ -196,7 +196,7 @@ fn view(
         table_sizes: [
             state.entry_count(),
             state.join_token_count(),
-            state.live_serial_count(),
+            state.unexpired_serial_count(),
             state.remembered_result_count(),
         ],
         authorities: state.all_authorities().cloned().collect(),
@@ -206,6 +206,6 @@ fn view(
             .collect(),
         server_left_at_ms: state.server_left_at().unix_millis(),
         agents: state.agent_records().cloned().collect(),
-        command_time_ms: state.command_time().unix_millis(),
+        command_time_ms: state.last_command_time().unix_millis(),
     })
 }

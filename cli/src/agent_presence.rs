@@ -63,7 +63,7 @@ pub struct DuplicateNodeName {
     /// The name, without the trust domain.
     pub name: String,
     /// Their agents, and what these say that their machines are called.
-    pub hosts: BTreeMap<String, String>,
+    pub hostnames_by_agent: BTreeMap<String, String>,
 }
 
 impl DuplicateNodeName {
@@ -72,23 +72,29 @@ impl DuplicateNodeName {
         let mut shared: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
         for sight in presences {
             for other in &sight.namesakes {
-                let hosts = shared.entry(strip_trust_domain(&other.name)).or_default();
-                hosts.insert(sight.agent_id.clone(), sight.host.clone());
-                hosts.entry(other.agent_id.clone()).or_default();
+                let hostnames_by_agent = shared.entry(strip_trust_domain(&other.name)).or_default();
+                hostnames_by_agent.insert(sight.agent_id.clone(), sight.host.clone());
+                hostnames_by_agent
+                    .entry(other.agent_id.clone())
+                    .or_default();
             }
         }
         let shared = shared.into_iter();
         shared
-            .map(|(name, hosts)| Self {
+            .map(|(name, hostnames_by_agent)| Self {
                 name: name.to_owned(),
-                hosts,
+                hostnames_by_agent,
             })
             .collect()
     }
 
     /// What happened.
     pub fn problem_description(&self) -> String {
-        format!("{} machines joined as {}", self.hosts.len(), self.name)
+        format!(
+            "{} machines joined as {}",
+            self.hostnames_by_agent.len(),
+            self.name
+        )
     }
 
     /// How one of them gets rid of it.
@@ -97,7 +103,12 @@ impl DuplicateNodeName {
             "" => format!("`mintmark agent evict {agent}`"),
             host => format!("`mintmark agent evict {agent}` (on {host})"),
         };
-        let evict: Vec<String> = self.hosts.iter().take(NAMED_MAX).map(evict).collect();
+        let evict: Vec<String> = self
+            .hostnames_by_agent
+            .iter()
+            .take(NAMED_MAX)
+            .map(evict)
+            .collect();
         format!(
             "evict all but one: {}. An evicted machine that is still needed joins again, with a token for a new name: \
              `mintmark token generate --spiffe-id ID`",

@@ -36,12 +36,12 @@ pub async fn send_with_approval<Q: Clone, A>(
     message: Q,
     call: impl AsyncFnMut(Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<A, Failure> {
-    let sent = send_and_report_approval(context, operation, message, call).await;
+    let sent = send_with_approval_status(context, operation, message, call).await;
     sent.map(|(answer, _)| answer)
 }
 
 /// The same. Tells whether it was approved: then everything was done before the answer was made.
-pub async fn send_and_report_approval<Q: Clone, A>(
+pub async fn send_with_approval_status<Q: Clone, A>(
     context: &Context,
     operation: &str,
     message: Q,
@@ -95,7 +95,9 @@ pub async fn get_request(id: &str, context: &Context) -> Result<wire::GetRequest
     let asked = client.get_request(wire::GetRequestRequest { id: id.to_owned() });
     let found = send_request("read the request", asked).await;
     found.map_err(|failure| match failure.exit() {
-        Exit::NotFound => failure.next("see what there is with `mintmark request list --all`"),
+        Exit::NotFound => {
+            failure.with_next_step("see what there is with `mintmark request list --all`")
+        }
         _ => failure,
     })
 }
@@ -126,7 +128,7 @@ pub async fn wait_for_approval(id: &str, context: &Context) -> Result<ActionRequ
                 );
                 return Err(Failure::new("MM-3700", Exit::Unavailable, what)
                     .with_reason(failure.reason())
-                    .next(next));
+                    .with_next_step(next));
             }
             Err(_) => failures += 1,
         }

@@ -164,7 +164,7 @@ impl Finding {
 }
 
 impl TableRow for Finding {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["ID"]
     }
 
@@ -255,7 +255,7 @@ pub async fn check_cluster(
         Err(failure) => findings.push(silent(&failure, &restart)),
     }
     findings.extend(federation::findings(channel, now).await);
-    notices::add_notices(
+    notices::add_cluster_notices(
         &mut findings,
         &status,
         &DaemonRole::Server.stop_command(path),
@@ -282,7 +282,7 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     let private = [config.keys_dir.clone(), config.admin_socket_path.clone()];
     let mut findings = vec![machine::check_secret_files(&private, disk)];
     if let AttestationEvidence::Method(method) = &config.evidence {
-        findings.push(agent::check_evidence(&*method.attestor(&context.host)).await);
+        findings.push(agent::check_attestation_evidence(&*method.attestor(&context.host)).await);
     }
     findings.extend(agent_files::findings(&config, disk));
     findings.extend(check_attestor_dependencies(&config, context).await);

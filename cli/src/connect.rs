@@ -120,7 +120,7 @@ pub struct ConnectArgs {
 
 impl ConnectArgs {
     /// What the directory of a development cluster says, if one was named.
-    pub fn endpoints(&self, host: &Host) -> Result<Option<Endpoints>, Failure> {
+    pub fn read_dev_endpoints(&self, host: &Host) -> Result<Option<Endpoints>, Failure> {
         let Some(directory) = given(self.directory.as_ref()) else {
             return Ok(None);
         };
@@ -153,8 +153,8 @@ impl ConnectArgs {
         let sockets = if let Some(socket) = given(self.server_socket.as_ref()) {
             vec![socket.clone()]
         } else if let Some(installed) = self.installation(host) {
-            vec![installed.server().admin_socket]
-        } else if let Some(endpoints) = self.endpoints(host)? {
+            vec![installed.server_paths().admin_socket]
+        } else if let Some(endpoints) = self.read_dev_endpoints(host)? {
             let servers = endpoints.servers.into_iter();
             servers.map(|server| server.admin_socket).collect()
         } else {
@@ -174,7 +174,7 @@ impl ConnectArgs {
                 let what = format!("--identity {id} has no effect on this machine's server");
                 Err(Failure::new("MM-3004", Exit::Usage, what)
                     .with_reason("it says who you are to a cluster elsewhere")
-                    .next("to find something by its SPIFFE ID, use --spiffe-id"))
+                    .with_next_step("to find something by its SPIFFE ID, use --spiffe-id"))
             }
         }
     }
@@ -184,8 +184,8 @@ impl ConnectArgs {
         let socket = if let Some(socket) = given(self.agent_socket.as_ref()) {
             socket.clone()
         } else if let Some(installed) = self.installation(host) {
-            installed.agent().admin_socket
-        } else if let Some(endpoints) = self.endpoints(host)? {
+            installed.agent_paths().admin_socket
+        } else if let Some(endpoints) = self.read_dev_endpoints(host)? {
             endpoints.agent_admin_socket
         } else {
             DEFAULT_AGENT_SOCKET.into()
@@ -202,7 +202,7 @@ impl ConnectArgs {
         if let Some(installed) = self.installation(host) {
             return Ok(format!("unix://{}", installed.workload_socket().display()));
         }
-        Ok(match self.endpoints(host)? {
+        Ok(match self.read_dev_endpoints(host)? {
             Some(endpoints) => endpoints.workload_socket,
             None => DEFAULT_WORKLOAD_SOCKET.to_owned(),
         })
@@ -255,7 +255,7 @@ impl ConnectArgs {
                 .collect();
             return Err(failure
                 .with_reason(format!("nothing runs at {}", places.join(" or ")))
-                .next(format!(
+                .with_next_step(format!(
                     "if it should run on this machine, `mintmark doctor` says why it does not; or name its socket with {flag}; if \
                      `mintmark dev` runs, paste the `export` line that it printed into this terminal; if you have no cluster \
                      yet, `mintmark dev` starts one to try"
@@ -269,7 +269,7 @@ impl ConnectArgs {
                 None => format!("{}: {e}", socket.display()),
             }),
         }
-        .next(advice))
+        .with_next_step(advice))
     }
 }
 
@@ -301,18 +301,18 @@ fn not_described(
             "the development cluster in {} does not run",
             directory.display()
         );
-        return failed(what).next(format!("start it: {}", site.start_command()));
+        return failed(what).with_next_step(format!("start it: {}", site.start_command()));
     }
     let what = format!("{} does not describe a development cluster", path.display());
     let failure = match stray_line_end(directory) {
         Some(why) => {
             return failed(what)
                 .with_reason(why)
-                .next("save that file with Unix line ends");
+                .with_next_step("save that file with Unix line ends");
         }
         None => failed(what).with_cause(cause),
     };
-    failure.next("if `mintmark dev` runs, paste the `export` line that it printed into this terminal; if not, start it")
+    failure.with_next_step("if `mintmark dev` runs, paste the `export` line that it printed into this terminal; if not, start it")
 }
 
 /// What a variable ends with that a shell read from a file of Windows.
@@ -324,7 +324,7 @@ fn stray_line_end(path: &Path) -> Option<&'static str> {
 }
 
 /// An address; one without a port gets this one.
-pub fn address(flag: &str, text: &str, default_port: u16) -> Result<Address, Failure> {
+pub fn parse_address_flag(flag: &str, text: &str, default_port: u16) -> Result<Address, Failure> {
     let text = text.trim();
     let with_port =
         Address::parse(text).or_else(|_| Address::parse(&format!("{text}:{default_port}")));
@@ -361,7 +361,7 @@ pub fn socket_channel(host: &Host, socket: &Path) -> Channel {
 /// in the same way.
 pub fn channel_options() -> ChannelOptions {
     ChannelOptions {
-        deadline: REQUEST_TIMEOUT.saturating_mul(2),
+        response_timeout: REQUEST_TIMEOUT.saturating_mul(2),
         keep_alive_interval: REQUEST_TIMEOUT.saturating_mul(2),
         ..ChannelOptions::default()
     }

@@ -74,7 +74,7 @@ impl Consistency {
         if !stale {
             return failure;
         }
-        failure.next(
+        failure.with_next_step(
             "no quorum confirms that this server is up to date: ask another one with --server-socket, \
              or accept what this one has with `--consistency local`",
         )

@@ -110,7 +110,7 @@ impl Context {
     ) -> Result<(), Failure> {
         let disk = &self.host.disk;
         let written = match owner {
-            Some(owner) => disk.write_atomic_for(owner, path, content, mode),
+            Some(owner) => disk.write_atomic_with_owner(owner, path, content, mode),
             None => disk.write_atomic(path, content, mode),
         };
         written.map_err(|e| write_error(path, &e))
@@ -120,8 +120,8 @@ impl Context {
     pub fn write_secret(&self, folder: &Path, path: &Path, secret: &str) -> Result<(), Failure> {
         let found = std::fs::metadata(folder).map_err(|e| unreadable(folder, &e))?;
         let owner = FileOwner {
-            user: found.uid(),
-            group: found.gid(),
+            uid: found.uid(),
+            gid: found.gid(),
         };
         self.write_with_owner(Some(owner), path, secret.as_bytes(), MODE_SECRET)
     }
@@ -133,7 +133,7 @@ pub fn decode_text<'a>(path: &Path, content: &'a [u8]) -> Result<Cow<'a, str>, F
         let what = format!("{} is not a text", path.display());
         Failure::new("MM-3003", Exit::Usage, what)
             .with_cause(&e)
-            .next("save the file as UTF-8, then repeat the command")
+            .with_next_step("save the file as UTF-8, then repeat the command")
     })
 }
 
@@ -141,5 +141,5 @@ fn unreadable(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let what = format!("cannot read {}", path.display());
     Failure::new("MM-3003", Exit::Usage, what)
         .with_cause(cause)
-        .next("check the path and its permissions")
+        .with_next_step("check the path and its permissions")
 }

@@ -41,8 +41,8 @@ pub struct Failure {
     code: Cow<'static, str>,
     exit: Exit,
     message: String,
-    with_reason: Option<String>,
-    with_next_step: Option<String>,
+    reason: Option<String>,
+    next_step: Option<String>,
     output_closed: bool,
 }
 
@@ -53,8 +53,8 @@ impl Failure {
             code: code.into(),
             exit,
             message: message.into(),
-            with_reason: None,
-            with_next_step: None,
+            reason: None,
+            next_step: None,
             output_closed: false,
         }
     }
@@ -82,7 +82,7 @@ impl Failure {
     /// Adds the cause: the error's own text and those of its sources.
     #[must_use]
     pub fn with_cause(mut self, cause: &dyn std::error::Error) -> Self {
-        self.with_reason = Some(describe_with_causes(cause));
+        self.reason = Some(describe_with_causes(cause));
         self
     }
 
@@ -126,33 +126,30 @@ impl Failure {
     /// Adds the cause as text.
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
-        self.with_reason = Some(reason.into());
+        self.reason = Some(reason.into());
         self
     }
 
     /// Adds the next command or step for the reader.
     #[must_use]
-    pub fn next(mut self, next: impl Into<String>) -> Self {
-        self.with_next_step = Some(next.into());
+    pub fn with_next_step(mut self, next: impl Into<String>) -> Self {
+        self.next_step = Some(next.into());
         self
     }
 
     /// What to do next: what was said here, else what the index says of the code that the daemon gave,
     /// else of our own.
     pub fn next_step(&self) -> Option<&str> {
-        let of_daemon = || {
-            error_index::advice_for_code(error_index::find_error_code(
-                self.with_reason.as_deref()?,
-            )?)
-        };
-        let given = self.with_next_step.as_deref().or_else(of_daemon);
+        let of_daemon =
+            || error_index::advice_for_code(error_index::find_error_code(self.reason.as_deref()?)?);
+        let given = self.next_step.as_deref().or_else(of_daemon);
         given.or_else(|| error_index::advice_for_code(&self.code))
     }
 
     /// The same as a line of a daemon's log in JSON.
     pub fn log_line(&self, now: Timestamp) -> String {
         let mut message = self.message.clone();
-        if let Some(why) = &self.with_reason {
+        if let Some(why) = &self.reason {
             message.push_str(": ");
             message.push_str(why);
         }
@@ -172,7 +169,7 @@ impl Failure {
 
     /// Why it happened, if that is known.
     pub fn reason(&self) -> &str {
-        self.with_reason.as_deref().unwrap_or_default()
+        self.reason.as_deref().unwrap_or_default()
     }
 
     /// The code a script branches on.
@@ -197,13 +194,13 @@ impl Failure {
             _ => ("MM-3016", Exit::Failure),
         };
         let mut failure = Self::new(code, exit, format!("cannot {operation}"));
-        failure.with_reason = Some(if status.message().is_empty() {
+        failure.reason = Some(if status.message().is_empty() {
             status.code().description().to_owned()
         } else {
             status.message().to_owned()
         });
         if exit == Exit::Timeout {
-            failure.with_next_step = Some(
+            failure.next_step = Some(
                 "if it changes something, check first whether it did (the audit log has a leaf for every change); then try again"
                     .to_owned(),
             );
@@ -215,7 +212,7 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error[{}]: {}", self.code, self.message)?;
-        if let Some(why) = &self.with_reason {
+        if let Some(why) = &self.reason {
             write!(f, "\n  why:  {}", why.replace('\n', "\n        "))?;
         }
         match self.next_step() {
@@ -240,7 +237,7 @@ pub fn write_error(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let message = format!("cannot write {}", path.display());
     Failure::new("MM-3416", Exit::Failure, message)
         .with_cause(cause)
-        .next("check the directory's permissions and space")
+        .with_next_step("check the directory's permissions and space")
 }
 
 #[cfg(test)]
@@ -277,7 +274,9 @@ mod tests {
         let daemons = of(plain().with_reason("MM-1303: sealed"));
         assert!(daemons.contains("key-encryption key"), "{daemons}");
         assert_eq!(
-            of(plain().with_reason("MM-1303: sealed").next("do that")),
+            of(plain()
+                .with_reason("MM-1303: sealed")
+                .with_next_step("do that")),
             "  next: do that"
         );
     }

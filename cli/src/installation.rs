@@ -23,30 +23,30 @@ pub struct DaemonPaths {
     /// Its configuration.
     pub config: PathBuf,
     /// Everything that it keeps lies below.
-    pub state: PathBuf,
+    pub state_dir: PathBuf,
     /// Its private socket.
     pub admin_socket: PathBuf,
 }
 
 impl DaemonPaths {
     /// What may be copied: it holds no key.
-    pub fn data(&self) -> PathBuf {
-        self.state.join("data")
+    pub fn data_dir(&self) -> PathBuf {
+        self.state_dir.join("data")
     }
 
     /// The daemon's own keys.
-    pub fn keys(&self) -> PathBuf {
-        self.state.join("keys")
+    pub fn keys_dir(&self) -> PathBuf {
+        self.state_dir.join("keys")
     }
 
     /// The token with which it joins.
-    pub fn token(&self) -> PathBuf {
-        self.state.join("join-token")
+    pub fn join_token_file(&self) -> PathBuf {
+        self.state_dir.join("join-token")
     }
 
     /// Its log, when no service manager keeps one.
-    pub fn log(&self) -> PathBuf {
-        self.state.join("log")
+    pub fn log_file(&self) -> PathBuf {
+        self.state_dir.join("log")
     }
 }
 
@@ -59,7 +59,7 @@ impl Installation {
     /// What `mintmark init` made in a directory, if it did.
     pub fn find(directory: &Path, disk: &dyn Disk) -> Option<Self> {
         let here = Self::new(Some(directory));
-        let configs = [here.server().config, here.agent().config];
+        let configs = [here.server_paths().config, here.agent_paths().config];
         let is_there = configs
             .iter()
             .any(|config| disk.exists(config).unwrap_or(false));
@@ -72,32 +72,32 @@ impl Installation {
     }
 
     /// The server's files.
-    pub fn server(&self) -> DaemonPaths {
+    pub fn server_paths(&self) -> DaemonPaths {
         match &self.0 {
             Some(own) => DaemonPaths {
                 config: own.join("server.toml"),
-                state: own.join("server"),
+                state_dir: own.join("server"),
                 admin_socket: own.join("server/admin.sock"),
             },
             None => DaemonPaths {
                 config: "/etc/mintmark/server.toml".into(),
-                state: "/var/lib/mintmark".into(),
+                state_dir: "/var/lib/mintmark".into(),
                 admin_socket: DEFAULT_SERVER_SOCKET.into(),
             },
         }
     }
 
     /// The agent's files.
-    pub fn agent(&self) -> DaemonPaths {
+    pub fn agent_paths(&self) -> DaemonPaths {
         match &self.0 {
             Some(own) => DaemonPaths {
                 config: own.join("agent.toml"),
-                state: own.join("agent"),
+                state_dir: own.join("agent"),
                 admin_socket: own.join("agent/admin.sock"),
             },
             None => DaemonPaths {
                 config: "/etc/mintmark/agent.toml".into(),
-                state: "/var/lib/mintmark-agent".into(),
+                state_dir: "/var/lib/mintmark-agent".into(),
                 admin_socket: DEFAULT_AGENT_SOCKET.into(),
             },
         }

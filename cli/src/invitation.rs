@@ -26,14 +26,14 @@ pub struct JoinCommand {
     /// With the token in it, for scripts.
     pub command: String,
     /// The same command as it asks for the token.
-    pub prompting_command: String,
+    pub command_asking_for_token: String,
     pub token: String,
 }
 
 impl JoinCommand {
     /// What a person pastes: the command, and the token that it asks for.
-    pub fn paste_text(&self) -> String {
-        format!("{}\n{}", self.prompting_command, self.token)
+    pub fn text_to_paste(&self) -> String {
+        format!("{}\n{}", self.command_asking_for_token, self.token)
     }
 }
 
@@ -81,7 +81,7 @@ impl Invitation {
         let pin = &self.pin;
         JoinCommand {
             command: format!("{line} --token {token} --pin {pin}"),
-            prompting_command: format!("{line} --pin {pin} --token-file -"),
+            command_asking_for_token: format!("{line} --pin {pin} --token-file -"),
             token: token.to_owned(),
         }
     }

@@ -55,7 +55,7 @@ fn only_word(text: &str) -> Result<String, Failure> {
 }
 
 fn missing(what: &str) -> Failure {
-    Failure::new("MM-3657", Exit::Usage, what).next(MISSING_TOKEN_HINT)
+    Failure::new("MM-3657", Exit::Usage, what).with_next_step(MISSING_TOKEN_HINT)
 }
 
 #[cfg(test)]

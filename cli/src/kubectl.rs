@@ -136,7 +136,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
     let context = |agent| options.context(&installation.server, agent);
     let done = match command {
         PluginCommand::Explain(ExplainCommand::Pod(args)) => {
-            let pod = args.get(&options.kubectl).await?;
+            let pod = args.fetch_pod(&options.kubectl).await?;
             let agent = installation.agent_on(&pod.spec.node_name);
             explain_pod::run(&args, &pod, agent, &options.kubectl, &context(agent)).await
         }
@@ -145,7 +145,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
     };
     let next = "check that the pod runs, and that you may use `kubectl exec` in its namespace";
     done.map(|()| 0).map_err(|failure| match failure.code() {
-        "MM-3021" => failure.next(next),
+        "MM-3021" => failure.with_next_step(next),
         _ => failure,
     })
 }

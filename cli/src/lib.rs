@@ -63,7 +63,7 @@ fn parse() -> Result<Cli, clap::Error> {
     let line: Vec<_> = std::env::args_os().collect();
     let matches = command.try_get_matches_from_mut(&line);
     let matches = matches.map_err(|mut error| {
-        args::hints::add(&mut error, &line);
+        args::hints::add_suggestions(&mut error, &line);
         error
     })?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;

@@ -45,7 +45,7 @@ pub enum OutputFormat {
 /// An item that can be printed as a table row.
 pub trait TableRow: Serialize {
     /// Column titles, upper case; `wide` may add some at the end.
-    fn titles(wide: bool) -> Vec<&'static str>;
+    fn column_titles(wide: bool) -> Vec<&'static str>;
     /// The cells, as many as titles.
     fn cells(&self, wide: bool) -> Vec<String>;
     /// Whether commands take the end of its identifiers for the whole, so that a terminal needs no more.
@@ -93,7 +93,7 @@ impl Output {
     }
 
     /// Prints a list. An empty one says so on stderr when a person reads.
-    pub fn list<T: TableRow>(self, items: &[T], item_kind: &str) -> Result<(), Failure> {
+    pub fn print_list<T: TableRow>(self, items: &[T], item_kind: &str) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Json => self.json_pretty(&items),
             OutputFormat::Yaml => self.yaml(&items),
@@ -133,7 +133,7 @@ impl Output {
             table.set_width(width);
         }
         if self.headers {
-            table.set_header(T::titles(wide));
+            table.set_header(T::column_titles(wide));
         }
         let has_short_ids = width.is_some() && T::has_short_ids();
         for item in items {
@@ -216,16 +216,16 @@ impl Output {
     }
 
     /// Prints lines that people read, for programs the same as a list.
-    pub fn diff<T: Serialize>(self, items: &[T], text: &str) -> Result<(), Failure> {
+    pub fn print_diff<T: Serialize>(self, items: &[T], text: &str) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Json | OutputFormat::Yaml => self.print_structured(&items),
             _ if text.is_empty() => Ok(()),
-            _ => self.lines(text),
+            _ => self.print_lines(text),
         }
     }
 
     /// Prints lines that people read.
-    pub fn lines(self, text: &str) -> Result<(), Failure> {
+    pub fn print_lines(self, text: &str) -> Result<(), Failure> {
         print(&visible(text.trim_end_matches('\n')))
     }
 
@@ -402,7 +402,7 @@ fn unwritable(error: &std::io::Error) -> Failure {
     }
     Failure::new("MM-3001", Exit::Failure, "cannot write to the output")
         .with_cause(error)
-        .next("is the disk full?")
+        .with_next_step("is the disk full?")
 }
 
 #[cfg(test)]
@@ -416,7 +416,7 @@ mod tests {
     }
 
     impl TableRow for Fruit {
-        fn titles(wide: bool) -> Vec<&'static str> {
+        fn column_titles(wide: bool) -> Vec<&'static str> {
             if wide {
                 vec!["NAME", "SEEDS"]
             } else {
@@ -439,7 +439,7 @@ mod tests {
             seeds: 10,
         };
         for wide in [false, true] {
-            assert_eq!(Fruit::titles(wide).len(), fruit.cells(wide).len());
+            assert_eq!(Fruit::column_titles(wide).len(), fruit.cells(wide).len());
         }
     }
 
@@ -475,7 +475,7 @@ mod tests {
         #[derive(Serialize)]
         struct Long;
         impl TableRow for Long {
-            fn titles(_wide: bool) -> Vec<&'static str> {
+            fn column_titles(_wide: bool) -> Vec<&'static str> {
                 vec!["ID", "SPIFFE ID", "SELECTORS"]
             }
             fn cells(&self, _wide: bool) -> Vec<String> {

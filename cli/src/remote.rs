@@ -38,7 +38,7 @@ use tonic_health::pb::health_client::HealthClient;
 use self::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
 use self::identity::{ClientIdentity, IdentitySource, IdentityWithBundle};
 use self::session::SignInSession;
-use crate::connect::{ConnectArgs, address, channel_options};
+use crate::connect::{ConnectArgs, channel_options, parse_address_flag};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
 
@@ -46,7 +46,7 @@ use crate::workload_api::IdentityChoice;
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster with a name.
-pub struct NamedCluster {
+pub struct NamedContext {
     /// Where it is remembered.
     pub contexts: Contexts,
     pub name: ContextName,
@@ -54,7 +54,7 @@ pub struct NamedCluster {
     pub cluster: ClusterContext,
 }
 
-impl NamedCluster {
+impl NamedContext {
     /// Where its files lie.
     pub fn folder(&self) -> PathBuf {
         self.contexts.folder_of(&self.name)
@@ -66,7 +66,7 @@ pub struct RemoteCluster {
     /// Addresses to try, in this order.
     pub servers: Vec<Address>,
     /// The context, unless only addresses were given.
-    pub cluster: Option<NamedCluster>,
+    pub cluster: Option<NamedContext>,
     /// The identity that was asked for.
     identity: Option<PathBuf>,
 }
@@ -75,7 +75,7 @@ impl RemoteCluster {
     /// The servers whose addresses were given.
     pub fn from_addresses(args: &ConnectArgs) -> Result<Option<Self>, Failure> {
         let servers = args.servers.iter().filter(|text| !text.is_empty());
-        let servers = servers.map(|text| address("--server", text, DEFAULT_API_PORT));
+        let servers = servers.map(|text| parse_address_flag("--server", text, DEFAULT_API_PORT));
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let identity = args.identity.clone();
         let remote = Self {
@@ -107,7 +107,7 @@ impl RemoteCluster {
         Ok(Some(Self {
             servers,
             identity: identity.or_else(|| cluster.identity.clone()),
-            cluster: Some(NamedCluster {
+            cluster: Some(NamedContext {
                 contexts,
                 name,
                 cluster,
@@ -132,7 +132,7 @@ impl RemoteCluster {
     /// for.
     pub async fn connect(&self, args: &ConnectArgs, host: &Host) -> Result<Channel, Failure> {
         if let (Some(named), None) = (&self.cluster, &self.identity)
-            && let Some(own) = SignInSession::load_fresh(self, named, host).await?
+            && let Some(own) = SignInSession::load_or_renew_identity(self, named, host).await?
         {
             return self.connect_as(Some(&own), host).await;
         }
@@ -142,7 +142,9 @@ impl RemoteCluster {
             // Without a pin there is only the bundle that came with the identity.
             None => {
                 let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
-                Ok(self.connect_trusted(Some(&own), &trust, host).await?)
+                Ok(self
+                    .connect_with_authorities(Some(&own), &trust, host)
+                    .await?)
             }
         }
     }
@@ -159,7 +161,7 @@ impl RemoteCluster {
             let known = trust::load_or_fetch_trust(named, &self.servers, force_refresh, host);
             let known = known.await?;
             match self
-                .connect_trusted(client_identity, &known.trust, host)
+                .connect_with_authorities(client_identity, &known.authorities, host)
                 .await
             {
                 // Authorities may have turned since that was remembered.
@@ -172,7 +174,7 @@ impl RemoteCluster {
     }
 
     /// The first server that is trusted and that takes work; if none does, one that answers.
-    pub async fn connect_trusted(
+    pub async fn connect_with_authorities(
         &self,
         client_identity: Option<&ClientIdentity>,
         trust: &Arc<ClusterAuthorities>,
@@ -250,7 +252,7 @@ async fn takes_work(channel: &Channel) -> Result<bool, Status> {
 pub fn no_context_error() -> Failure {
     let what = "no context says which cluster is meant";
     Failure::new("MM-3620", Exit::NotFound, what)
-        .next("name one with --context; `mintmark context invite` on a server prints the line that adds it")
+        .with_next_step("name one with --context; `mintmark context invite` on a server prints the line that adds it")
 }
 
 /// A server that could not be used.

@@ -87,7 +87,7 @@ impl SetupArgs {
         }
         let what = "only root can set up a daemon of this machine";
         let next = "run the command with sudo, or name a directory of your own with --dir";
-        Err(Failure::new("MM-3510", Exit::Denied, what).next(next))
+        Err(Failure::new("MM-3510", Exit::Denied, what).with_next_step(next))
     }
 }
 
@@ -187,7 +187,7 @@ pub fn is_systemd_service(config: &Path) -> bool {
 }
 
 /// Folders that an administrator opened for the server's unit, beside those of its own.
-pub fn writable_folders() -> Vec<PathBuf> {
+pub fn systemd_read_write_paths() -> Vec<PathBuf> {
     let asked = Command::new("systemctl")
         .args(["show", "--value", "--property=ReadWritePaths"])
         .arg(DaemonRole::Server.systemd_unit())
@@ -225,7 +225,7 @@ pub fn print_start_instructions(
 }
 
 /// A daemon that is being started.
-pub struct DaemonStart<'a> {
+pub struct StartingDaemon<'a> {
     role: DaemonRole,
     paths: &'a DaemonPaths,
     context: &'a Context,
@@ -241,7 +241,7 @@ enum Runner {
     Process(Child),
 }
 
-impl<'a> DaemonStart<'a> {
+impl<'a> StartingDaemon<'a> {
     /// Starts it, unless it runs.
     pub async fn start(
         role: DaemonRole,
@@ -295,7 +295,7 @@ impl<'a> DaemonStart<'a> {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.paths.log())
+            .open(self.paths.log_file())
             .map_err(|e| failed(&e))?;
         Command::new(std::env::current_exe().map_err(|e| failed(&e))?)
             .args([self.role.name(), "run", "--config"])
@@ -329,7 +329,7 @@ impl<'a> DaemonStart<'a> {
                 );
                 return Err(Failure::new("MM-3512", Exit::Timeout, what)
                     .with_reason("it goes on trying")
-                    .next(format!("see what it waits for: {}", self.log_line())));
+                    .with_next_step(format!("see what it waits for: {}", self.log_line())));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -346,13 +346,15 @@ impl<'a> DaemonStart<'a> {
             Runner::Systemd
                 if systemctl(&["is-failed", "--quiet", self.role.systemd_unit()]).is_ok() =>
             {
-                Err(failed("").next(format!("see why: {}", self.log_line())))
+                Err(failed("").with_next_step(format!("see why: {}", self.log_line())))
             }
             Runner::Process(child) => match child.try_wait() {
                 Ok(Some(status)) => {
-                    let log = read_exit_message(&self.paths.log(), &*self.context.host.disk);
+                    let log = read_exit_message(&self.paths.log_file(), &*self.context.host.disk);
                     let next = "fix that, then repeat the command: it continues where it stopped";
-                    Err(failed(&format!(": {status}")).with_reason(log).next(next))
+                    Err(failed(&format!(": {status}"))
+                        .with_reason(log)
+                        .with_next_step(next))
                 }
                 _ => Ok(()),
             },
@@ -363,7 +365,7 @@ impl<'a> DaemonStart<'a> {
     fn log_line(&self) -> String {
         match &self.runner {
             Runner::Systemd => format!("journalctl -u {} -n 20", self.role.systemd_unit()),
-            _ => format!("tail {}", self.paths.log().display()),
+            _ => format!("tail {}", self.paths.log_file().display()),
         }
     }
 }
@@ -389,9 +391,11 @@ fn check_program() -> Result<(), Failure> {
     }
     let own = own.display();
     let what = format!("systemd does not find {own}");
-    Err(Failure::new("MM-3513", Exit::Failure, what).next(format!(
-        "install -m 755 {own} /usr/local/bin/mintmark, then repeat the command with `mintmark`"
-    )))
+    Err(
+        Failure::new("MM-3513", Exit::Failure, what).with_next_step(format!(
+            "install -m 755 {own} /usr/local/bin/mintmark, then repeat the command with `mintmark`"
+        )),
+    )
 }
 
 fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
@@ -423,13 +427,13 @@ mod tests {
     fn the_units_run_the_files_that_are_written() {
         let installation = crate::installation::Installation::new(None);
         for (role, places) in [
-            (DaemonRole::Server, installation.server()),
-            (DaemonRole::Agent, installation.agent()),
+            (DaemonRole::Server, installation.server_paths()),
+            (DaemonRole::Agent, installation.agent_paths()),
         ] {
             let start = format!("ExecStart={}", role.start_command(&places.config));
             let unit = role.unit_text();
             assert!(unit.lines().any(|line| line == start), "{start}");
-            let state = places.state.strip_prefix("/var/lib").unwrap().display();
+            let state = places.state_dir.strip_prefix("/var/lib").unwrap().display();
             assert!(
                 unit.contains(&format!("StateDirectory={state}\n")),
                 "{state}"

@@ -70,7 +70,7 @@ pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Fai
             let what = format!("`{input}` can mean {} identifiers", several.len());
             Err(Failure::new("MM-3210", Exit::Usage, what)
                 .with_reason(several.join("\n"))
-                .next("give the whole identifier of the one that you mean"))
+                .with_next_step("give the whole identifier of the one that you mean"))
         }
     }
 }

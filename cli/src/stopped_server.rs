@@ -47,7 +47,7 @@ pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<C
         },
         _ => KekSource::InMemory {
             secret,
-            from: credential.file.clone(),
+            source_path: credential.file.clone(),
         },
     };
     credential.check(&config, context)?;
@@ -69,7 +69,7 @@ pub fn give_files_to_service_user(
         .filter(|_| is_systemd_service(path));
     let folders = state.into_iter().chain([&*config.data_dir]);
     let mut owners = folders.filter_map(|folder| disk.owner(folder).ok());
-    let Some(owner) = owners.find(|owner| owner.user != own) else {
+    let Some(owner) = owners.find(|owner| owner.uid != own) else {
         return Ok(());
     };
     for folder in [&config.data_dir, &config.keys_dir] {
@@ -78,7 +78,7 @@ pub fn give_files_to_service_user(
             let what = format!("cannot give {folder} to the server's user");
             Failure::new("MM-3416", Exit::Failure, what)
                 .with_cause(&error)
-                .next(format!("chown -R {}:{} {folder}", owner.user, owner.group))
+                .with_next_step(format!("chown -R {}:{} {folder}", owner.uid, owner.gid))
         })?;
     }
     Ok(())
@@ -108,7 +108,7 @@ impl Credential {
         let what = format!("the credential {name}, which holds the key-encryption key, is missing");
         Err(Failure::new("MM-3650", Exit::Failure, what)
             .with_reason(format!("none of these files exists: {}", looked.join(", ")))
-            .next(format!(
+            .with_next_step(format!(
                 "put back the key that this server had. A server that is restored from a backup may have a new one: \
                  mkdir -p -m 700 /etc/credstore && (umask 077; head -c 32 /dev/urandom >/etc/credstore/{name})"
             )))
@@ -153,7 +153,9 @@ impl Credential {
         read.map(SecretBytes::from).map_err(|error| {
             let what = format!("cannot read the credential {}", self.file.display());
             let failure = Failure::new("MM-3650", Exit::Failure, what).with_cause(&error);
-            failure.next("run the command as root, on the machine that the credential was made for")
+            failure.with_next_step(
+                "run the command as root, on the machine that the credential was made for",
+            )
         })
     }
 
@@ -171,7 +173,7 @@ impl Credential {
         let what = format!("{file} is not the key of this server");
         Err(Failure::new("MM-3651", Exit::Failure, what)
             .with_cause(&error)
-            .next(format!(
+            .with_next_step(format!(
                 "put the key that the server had into {file}. If it is lost, nothing opens this server's data: restore a \
                  backup into empty directories, see docs/runbooks/restore.md"
             )))

@@ -10,7 +10,7 @@ pub enum UpgradeProgress {
     /// All servers run the same release and the cluster uses its format.
     Finished,
     /// The cluster can change to this format.
-    ReadyForFormat(u32),
+    ReadyForFormatVersion(u32),
     /// These servers run an older release, or have not said which one they run.
     WaitingForServers(Vec<String>),
 }
@@ -25,7 +25,7 @@ impl UpgradeProgress {
             return Self::Finished;
         }
         if status.understood_format >= newest {
-            return Self::ReadyForFormat(newest);
+            return Self::ReadyForFormatVersion(newest);
         }
         let old = status.members.iter();
         let old = old.filter(|member| member.understood_format < newest);
@@ -58,7 +58,10 @@ mod tests {
         assert_eq!(upgrade(4, &[4, 4, 4]), UpgradeProgress::Finished);
         assert_eq!(upgrade(4, &[5, 5, 4]), waiting("ca3"));
         assert_eq!(upgrade(4, &[5, 0, 5]), waiting("ca2"), "it is down");
-        assert_eq!(upgrade(4, &[5, 5, 5]), UpgradeProgress::ReadyForFormat(5));
+        assert_eq!(
+            upgrade(4, &[5, 5, 5]),
+            UpgradeProgress::ReadyForFormatVersion(5)
+        );
         assert_eq!(upgrade(5, &[5, 5, 5]), UpgradeProgress::Finished);
         assert_eq!(
             upgrade(5, &[5, 0, 5]),

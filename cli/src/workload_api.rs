@@ -48,18 +48,18 @@ impl IdentityChoice {
         let what = format!("the agent does not give this process {wanted}");
         Failure::new("MM-3430", Exit::NotFound, what)
             .with_reason(format!("it gives {}", given.join(", ")))
-            .next("choose one of these, or see the entries with `mintmark entry list`")
+            .with_next_step("choose one of these, or see the entries with `mintmark entry list`")
     }
 }
 
-pub async fn client(connect: &ConnectArgs, host: &Host) -> Result<Client, Failure> {
-    Client::connect(&endpoint(connect, host)?)
+pub async fn client(connect_args: &ConnectArgs, host: &Host) -> Result<Client, Failure> {
+    Client::connect(&endpoint(connect_args, host)?)
         .await
         .map_err(|e| workload_api_failure("reach the Workload API", &e))
 }
 
-pub fn endpoint(connect: &ConnectArgs, host: &Host) -> Result<Endpoint, Failure> {
-    let address = connect.workload_api_address(host)?;
+pub fn endpoint(connect_args: &ConnectArgs, host: &Host) -> Result<Endpoint, Failure> {
+    let address = connect_args.workload_api_address(host)?;
     address.parse().map_err(|e| {
         Failure::new(
             "MM-3401",
@@ -67,7 +67,7 @@ pub fn endpoint(connect: &ConnectArgs, host: &Host) -> Result<Endpoint, Failure>
             format!("`{address}` is not a Workload API address"),
         )
         .with_cause(&e)
-        .next("set SPIFFE_ENDPOINT_SOCKET, or give --socket unix:///path")
+        .with_next_step("set SPIFFE_ENDPOINT_SOCKET, or give --socket unix:///path")
     })
 }
 
@@ -118,7 +118,7 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
     if next.is_empty() {
         return failure;
     }
-    failure.next(next)
+    failure.with_next_step(next)
 }
 
 #[cfg(test)]

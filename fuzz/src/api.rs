@@ -11,8 +11,8 @@ use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::entry::{
-    entry_from_spire, entry_to_spire, mask_spire_entry, requested_entry, requested_id,
-    updated_entry,
+    apply_entry_update, entry_from_create_request, entry_from_spire, entry_to_spire,
+    mask_spire_entry, parse_requested_id,
 };
 use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::spire::entry::{BatchUpdateEntryRequest, ListEntriesRequest};
@@ -31,8 +31,9 @@ pub fn api_entry(data: &[u8]) {
             assert_eq!(shown.id, entry.id.as_str());
         }
         let id = EntryId::parse("e");
-        if let (Ok(_), Ok(id)) = (requested_id(&wire), id)
-            && let Ok(entry) = requested_entry(&wire, id, Timestamp::from_unix_secs(1_800_000_000))
+        if let (Ok(_), Ok(id)) = (parse_requested_id(&wire), id)
+            && let Ok(entry) =
+                entry_from_create_request(&wire, id, Timestamp::from_unix_secs(1_800_000_000))
         {
             kept(&entry);
         }
@@ -43,10 +44,10 @@ pub fn api_entry(data: &[u8]) {
                 continue;
             };
             let nothing = types::EntryMask::default();
-            let unchanged = updated_entry(&current, &pair[1], Some(&nothing));
+            let unchanged = apply_entry_update(&current, &pair[1], Some(&nothing));
             assert_eq!(unchanged.ok().as_ref(), Some(&current));
             let mask = request.input_mask.as_ref();
-            if let Ok(updated) = updated_entry(&current, &pair[1], mask) {
+            if let Ok(updated) = apply_entry_update(&current, &pair[1], mask) {
                 kept(&updated);
                 assert_eq!(
                     (&updated.id, updated.revision),

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::hybrid::pretbs::{pre_tbs, without_alternative_signature};
-use mintmark_identity::id_token::{ExpectedToken, IdToken, ProviderKeys, claimed_issuer};
+use mintmark_identity::hybrid::pretbs::{pre_tbs_certificate, without_alternative_signature};
+use mintmark_identity::id_token::{ExpectedClaims, IdToken, ProviderKeys, claimed_issuer};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{Audience, UnverifiedJwtSvid, verify_jwt_svid};
-use mintmark_identity::svid::x509::csr::AllowedKey;
+use mintmark_identity::svid::x509::csr::AllowedKeyType;
 use mintmark_identity::svid::x509::structure::{CertificateParts, TbsParts};
 use mintmark_identity::svid::x509::{
     CaCertificate, Certificate, Usage, VerifiedCsr, X509Svid, verify_x509_svid,
@@ -110,7 +110,7 @@ pub fn id_token(data: &[u8]) {
     const KEYS: &[u8] = include_bytes!("../seeds/id_token/keys");
     const SIGNED: &str = include_str!("../seeds/id_token/signed");
     let now = Timestamp::from_unix_secs(1_800_000_000);
-    let expected = ExpectedToken {
+    let expected = ExpectedClaims {
         issuer: ISSUER,
         client_id: "a",
     };
@@ -166,7 +166,8 @@ pub fn x509_svid(data: &[u8]) {
     assert!(X509Svid::parse(data, SecretBytes::new(Vec::new())).is_err());
     if let Ok(certificate) = Certificate::parse(data) {
         let tbs = &certificate.parts.tbs;
-        let (Ok(without), Ok(_)) = (without_alternative_signature(tbs), pre_tbs(tbs)) else {
+        let (Ok(without), Ok(_)) = (without_alternative_signature(tbs), pre_tbs_certificate(tbs))
+        else {
             panic!("what was read can be written");
         };
         if without.len() == tbs.der.len() {
@@ -182,7 +183,10 @@ pub fn x509_svid(data: &[u8]) {
 /// A request that is accepted is for a key that may be certified; nothing panics.
 pub fn csr(data: &[u8]) {
     if let Ok(csr) = VerifiedCsr::verify(data) {
-        assert_eq!(AllowedKey::parse(csr.public_key_spki()), Ok(csr.key()));
+        assert_eq!(
+            AllowedKeyType::parse(csr.public_key_spki()),
+            Ok(csr.key_type())
+        );
     }
-    let _ = AllowedKey::parse(data);
+    let _ = AllowedKeyType::parse(data);
 }

@@ -45,8 +45,8 @@ pub fn signed_note(data: &[u8]) {
     }
     if let Ok(policy) = WitnessPolicy::parse(data) {
         let nobody = vec![false; policy.witnesses().len()];
-        assert_eq!(policy.is_quorum(&nobody), !policy.needs_witnesses());
-        assert!(policy.is_quorum(&vec![true; nobody.len()]));
+        assert_eq!(policy.meets_quorum(&nobody), !policy.needs_witnesses());
+        assert!(policy.meets_quorum(&vec![true; nobody.len()]));
     }
     if let Ok(tile) = text.parse::<TileId>() {
         assert_eq!(tile.to_string(), text);

@@ -20,7 +20,7 @@ pub const SECRET_LIFETIME_MAX: Duration = Duration::from_hours(90 * 24);
 /// Secrets of one key that are good at a time: the new one, and the one that it replaces.
 pub const SECRETS_MAX: usize = 2;
 /// The longest label in bytes.
-pub const LABEL_MAX: usize = 128;
+pub const LABEL_BYTES_MAX: usize = 128;
 /// The kind of the selector that a key shows: `key:id:` and its id.
 pub const API_KEY_SELECTOR_KIND: &str = "key";
 /// What the text of a key begins with, so that scanners for secrets find it.
@@ -45,7 +45,7 @@ pub struct HashedSecret {
     /// When it was made.
     pub created_at: Timestamp,
     /// When it ends.
-    pub until: Timestamp,
+    pub expires_at: Timestamp,
 }
 
 /// The rule that a key breaks.
@@ -53,7 +53,7 @@ pub struct HashedSecret {
 #[non_exhaustive]
 pub enum ApiKeyError {
     /// The label is too long, or not text.
-    #[error("label must be text of 1 to {LABEL_MAX} bytes")]
+    #[error("label must be text of 1 to {LABEL_BYTES_MAX} bytes")]
     InvalidLabel,
     /// A secret ends too late, or has ended already.
     #[error("key must end after now, and within 90 days")]
@@ -73,7 +73,7 @@ impl HashedSecret {
     /// [`ApiKeyError::InvalidLifetime`].
     pub fn validate(&self) -> Result<(), ApiKeyError> {
         let latest = self.created_at.saturating_add(SECRET_LIFETIME_MAX);
-        match self.until > self.created_at && self.until <= latest {
+        match self.expires_at > self.created_at && self.expires_at <= latest {
             true => Ok(()),
             false => Err(ApiKeyError::InvalidLifetime),
         }
@@ -87,7 +87,7 @@ impl ApiKey {
     /// The first rule that the key breaks.
     pub fn validate(&self) -> Result<(), ApiKeyError> {
         let is_text = !self.label.contains(char::is_control) && !self.label.trim().is_empty();
-        if !is_text || self.label.len() > LABEL_MAX {
+        if !is_text || self.label.len() > LABEL_BYTES_MAX {
             return Err(ApiKeyError::InvalidLabel);
         }
         self.secrets.iter().try_for_each(HashedSecret::validate)
@@ -95,13 +95,17 @@ impl ApiKey {
 
     /// The secrets that open something at `now`.
     pub fn valid_secrets(&self, now: Timestamp) -> impl Iterator<Item = &HashedSecret> {
-        self.secrets.iter().filter(move |secret| now < secret.until)
+        self.secrets
+            .iter()
+            .filter(move |secret| now < secret.expires_at)
     }
 
     /// When the last secret ends, if one is good at `now`.
     #[must_use]
     pub fn valid_until(&self, now: Timestamp) -> Option<Timestamp> {
-        self.valid_secrets(now).map(|secret| secret.until).max()
+        self.valid_secrets(now)
+            .map(|secret| secret.expires_at)
+            .max()
     }
 
     /// Adds a secret. Those before it end at `old_secret_expires_at` at the latest.
@@ -117,14 +121,14 @@ impl ApiKey {
         new_secret.validate()?;
         let mut kept: Vec<HashedSecret> = self.valid_secrets(now).copied().collect();
         if kept.len() >= SECRETS_MAX {
-            let ends = kept.iter().map(|secret| secret.until).min();
+            let ends = kept.iter().map(|secret| secret.expires_at).min();
             let until = ends.unwrap_or(now);
             return Err(ApiKeyError::RotationInProgress { until });
         }
         for old in &mut kept {
-            old.until = old.until.min(old_secret_expires_at);
+            old.expires_at = old.expires_at.min(old_secret_expires_at);
         }
-        kept.retain(|old| now < old.until);
+        kept.retain(|old| now < old.expires_at);
         kept.push(new_secret);
         self.secrets = kept;
         Ok(())
@@ -201,7 +205,7 @@ mod tests {
         HashedSecret {
             sha256: [u8::try_from(from % 250).unwrap(); 32],
             created_at: Timestamp::from_unix_secs(from),
-            until: Timestamp::from_unix_secs(until),
+            expires_at: Timestamp::from_unix_secs(until),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::trust_domain::TrustDomain;
 /// section 6.1).
 pub const DEFAULT_REFRESH_PERIOD: Duration = Duration::from_secs(300);
 /// The longest `kid` that is accepted: it names a key, it does not carry data.
-pub const KID_MAX: usize = 1_024;
+pub const KID_BYTES_MAX: usize = 1_024;
 
 /// A certificate that X.509-SVIDs may chain up to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,7 +116,7 @@ impl JwtAuthority {
     /// # Errors
     /// The rule that one of them breaks.
     pub fn parse(kid: &str, spki: &[u8]) -> Result<Self, JwtAuthorityError> {
-        if !(1..=KID_MAX).contains(&kid.len()) {
+        if !(1..=KID_BYTES_MAX).contains(&kid.len()) {
             return Err(JwtAuthorityError::InvalidKid);
         }
         let public_key = Jwk::from_spki(spki).map_err(JwtAuthorityError::PublicKey)?;

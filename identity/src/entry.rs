@@ -18,14 +18,14 @@ use crate::spiffe_id::SpiffeId;
 use crate::trust_domain::TrustDomain;
 
 /// The longest entry id in bytes.
-pub const ENTRY_ID_MAX: usize = 255;
+pub const ENTRY_ID_BYTES_MAX: usize = 255;
 /// The longest hint in bytes (SPIFFE Workload API section 5.2.1; bytes, decision A-27).
-pub const HINT_MAX: usize = 1_024;
+pub const HINT_BYTES_MAX: usize = 1_024;
 /// The longest TTL of an entry: what SPIRE's API can carry, an `int32` of seconds.
 pub const ENTRY_TTL_MAX: Duration = Duration::from_secs(i32::MAX as u64);
 /// The most selectors, DNS names or federated trust domains of one entry; bounds the work that
 /// one entry can cause at every match, certificate and bundle push.
-pub const ENTRY_LIST_MAX: usize = 256;
+pub const ENTRY_LIST_ITEMS_MAX: usize = 256;
 
 /// DNS names of one certificate, and so of a new entry. Entries that were stored with more get tokens only.
 pub const DNS_NAMES_MAX: usize = 64;
@@ -51,7 +51,7 @@ impl EntryId {
     pub fn parse(text: impl AsRef<str>) -> Result<Self, EntryIdError> {
         let text = text.as_ref();
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-        if text.is_empty() || text.len() > ENTRY_ID_MAX || !text.bytes().all(allowed) {
+        if text.is_empty() || text.len() > ENTRY_ID_BYTES_MAX || !text.bytes().all(allowed) {
             return Err(EntryIdError);
         }
         Ok(Self(text.into()))
@@ -217,7 +217,7 @@ impl RegistrationEntry {
         self.validate_lists(trust_domain)?;
         validate_ttl("x509_svid_ttl", self.x509_svid_ttl)?;
         validate_ttl("jwt_svid_ttl", self.jwt_svid_ttl)?;
-        if self.hint.len() > HINT_MAX {
+        if self.hint.len() > HINT_BYTES_MAX {
             return Err(EntryError::HintTooLong {
                 length: self.hint.len(),
             });
@@ -258,7 +258,7 @@ impl RegistrationEntry {
             ("DNS names", self.dns_names.len()),
             ("federated trust domains", self.federates_with.len()),
         ] {
-            if count > ENTRY_LIST_MAX {
+            if count > ENTRY_LIST_ITEMS_MAX {
                 return Err(EntryError::TooManyItems { list_name, count });
             }
         }

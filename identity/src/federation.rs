@@ -13,7 +13,7 @@ use crate::bundle::{Bundle, DEFAULT_REFRESH_PERIOD};
 use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 
 /// The longest URL of an endpoint.
-pub const ENDPOINT_URL_MAX: usize = 512;
+pub const ENDPOINT_URL_BYTES_MAX: usize = 512;
 /// An endpoint is not asked more often, whatever its bundle says.
 pub const FETCH_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// Nor less often: a key that was withdrawn is trusted until then.
@@ -54,7 +54,7 @@ impl EndpointUrl {
     /// # Errors
     /// The rule that the text breaks (federation specification sections 5.2.1.1 and 5.2.2.1).
     pub fn parse(text: &str) -> Result<Self, EndpointUrlError> {
-        if text.len() > ENDPOINT_URL_MAX {
+        if text.len() > ENDPOINT_URL_BYTES_MAX {
             return Err(EndpointUrlError::TooLong);
         }
         let (scheme, rest) = text.split_once("://").ok_or(EndpointUrlError::NotHttps)?;
@@ -248,14 +248,18 @@ impl BundleFreshness {
 /// How long to wait before an endpoint is asked again, after so many failures in a row. `draw` spreads the servers of many
 /// trust domains. A success is followed by the next fetch when the bundle asks for it, a failure never before that.
 #[must_use]
-pub fn next_fetch_delay(stored: Option<&Bundle>, failures: u32, jitter_seed: u64) -> Duration {
+pub fn next_fetch_delay(
+    stored: Option<&Bundle>,
+    consecutive_failures: u32,
+    jitter_seed: u64,
+) -> Duration {
     let period = stored.map_or(DEFAULT_REFRESH_PERIOD, Bundle::refresh_period);
     let period = period.clamp(FETCH_PERIOD_MIN, FETCH_PERIOD_MAX);
     let spread = part(period / JITTER_DIVISOR, jitter_seed);
-    match failures {
+    match consecutive_failures {
         0 => period.saturating_sub(spread),
-        failures => {
-            let doubled = 1_u32.checked_shl(failures.saturating_sub(1));
+        consecutive_failures => {
+            let doubled = 1_u32.checked_shl(consecutive_failures.saturating_sub(1));
             let periods = doubled.unwrap_or(u32::MAX).min(PERIODS_AFTER_FAILURES_MAX);
             let pause = period
                 .saturating_mul(periods)
@@ -321,7 +325,7 @@ mod tests {
         ] {
             assert_eq!(read(text), Err(fault), "{text}");
         }
-        let long = format!("https://p.test/{}", "a".repeat(ENDPOINT_URL_MAX));
+        let long = format!("https://p.test/{}", "a".repeat(ENDPOINT_URL_BYTES_MAX));
         assert_eq!(read(&long), Err(EndpointUrlError::TooLong));
     }
 

@@ -17,7 +17,7 @@ use crate::spiffe_id::SpiffeId;
 /// The most selectors of one grant.
 pub const GRANT_SELECTORS_MAX: usize = 16;
 /// The longest basis in bytes.
-pub const GRANT_BASIS_MAX: usize = 256;
+pub const GRANT_BASIS_BYTES_MAX: usize = 256;
 /// The kind of the selector that an SVID shows: `spiffe:id:spiffe://example.org/ci`.
 pub const SPIFFE_SELECTOR_KIND: &str = "spiffe";
 const SPIFFE_VALUE_PREFIX: &str = "id:";
@@ -76,7 +76,7 @@ pub enum GrantError {
         role: OperatorRole,
     },
     /// The basis is too long, or not text.
-    #[error("basis must be text of at most {GRANT_BASIS_MAX} bytes")]
+    #[error("basis must be text of at most {GRANT_BASIS_BYTES_MAX} bytes")]
     InvalidBasis,
 }
 
@@ -101,10 +101,10 @@ impl Grant {
             let selector = selector.clone();
             return Err(GrantError::InvalidSpiffeSelector { selector });
         }
-        if !self.role.takes_scope() && !self.scope.is_whole_trust_domain() {
+        if !self.role.can_be_scoped() && !self.scope.is_whole_trust_domain() {
             return Err(GrantError::RoleRequiresRootScope { role: self.role });
         }
-        if self.basis.len() > GRANT_BASIS_MAX || self.basis.contains(char::is_control) {
+        if self.basis.len() > GRANT_BASIS_BYTES_MAX || self.basis.contains(char::is_control) {
             return Err(GrantError::InvalidBasis);
         }
         Ok(())
@@ -144,7 +144,7 @@ impl Grant {
     }
 
     /// The SPIFFE IDs that it names.
-    pub fn named_ids(&self) -> impl Iterator<Item = SpiffeId> {
+    pub fn holder_spiffe_ids(&self) -> impl Iterator<Item = SpiffeId> {
         self.who.iter().filter_map(named)
     }
 }
@@ -209,7 +209,7 @@ mod tests {
     fn only_tenants_and_developers_have_a_part() {
         for role in OperatorRole::ALL {
             let part = grant(&["key:id:1"], role, "/acme").validate();
-            assert_eq!(part.is_ok(), role.takes_scope(), "{role}");
+            assert_eq!(part.is_ok(), role.can_be_scoped(), "{role}");
             assert_eq!(grant(&["key:id:1"], role, "/").validate(), Ok(()));
         }
     }

@@ -63,10 +63,10 @@ impl AlternativeAlgorithm {
     /// The algorithm that a whole AlgorithmIdentifier names; parameters must be absent
     /// (RFC 9881 section 2).
     #[must_use]
-    pub fn from_algorithm_identifier(identifier: &[u8]) -> Option<Self> {
+    pub fn from_algorithm_identifier(identifier_der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
-            .find(|algorithm| has_algorithm_id(identifier, &algorithm.id()))
+            .find(|algorithm| has_algorithm_id(identifier_der, &algorithm.id()))
     }
 
     /// The algorithm of the alternative signatures that a key of this kind makes.
@@ -81,7 +81,7 @@ impl AlternativeAlgorithm {
         }
     }
 
-    pub(crate) fn identifier(self) -> der::Result<Vec<u8>> {
+    pub(crate) fn algorithm_identifier_der(self) -> der::Result<Vec<u8>> {
         encode_sequence(&[self.id().as_ref()])
     }
 

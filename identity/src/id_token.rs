@@ -18,7 +18,7 @@ use crate::jose::{CompactJws, CompactJwsError, JwsAlgorithm, parse_numeric_date}
 use crate::json::{JsonError, JsonNode, JsonObject};
 
 /// The largest token that is looked at, in bytes: somebody may be in hundreds of groups.
-pub const ID_TOKEN_MAX: usize = 64 << 10;
+pub const ID_TOKEN_BYTES_MAX: usize = 64 << 10;
 /// The most that the provider's clock may differ from ours.
 pub const ID_TOKEN_LEEWAY: Duration = Duration::from_secs(60);
 /// The most keys of a provider that are kept.
@@ -35,7 +35,9 @@ pub fn nonce_for_key(nonce: &[u8], spki: &[u8]) -> String {
 #[must_use]
 pub fn claimed_issuer(token: &str) -> Option<String> {
     let jws = CompactJws::parse(token).ok()?;
-    let payload = (token.len() <= ID_TOKEN_MAX).then(|| jws.payload())?.ok()?;
+    let payload = (token.len() <= ID_TOKEN_BYTES_MAX)
+        .then(|| jws.payload())?
+        .ok()?;
     payload.text("iss").map(str::to_owned)
 }
 
@@ -113,7 +115,7 @@ impl ProviderKey {
 
 /// The issuer and the audience that a token must have.
 #[derive(Debug, Clone, Copy)]
-pub struct ExpectedToken<'a> {
+pub struct ExpectedClaims<'a> {
     /// The provider, letter by letter as in its own configuration document.
     pub issuer: &'a str,
     /// The client that asked for it.
@@ -235,7 +237,7 @@ impl IdToken {
     pub fn verify(
         token: &str,
         keys: &ProviderKeys,
-        expected: ExpectedToken<'_>,
+        expected: ExpectedClaims<'_>,
         now: Timestamp,
     ) -> Result<Self, IdTokenError> {
         Self::verify_for(token, keys, now, |payload| check_parties(payload, expected))
@@ -274,7 +276,7 @@ impl IdToken {
         check_parties: impl FnOnce(&JsonObject) -> Result<(), IdTokenError>,
     ) -> Result<Self, IdTokenError> {
         let length = token.len();
-        if length > ID_TOKEN_MAX {
+        if length > ID_TOKEN_BYTES_MAX {
             return Err(IdTokenError::TooLarge { length });
         }
         let jws = CompactJws::parse(token)?;
@@ -305,7 +307,7 @@ impl IdToken {
 
     /// A claim that is text.
     #[must_use]
-    pub fn claim_text(&self, claim: &str) -> Option<&str> {
+    pub fn string_claim(&self, claim: &str) -> Option<&str> {
         self.claims.get(claim)?.as_str()
     }
 
@@ -321,7 +323,7 @@ impl IdToken {
     /// A claim that is one text or several. What is not text in it is left out. It may stand below others, as
     /// `realm_access.roles` does.
     #[must_use]
-    pub fn claim_texts(&self, claim: &str) -> Vec<&str> {
+    pub fn string_list_claim(&self, claim: &str) -> Vec<&str> {
         match find(&self.claims, claim) {
             Some(Value::String(one)) => vec![one],
             Some(Value::Array(several)) => several.iter().filter_map(Value::as_str).collect(),
@@ -331,7 +333,7 @@ impl IdToken {
 
     /// A claim that is one value or several, as text: numbers and truth values too.
     #[must_use]
-    pub fn claim_values(&self, claim: &str) -> Vec<String> {
+    pub fn claim_values_as_strings(&self, claim: &str) -> Vec<String> {
         let text = |value: &Value| match value {
             Value::String(text) => Some(text.clone()),
             Value::Number(number) => Some(number.to_string()),
@@ -398,7 +400,7 @@ fn shown(text: &str) -> String {
 }
 
 /// Issuer, audience and authorized party (OpenID Connect Core section 3.1.3.7).
-fn check_parties(payload: &JsonObject, expected: ExpectedToken<'_>) -> Result<(), IdTokenError> {
+fn check_parties(payload: &JsonObject, expected: ExpectedClaims<'_>) -> Result<(), IdTokenError> {
     check_issuer(payload, expected.issuer)?;
     let audience = audiences(payload)?;
     let is_ours = |party: &str| party == expected.client_id;

@@ -39,7 +39,7 @@ pub struct Operator {
     pub session_until: Timestamp,
     /// SHA-256 of the key that the session is for. A person has one session at a time, so that what one sign-in showed
     /// says nothing of another. A tool may have several: `None`.
-    pub key: Option<[u8; 32]>,
+    pub session_key_sha256: Option<[u8; 32]>,
 }
 
 /// The rule that an operator breaks.
@@ -87,8 +87,10 @@ impl Operator {
 
     /// Whether an SVID for the key with this hash is one of the session.
     #[must_use]
-    pub fn is_session_key(&self, key: Option<&[u8; 32]>) -> bool {
-        self.key.as_ref().is_none_or(|own| Some(own) == key)
+    pub fn is_session_key(&self, key_sha256: Option<&[u8; 32]>) -> bool {
+        self.session_key_sha256
+            .as_ref()
+            .is_none_or(|own| Some(own) == key_sha256)
     }
 
     /// What tells a person from all others, whatever else a sign-in shows.
@@ -129,7 +131,7 @@ mod tests {
             suspended: false,
             signed_in_at: Timestamp::from_unix_secs(0),
             session_until: Timestamp::from_unix_secs(hours * 3_600),
-            key: None,
+            session_key_sha256: None,
         };
         assert_eq!(operator(12, "oidc:group:a").validate(), Ok(()));
         for hours in [0, 13] {

@@ -118,7 +118,7 @@ impl OperatorRole {
 
     /// Whether the role can be given for a part of the trust domain.
     #[must_use]
-    pub const fn takes_scope(self) -> bool {
+    pub const fn can_be_scoped(self) -> bool {
         matches!(self, Self::Tenant | Self::Developer)
     }
 }

@@ -41,36 +41,40 @@ pub fn renewal_time_after_receipt(
 
 /// When something without a backdate, such as a JWT-SVID, should be renewed.
 #[must_use]
-pub fn renewal_time_between(issued: Timestamp, expires: Timestamp, jitter_seed: u64) -> Timestamp {
-    let life = expires.since(issued).as_millis();
+pub fn renewal_time_between(
+    issued_at: Timestamp,
+    expires_at: Timestamp,
+    jitter_seed: u64,
+) -> Timestamp {
+    let life = expires_at.since(issued_at).as_millis();
     // draw / 2^64 is uniform over [0, 1).
     let spread = u128::from(RENEWAL_SPREAD_PERMILLE).saturating_mul(u128::from(jitter_seed));
     let part = (u128::from(RENEWAL_EARLIEST_PERMILLE) << 64).saturating_add(spread);
     // Milliseconds of an i64 take 63 bits, and part less than 73: scale down before multiplying.
     let millis = (life.saturating_mul(part >> 32) >> 32) / 1_000;
-    issued.saturating_add(Duration::from_millis(
+    issued_at.saturating_add(Duration::from_millis(
         u64::try_from(millis).unwrap_or(u64::MAX),
     ))
 }
 
 /// When to prepare the successor of an authority: at half of its life.
 #[must_use]
-pub fn successor_preparation_time(active: Validity) -> Timestamp {
-    remaining_part(active, 2)
+pub fn successor_preparation_time(active_validity: Validity) -> Timestamp {
+    remaining_part(active_validity, 2)
 }
 
 /// From when on a prepared successor may become active, provided that it is known everywhere:
 /// when one quarter of the old one's life remains.
 #[must_use]
-pub fn activation_allowed_at(active: Validity) -> Timestamp {
-    remaining_part(active, 4)
+pub fn activation_allowed_at(active_validity: Validity) -> Timestamp {
+    remaining_part(active_validity, 4)
 }
 
 /// When a prepared successor becomes active whoever has not heard of it: when one sixth of the
 /// old one's life remains, which is as long as a leaf may live.
 #[must_use]
-pub fn activation_forced_at(active: Validity) -> Timestamp {
-    remaining_part(active, MIN_CA_TO_SVID_TTL_RATIO)
+pub fn activation_forced_at(active_validity: Validity) -> Timestamp {
+    remaining_part(active_validity, MIN_CA_TO_SVID_TTL_RATIO)
 }
 
 /// The instant at which one `parts`th of the life, counted from the issue, remains.
@@ -107,16 +111,18 @@ pub struct SuccessorStatus {
     pub acknowledged: bool,
 }
 
-/// Decides what is due for the authority that is `active` and its `successor`.
+/// Decides what is due for the authority that is `active_validity` and its `successor`.
 #[must_use]
 pub fn due_authority_step(
-    active: Option<Validity>,
+    active_validity: Option<Validity>,
     successor: Option<SuccessorStatus>,
     now: Timestamp,
 ) -> DueAuthorityStep {
     // A successor that ran out before it was ever used is as good as none.
     let successor = successor.filter(|successor| now < successor.validity.not_after);
-    let Some(active) = active.filter(|active| now < active.not_after) else {
+    let Some(active_validity) =
+        active_validity.filter(|active_validity| now < active_validity.not_after)
+    else {
         return match successor {
             Some(successor) => DueAuthorityStep::Activate {
                 forced: !successor.acknowledged,
@@ -125,14 +131,18 @@ pub fn due_authority_step(
         };
     };
     match successor {
-        None if now >= successor_preparation_time(active) => DueAuthorityStep::Prepare,
+        None if now >= successor_preparation_time(active_validity) => DueAuthorityStep::Prepare,
         None => DueAuthorityStep::Wait {
-            until: successor_preparation_time(active),
+            until: successor_preparation_time(active_validity),
         },
         Some(SuccessorStatus {
             acknowledged: true, ..
-        }) if now >= activation_allowed_at(active) => DueAuthorityStep::Activate { forced: false },
-        Some(SuccessorStatus { acknowledged, .. }) if now >= activation_forced_at(active) => {
+        }) if now >= activation_allowed_at(active_validity) => {
+            DueAuthorityStep::Activate { forced: false }
+        }
+        Some(SuccessorStatus { acknowledged, .. })
+            if now >= activation_forced_at(active_validity) =>
+        {
             DueAuthorityStep::Activate {
                 forced: !acknowledged,
             }
@@ -140,10 +150,10 @@ pub fn due_authority_step(
         Some(SuccessorStatus {
             acknowledged: true, ..
         }) => DueAuthorityStep::Wait {
-            until: activation_allowed_at(active),
+            until: activation_allowed_at(active_validity),
         },
         Some(_) => DueAuthorityStep::Wait {
-            until: activation_forced_at(active),
+            until: activation_forced_at(active_validity),
         },
     }
 }

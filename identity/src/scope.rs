@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::spiffe_id::{SpiffeId, SpiffeIdError, check_path};
 
 /// The longest scope in bytes: it stands in leaves of the audit log.
-pub const SCOPE_MAX: usize = 255;
+pub const SCOPE_BYTES_MAX: usize = 255;
 
 /// A prefix of SPIFFE ID paths, by whole segments. `/` holds everything.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,7 +26,7 @@ pub enum ScopeError {
     #[error("scope is empty; write / for everything")]
     Empty,
     /// It is too long.
-    #[error("scope has {length} bytes; at most {SCOPE_MAX} are allowed")]
+    #[error("scope has {length} bytes; at most {SCOPE_BYTES_MAX} are allowed")]
     TooLong {
         /// In bytes.
         length: usize,
@@ -54,7 +54,7 @@ impl Scope {
         if text.is_empty() {
             return Err(ScopeError::Empty);
         }
-        if text.len() > SCOPE_MAX {
+        if text.len() > SCOPE_BYTES_MAX {
             let length = text.len();
             return Err(ScopeError::TooLong { length });
         }
@@ -166,7 +166,7 @@ mod tests {
         ] {
             assert!(Scope::parse(wrong).is_err(), "{wrong:?}");
         }
-        assert!(Scope::parse(&format!("/{}", "a".repeat(SCOPE_MAX))).is_err());
+        assert!(Scope::parse(&format!("/{}", "a".repeat(SCOPE_BYTES_MAX))).is_err());
         assert!(Scope::parse("/spire2").is_ok());
     }
 

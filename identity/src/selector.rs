@@ -13,9 +13,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 /// The longest kind in bytes.
-pub const SELECTOR_KIND_MAX: usize = 64;
+pub const SELECTOR_KIND_BYTES_MAX: usize = 64;
 /// The longest value in bytes: the longest path that Linux knows.
-pub const SELECTOR_VALUE_MAX: usize = 4_096;
+pub const SELECTOR_VALUE_BYTES_MAX: usize = 4_096;
 
 /// A set of selectors in canonical order.
 pub type Selectors = BTreeSet<Selector>;
@@ -68,7 +68,7 @@ impl Selector {
         if kind.is_empty() {
             return Err(SelectorError::EmptyKind);
         }
-        if kind.len() > SELECTOR_KIND_MAX {
+        if kind.len() > SELECTOR_KIND_BYTES_MAX {
             return Err(SelectorError::KindTooLong { length: kind.len() });
         }
         let forbidden = |c: &char| *c == ':' || c.is_whitespace() || c.is_control();
@@ -78,7 +78,7 @@ impl Selector {
         if value.is_empty() {
             return Err(SelectorError::EmptyValue);
         }
-        if value.len() > SELECTOR_VALUE_MAX {
+        if value.len() > SELECTOR_VALUE_BYTES_MAX {
             return Err(SelectorError::ValueTooLong {
                 length: value.len(),
             });

@@ -20,7 +20,7 @@ use crate::trust_domain::TrustDomain;
 
 /// The longest SPIFFE ID in bytes. The specification asks for support up to this length
 /// (section 2.3); we refuse longer ones everywhere (decision A-5).
-pub const SPIFFE_ID_MAX: usize = 2_048;
+pub const SPIFFE_ID_BYTES_MAX: usize = 2_048;
 
 const SCHEME: &str = "spiffe://";
 const SERVER_PATH: &str = "/spire/server";
@@ -122,7 +122,7 @@ impl SpiffeId {
         let rest = text
             .strip_prefix(SCHEME)
             .ok_or(SpiffeIdError::WrongScheme)?;
-        if text.len() > SPIFFE_ID_MAX {
+        if text.len() > SPIFFE_ID_BYTES_MAX {
             return Err(SpiffeIdError::TooLong { length: text.len() });
         }
         // On the raw text: neither character is allowed anywhere, not even before nothing.
@@ -150,7 +150,7 @@ impl SpiffeId {
     pub fn from_path(trust_domain: &TrustDomain, path: &str) -> Result<Self, SpiffeIdError> {
         check_path(path)?;
         let text = format!("{SCHEME}{trust_domain}{path}");
-        if text.len() > SPIFFE_ID_MAX {
+        if text.len() > SPIFFE_ID_BYTES_MAX {
             return Err(SpiffeIdError::TooLong { length: text.len() });
         }
         Ok(Self {

@@ -14,7 +14,7 @@ use crate::key_manager::{KeyError, verify_signature};
 use crate::svid::x509::authority::{CaCertificate, CaCertificateError};
 
 /// What is signed before the statement's own bytes, so that a signature fits nothing else.
-pub const STATEMENT_CONTEXT: &[u8] = b"mintmark-statement-v1\0";
+pub const STATEMENT_DOMAIN_SEPARATOR: &[u8] = b"mintmark-statement-v1\0";
 
 /// The same for the seal of a backup.
 const BACKUP_CONTEXT: &[u8] = b"mintmark-backup-v1\0";
@@ -78,17 +78,17 @@ pub fn trust_domain_key_pin(
 ///
 /// # Errors
 /// [`StatementError::NotHybrid`], [`StatementError::Sign`].
-pub fn sign_statement(
+pub fn sign_trust_statement(
     key: &AuthorityKey,
     statement: &[u8],
 ) -> Result<StatementSignatures, StatementError> {
-    sign(key, &[STATEMENT_CONTEXT, statement].concat())
+    sign(key, &[STATEMENT_DOMAIN_SEPARATOR, statement].concat())
 }
 
 /// Signs the SHA-256 of a backup's content.
 ///
 /// # Errors
-/// As [`sign_statement`].
+/// As [`sign_trust_statement`].
 pub fn sign_backup(
     key: &AuthorityKey,
     sha256: &[u8; 32],
@@ -109,13 +109,13 @@ fn sign(key: &AuthorityKey, message: &[u8]) -> Result<StatementSignatures, State
 ///
 /// # Errors
 /// Why it is not to be believed.
-pub fn verify_statement(
+pub fn verify_trust_statement(
     key_pin: &TrustDomainKeyPin,
     certificate: &[u8],
     statement: &[u8],
     signatures: &StatementSignatures,
 ) -> Result<CaCertificate, StatementError> {
-    let message = [STATEMENT_CONTEXT, statement].concat();
+    let message = [STATEMENT_DOMAIN_SEPARATOR, statement].concat();
     verify(key_pin, certificate, &message, signatures)
 }
 
@@ -181,9 +181,9 @@ mod tests {
     #[test]
     fn a_statement_of_the_pinned_key_verifies() {
         let (key, certificate) = certified(true);
-        let signatures = sign_statement(&key, b"statement").unwrap();
+        let signatures = sign_trust_statement(&key, b"statement").unwrap();
         let pinned = pin_of(&certificate);
-        let verified = verify_statement(&pinned, &certificate, b"statement", &signatures);
+        let verified = verify_trust_statement(&pinned, &certificate, b"statement", &signatures);
         assert_eq!(verified.unwrap().certificate_der(), certificate);
     }
 
@@ -191,9 +191,9 @@ mod tests {
     fn both_signatures_and_the_exact_bytes_count() {
         let (key, certificate) = certified(true);
         let pinned = pin_of(&certificate);
-        let good = sign_statement(&key, b"statement").unwrap();
+        let good = sign_trust_statement(&key, b"statement").unwrap();
         let verify = |statement: &[u8], signatures: &StatementSignatures| {
-            verify_statement(&pinned, &certificate, statement, signatures).err()
+            verify_trust_statement(&pinned, &certificate, statement, signatures).err()
         };
         assert_eq!(
             verify(b"another", &good),
@@ -221,26 +221,28 @@ mod tests {
     #[test]
     fn another_key_is_named_and_a_classical_one_is_refused() {
         let (key, certificate) = certified(true);
-        let signatures = sign_statement(&key, b"statement").unwrap();
+        let signatures = sign_trust_statement(&key, b"statement").unwrap();
         let (other_key, other) = certified(true);
         let found = pin_of(&other);
-        let verified = verify_statement(&pin_of(&certificate), &other, b"statement", &signatures);
+        let verified =
+            verify_trust_statement(&pin_of(&certificate), &other, b"statement", &signatures);
         assert_eq!(
             verified.err(),
             Some(StatementError::KeyPinMismatch { found })
         );
         // The right certificate does not help who cannot sign by its key.
-        let forged = sign_statement(&other_key, b"statement").unwrap();
-        let verified = verify_statement(&pin_of(&certificate), &certificate, b"statement", &forged);
+        let forged = sign_trust_statement(&other_key, b"statement").unwrap();
+        let verified =
+            verify_trust_statement(&pin_of(&certificate), &certificate, b"statement", &forged);
         assert_eq!(verified.err(), Some(StatementError::InvalidNativeSignature));
         let (classical, certificate) = certified(false);
         assert_eq!(
-            sign_statement(&classical, b"s").err(),
+            sign_trust_statement(&classical, b"s").err(),
             Some(StatementError::NotHybrid)
         );
-        let verified = verify_statement(&[0; 32], &certificate, b"statement", &signatures);
+        let verified = verify_trust_statement(&[0; 32], &certificate, b"statement", &signatures);
         assert_eq!(verified.err(), Some(StatementError::NotHybrid));
-        let verified = verify_statement(&[0; 32], b"rubbish", b"statement", &signatures);
+        let verified = verify_trust_statement(&[0; 32], b"rubbish", b"statement", &signatures);
         assert!(matches!(verified, Err(StatementError::Certificate(_))));
     }
 }

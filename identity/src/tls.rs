@@ -50,7 +50,7 @@ pub trait BundleSource: Send + Sync + fmt::Debug {
 /// Supplies the authorities that the cluster obeys. Asked at each handshake.
 pub trait ClusterAuthoritiesSource: Send + Sync + fmt::Debug {
     /// The authorities that it obeys now; `None` while they are not known.
-    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>>;
+    fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>>;
 }
 
 /// Where the certificates of the trust-domain key come from; asked at each handshake between
@@ -73,7 +73,7 @@ impl BundleSource for Arc<BundleSet> {
 }
 
 impl ClusterAuthoritiesSource for Arc<ClusterAuthorities> {
-    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
+    fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
         Some(Self::clone(self))
     }
 }
@@ -89,10 +89,10 @@ impl TrustDomainKeySource for Arc<Vec<Vec<u8>>> {
 pub struct Authorizer(Arc<dyn Fn(&SpiffeId) -> bool + Send + Sync>);
 
 impl Authorizer {
-    /// Everybody whom `decide` accepts. It is asked after everything else has been verified.
+    /// Everybody whom `is_allowed` accepts. It is asked after everything else has been verified.
     #[must_use]
-    pub fn new(decide: impl Fn(&SpiffeId) -> bool + Send + Sync + 'static) -> Self {
-        Self(Arc::new(decide))
+    pub fn new(is_allowed: impl Fn(&SpiffeId) -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(is_allowed))
     }
 
     /// Everybody whose SVID verifies.

@@ -13,9 +13,9 @@ use crate::selector::{Selector, Selectors};
 /// The longest name of an issuer in bytes.
 pub const ISSUER_NAME_MAX: usize = 64;
 /// The longest URL or audience in bytes.
-pub const ISSUER_TEXT_MAX: usize = 2_048;
+pub const ISSUER_URL_OR_AUDIENCE_BYTES_MAX: usize = 2_048;
 /// The most bytes of a key set.
-pub const ISSUER_KEYS_MAX: usize = 64 << 10;
+pub const ISSUER_JWKS_BYTES_MAX: usize = 64 << 10;
 /// Claims that an issuer can have selectors for.
 const CLAIMS_MAX: usize = 32;
 /// Values of one claim that are looked at.
@@ -180,12 +180,12 @@ pub enum TokenIssuerError {
     #[error("issuer has 1 to 32 claims, each a text of at most 255 bytes without spaces")]
     InvalidClaims,
     /// Selectors of two claims could be the same.
-    #[error("claims {one:?} and {other:?} cannot be told apart in selectors")]
+    #[error("claims {prefix_claim:?} and {longer_claim:?} cannot be told apart in selectors")]
     AmbiguousClaims {
         /// The shorter one.
-        one: String,
+        prefix_claim: String,
         /// The one that begins with it.
-        other: String,
+        longer_claim: String,
     },
 }
 
@@ -200,12 +200,12 @@ pub enum TokenEntryError {
         owner_selectors: String,
     },
     /// No token of this issuer has such a selector.
-    #[error("no token has the selector {selector}; there are {known}")]
+    #[error("no token has the selector {selector}; there are {known_selectors}")]
     UnknownSelector {
         /// The selector that was refused.
         selector: Selector,
         /// What selectors begin with.
-        known: String,
+        known_selectors: String,
     },
 }
 
@@ -269,7 +269,10 @@ impl TokenPlatform {
         let kind = self.selector_kind();
         let claims = [self.owners(), self.others()].concat();
         let of_claim = |(name, claim): (&str, &str)| {
-            let values = token.claim_values(claim).into_iter().take(VALUES_MAX);
+            let values = token
+                .claim_values_as_strings(claim)
+                .into_iter()
+                .take(VALUES_MAX);
             let values = values.filter(|value| !value.trim().is_empty());
             let selectors = values.map(|value| Selector::new(kind, format!("{name}:{value}")));
             // What cannot be a selector cannot be in an entry either.
@@ -297,7 +300,7 @@ impl TokenPlatform {
         if let Some(unknown) = selectors.iter().find(|one| !is_of(one, &all)) {
             return Err(TokenEntryError::UnknownSelector {
                 selector: unknown.clone(),
-                known: self.list(&all),
+                known_selectors: self.list(&all),
             });
         }
         match selectors.iter().any(|one| is_of(one, &owners)) {
@@ -342,10 +345,10 @@ impl TokenIssuer {
         if !begins || self.name.len() > ISSUER_NAME_MAX || !self.name.chars().all(is_allowed) {
             return Err(TokenIssuerError::InvalidName);
         }
-        if !is_text(&self.url, ISSUER_TEXT_MAX) {
+        if !is_text(&self.url, ISSUER_URL_OR_AUDIENCE_BYTES_MAX) {
             return Err(TokenIssuerError::InvalidUrl);
         }
-        if !is_text(&self.audience, ISSUER_TEXT_MAX) {
+        if !is_text(&self.audience, ISSUER_URL_OR_AUDIENCE_BYTES_MAX) {
             return Err(TokenIssuerError::InvalidAudience);
         }
         let is_own = self.platform == TokenPlatform::Kubernetes
@@ -354,7 +357,7 @@ impl TokenIssuer {
             let audience = self.audience.clone();
             return Err(TokenIssuerError::SharedAudience { audience });
         }
-        if self.keys.len() > ISSUER_KEYS_MAX {
+        if self.keys.len() > ISSUER_JWKS_BYTES_MAX {
             return Err(TokenIssuerError::KeySetTooLarge);
         }
         self.validate_claims()
@@ -376,8 +379,11 @@ impl TokenIssuer {
         for one in &all {
             let begins = |other: &&&String| other.starts_with(&format!("{one}:"));
             if let Some(other) = all.iter().find(begins) {
-                let (one, other) = ((*one).clone(), (*other).clone());
-                return Err(TokenIssuerError::AmbiguousClaims { one, other });
+                let (prefix_claim, longer_claim) = ((*one).clone(), (*other).clone());
+                return Err(TokenIssuerError::AmbiguousClaims {
+                    prefix_claim,
+                    longer_claim,
+                });
             }
         }
         Ok(())

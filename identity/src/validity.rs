@@ -99,7 +99,7 @@ impl Validity {
 
 /// The lifetimes that an operator asked for; `None` where any will do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct TtlRequest {
+pub struct RequestedTtls {
     /// Of the authorities.
     pub ca: Option<Duration>,
     /// Of X.509-SVIDs.
@@ -109,7 +109,7 @@ pub struct TtlRequest {
     /// Of agents' SVIDs.
     pub agent_svid: Option<Duration>,
     /// What remains of the upstream authority that signs ours, where there is one.
-    pub upstream_remaining: Option<Duration>,
+    pub upstream_remaining_ttl: Option<Duration>,
 }
 
 /// Lifetimes that fit into each other.
@@ -176,13 +176,13 @@ pub enum TtlError {
     #[error(
         "ca_ttl {} is more than the {} that remain of the upstream authority; lower ca_ttl or \
          renew the upstream authority first",
-        DurationText(*.ca), DurationText(*.upstream_remaining)
+        DurationText(*.ca), DurationText(*.upstream_remaining_ttl)
     )]
     AuthorityOutlivesUpstream {
         /// What was asked for.
         ca: Duration,
         /// Remaining lifetime of the upstream authority.
-        upstream_remaining: Duration,
+        upstream_remaining_ttl: Duration,
     },
 }
 
@@ -215,7 +215,7 @@ impl TtlPolicy {
     ///
     /// # Errors
     /// When what is set does not fit together; nothing that was asked for is ever changed.
-    pub fn resolve(request: TtlRequest) -> Result<Self, TtlError> {
+    pub fn resolve(request: RequestedTtls) -> Result<Self, TtlError> {
         let ca = resolve_ca(&request)?;
         let ca_is_default = request.ca.is_none();
         let leaf = |setting_name, asked: Option<Duration>, default: Duration| match asked {
@@ -236,7 +236,7 @@ impl TtlPolicy {
 
     /// The lifetime for one X.509-SVID: the entry's wish, at most what never gets cut short.
     #[must_use]
-    pub fn x509_svid_for(&self, requested: Option<Duration>) -> Duration {
+    pub fn x509_svid_ttl_for(&self, requested: Option<Duration>) -> Duration {
         requested
             .unwrap_or(self.x509_svid)
             .min(longest_svid_ttl(self.ca))
@@ -244,7 +244,7 @@ impl TtlPolicy {
 
     /// The lifetime for one JWT-SVID: the entry's wish, at most what never gets cut short.
     #[must_use]
-    pub fn jwt_svid_for(&self, requested: Option<Duration>) -> Duration {
+    pub fn jwt_svid_ttl_for(&self, requested: Option<Duration>) -> Duration {
         requested
             .unwrap_or(self.jwt_svid)
             .min(longest_svid_ttl(self.ca))
@@ -262,14 +262,14 @@ impl Default for TtlPolicy {
     }
 }
 
-fn resolve_ca(request: &TtlRequest) -> Result<Duration, TtlError> {
-    let limit = request.upstream_remaining.unwrap_or(CA_TTL_MAX);
+fn resolve_ca(request: &RequestedTtls) -> Result<Duration, TtlError> {
+    let limit = request.upstream_remaining_ttl.unwrap_or(CA_TTL_MAX);
     let ca = match request.ca {
         Some(ca) if ca > CA_TTL_MAX => return Err(TtlError::TooLong { ttl: ca }),
         Some(ca) if ca > limit => {
             return Err(TtlError::AuthorityOutlivesUpstream {
                 ca,
-                upstream_remaining: limit,
+                upstream_remaining_ttl: limit,
             });
         }
         Some(ca) => ca,
@@ -366,37 +366,37 @@ mod tests {
     #[test]
     fn an_empty_request_gives_the_defaults() {
         assert_eq!(
-            TtlPolicy::resolve(TtlRequest::default()),
+            TtlPolicy::resolve(RequestedTtls::default()),
             Ok(TtlPolicy::default())
         );
     }
 
     #[test]
     fn what_is_not_set_shrinks_to_fit() {
-        let short_ca = TtlRequest {
+        let short_ca = RequestedTtls {
             ca: Some(3 * MINUTE),
-            ..TtlRequest::default()
+            ..RequestedTtls::default()
         };
         let policy = TtlPolicy::resolve(short_ca).unwrap();
         assert_eq!(policy.x509_svid, 30 * SECOND);
         assert_eq!(policy.jwt_svid, 30 * SECOND);
         assert_eq!(policy.agent_svid, 30 * SECOND);
-        let upstream_remaining = TtlRequest {
-            upstream_remaining: Some(2 * HOUR),
-            ..TtlRequest::default()
+        let upstream_remaining_ttl = RequestedTtls {
+            upstream_remaining_ttl: Some(2 * HOUR),
+            ..RequestedTtls::default()
         };
-        let policy = TtlPolicy::resolve(upstream_remaining).unwrap();
+        let policy = TtlPolicy::resolve(upstream_remaining_ttl).unwrap();
         assert_eq!((policy.ca, policy.x509_svid), (2 * HOUR, 20 * MINUTE));
     }
 
     #[test]
     fn an_agent_follows_the_workloads_unless_told_otherwise() {
-        let request = TtlRequest {
+        let request = RequestedTtls {
             x509_svid: Some(30 * SECOND),
-            ..TtlRequest::default()
+            ..RequestedTtls::default()
         };
         assert_eq!(TtlPolicy::resolve(request).unwrap().agent_svid, 30 * SECOND);
-        let request = TtlRequest {
+        let request = RequestedTtls {
             agent_svid: Some(HOUR),
             ..request
         };
@@ -405,10 +405,10 @@ mod tests {
 
     #[test]
     fn lifetimes_of_seconds_can_be_expressed() {
-        let request = TtlRequest {
+        let request = RequestedTtls {
             ca: Some(6 * SECOND),
             x509_svid: Some(SECOND),
-            ..TtlRequest::default()
+            ..RequestedTtls::default()
         };
         let policy = TtlPolicy::resolve(request).unwrap();
         assert_eq!(
@@ -419,9 +419,9 @@ mod tests {
 
     #[test]
     fn a_leaf_that_could_be_cut_short_is_refused_with_the_sum() {
-        let request = TtlRequest {
+        let request = RequestedTtls {
             x509_svid: Some(6 * HOUR),
-            ..TtlRequest::default()
+            ..RequestedTtls::default()
         };
         let error = TtlPolicy::resolve(request).unwrap_err().to_string();
         assert_eq!(
@@ -430,24 +430,24 @@ mod tests {
              until a sixth of its life remains, so its last SVIDs would be cut short; lower \
              x509_svid_ttl to at most 4h or raise ca_ttl to at least 36h"
         );
-        let fits = TtlRequest {
+        let fits = RequestedTtls {
             ca: Some(36 * HOUR),
             ..request
         };
         assert_eq!(TtlPolicy::resolve(fits).unwrap().x509_svid, 6 * HOUR);
-        let short = TtlRequest {
+        let short = RequestedTtls {
             ca: Some(36 * HOUR - SECOND),
             ..request
         };
         assert!(TtlPolicy::resolve(short).is_err());
         for set in [
-            TtlRequest {
+            RequestedTtls {
                 jwt_svid: Some(5 * HOUR),
-                ..TtlRequest::default()
+                ..RequestedTtls::default()
             },
-            TtlRequest {
+            RequestedTtls {
                 agent_svid: Some(5 * HOUR),
-                ..TtlRequest::default()
+                ..RequestedTtls::default()
             },
         ] {
             let refused = TtlPolicy::resolve(set);
@@ -461,9 +461,9 @@ mod tests {
     #[test]
     fn impossible_lifetimes_are_refused_by_name() {
         let resolve = |ca| {
-            TtlPolicy::resolve(TtlRequest {
+            TtlPolicy::resolve(RequestedTtls {
                 ca: Some(ca),
-                ..TtlRequest::default()
+                ..RequestedTtls::default()
             })
         };
         let minimum = 6 * SECOND;
@@ -486,7 +486,7 @@ mod tests {
                 ttl: uneven
             })
         );
-        let zero = TtlPolicy::resolve(TtlRequest {
+        let zero = TtlPolicy::resolve(RequestedTtls {
             x509_svid: Some(Duration::ZERO),
             ..Default::default()
         });
@@ -497,14 +497,14 @@ mod tests {
                 ..
             })
         ));
-        let beyond = TtlPolicy::resolve(TtlRequest {
+        let beyond = TtlPolicy::resolve(RequestedTtls {
             ca: Some(2 * HOUR),
-            upstream_remaining: Some(HOUR),
-            ..TtlRequest::default()
+            upstream_remaining_ttl: Some(HOUR),
+            ..RequestedTtls::default()
         });
         let error = TtlError::AuthorityOutlivesUpstream {
             ca: 2 * HOUR,
-            upstream_remaining: HOUR,
+            upstream_remaining_ttl: HOUR,
         };
         assert_eq!(beyond, Err(error));
     }
@@ -512,11 +512,11 @@ mod tests {
     #[test]
     fn an_entry_gets_its_wish_only_as_far_as_it_is_never_cut_short() {
         let policy = TtlPolicy::default();
-        assert_eq!(policy.x509_svid_for(None), HOUR);
-        assert_eq!(policy.x509_svid_for(Some(2 * HOUR)), 2 * HOUR);
-        assert_eq!(policy.x509_svid_for(Some(9 * HOUR)), 4 * HOUR);
-        assert_eq!(policy.jwt_svid_for(None), 5 * MINUTE);
-        assert_eq!(policy.jwt_svid_for(Some(9 * HOUR)), 4 * HOUR);
+        assert_eq!(policy.x509_svid_ttl_for(None), HOUR);
+        assert_eq!(policy.x509_svid_ttl_for(Some(2 * HOUR)), 2 * HOUR);
+        assert_eq!(policy.x509_svid_ttl_for(Some(9 * HOUR)), 4 * HOUR);
+        assert_eq!(policy.jwt_svid_ttl_for(None), 5 * MINUTE);
+        assert_eq!(policy.jwt_svid_ttl_for(Some(9 * HOUR)), 4 * HOUR);
     }
 
     proptest! {
@@ -526,21 +526,21 @@ mod tests {
             x509 in proptest::option::of(0_u64..40_000),
             jwt in proptest::option::of(0_u64..40_000),
             agent in proptest::option::of(0_u64..40_000),
-            upstream_remaining in proptest::option::of(0_u64..200_000),
+            upstream_remaining_ttl in proptest::option::of(0_u64..200_000),
         ) {
             let seconds = |n: Option<u64>| n.map(Duration::from_secs);
-            let request = TtlRequest {
+            let request = RequestedTtls {
                 ca: seconds(ca),
                 x509_svid: seconds(x509),
                 jwt_svid: seconds(jwt),
                 agent_svid: seconds(agent),
-                upstream_remaining: seconds(upstream_remaining),
+                upstream_remaining_ttl: seconds(upstream_remaining_ttl),
             };
             if let Ok(policy) = TtlPolicy::resolve(request) {
                 for leaf in [policy.x509_svid, policy.jwt_svid, policy.agent_svid] {
                     prop_assert!(leaf >= SVID_TTL_MIN && leaf * 6 <= policy.ca);
                 }
-                prop_assert!(request.upstream_remaining.is_none_or(|limit| policy.ca <= limit));
+                prop_assert!(request.upstream_remaining_ttl.is_none_or(|limit| policy.ca <= limit));
                 prop_assert!(request.ca.is_none_or(|asked| asked == policy.ca));
                 prop_assert!(request.x509_svid.is_none_or(|asked| asked == policy.x509_svid));
             }

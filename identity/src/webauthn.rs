@@ -123,7 +123,7 @@ pub enum AssertionError {
     UserNotVerified,
     /// It is not one of this key.
     #[error("the signature is not one of this authenticator")]
-    Signature,
+    InvalidSignature,
 }
 
 #[derive(Deserialize)]
@@ -170,7 +170,7 @@ impl Assertion<'_> {
         let client_sha256 = Sha256::digest(self.client_data);
         let message = [self.authenticator_data, client_sha256.as_slice()].concat();
         let verified = JwsAlgorithm::Es256.verify(spki, &message, self.signature);
-        verified.map_err(|_| AssertionError::Signature)?;
+        verified.map_err(|_| AssertionError::InvalidSignature)?;
         Ok(page)
     }
 }
@@ -192,7 +192,7 @@ struct DerSignature<'a> {
 
 /// The two numbers of an ES256 signature, which authenticators write in DER, in 64 bytes: so it has one spelling.
 #[must_use]
-pub fn to_fixed_signature(der: &[u8]) -> Option<Vec<u8>> {
+pub fn der_to_fixed_width_signature(der: &[u8]) -> Option<Vec<u8>> {
     let DerSignature { r, s } = DerSignature::from_der(der).ok()?;
     let mut fixed = Vec::new();
     for number in [r, s] {
@@ -273,7 +273,7 @@ mod tests {
         assert_eq!(refused(&elsewhere), AssertionError::OriginMismatch);
         let other = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
         let verified = good.assertion().verify(other.spki_der(), &[7; 32]);
-        assert_eq!(verified, Err(AssertionError::Signature));
+        assert_eq!(verified, Err(AssertionError::InvalidSignature));
     }
 
     #[test]
@@ -306,12 +306,12 @@ mod tests {
         // 1 and 2^255, which needs a zero in front.
         let mut der = vec![0x30, 38, 2, 1, 1, 2, 33, 0, 0x80];
         der.extend([0; 31]);
-        let fixed = to_fixed_signature(&der).unwrap();
+        let fixed = der_to_fixed_width_signature(&der).unwrap();
         assert_eq!(fixed.len(), 64);
         assert_eq!((fixed[31], fixed[32]), (1, 0x80));
-        assert_eq!(to_fixed_signature(&der[..der.len() - 1]), None);
-        assert_eq!(to_fixed_signature(b""), None);
+        assert_eq!(der_to_fixed_width_signature(&der[..der.len() - 1]), None);
+        assert_eq!(der_to_fixed_width_signature(b""), None);
         let long = [&[0x30, 38, 2, 33, 1][..], &[0; 32], &[2, 1, 1]].concat();
-        assert_eq!(to_fixed_signature(&long), None, "33 bytes");
+        assert_eq!(der_to_fixed_width_signature(&long), None, "33 bytes");
     }
 }

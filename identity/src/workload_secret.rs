@@ -21,7 +21,7 @@ pub const SECRET_VALUE_MAX: usize = 16 * 1024;
 /// The longest text that says whose a secret is.
 pub const SECRET_OWNER_MAX: usize = 200;
 /// Entries whose workloads get one secret.
-pub const SECRET_ENTRIES_MAX: usize = 1_000;
+pub const ENTRIES_PER_SECRET_MAX: usize = 1_000;
 
 /// The name of a secret, unique in the trust domain. A clone shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

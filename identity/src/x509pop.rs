@@ -50,7 +50,7 @@ pub enum PossessionError {
     SignatureMismatch,
     /// The key cannot sign.
     #[error("the key cannot sign")]
-    Signing,
+    SigningFailed,
 }
 
 /// Bytes that stand in JSON in base64.
@@ -277,7 +277,7 @@ pub fn answer_challenge(
         .choose_scheme(&schemes)
         .ok_or(PossessionError::UnsupportedKeyType)?;
     let signature = signer.sign(&[nonce.as_slice(), own_nonce].concat());
-    let signature = signature.map_err(|_| PossessionError::Signing)?;
+    let signature = signature.map_err(|_| PossessionError::SigningFailed)?;
     let nonce = Base64Bytes(own_nonce.to_vec());
     let answer = if signer.scheme() == Scheme::RSA_PSS_SHA256 {
         let signature = Base64Bytes(signature);
@@ -286,7 +286,7 @@ pub fn answer_challenge(
             ecdsa_signature: None,
         }
     } else {
-        let (r, s) = ecdsa_numbers(&signature).map_err(|_| PossessionError::Signing)?;
+        let (r, s) = ecdsa_numbers(&signature).map_err(|_| PossessionError::SigningFailed)?;
         Answer {
             rsa_signature: None,
             ecdsa_signature: Some(EcdsaAnswer { nonce, r, s }),

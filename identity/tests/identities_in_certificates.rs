@@ -15,7 +15,7 @@ use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::SystemEntropy;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
-use mintmark_identity::spiffe_id::{SPIFFE_ID_MAX, SpiffeId};
+use mintmark_identity::spiffe_id::{SPIFFE_ID_BYTES_MAX, SpiffeId};
 use mintmark_identity::svid::x509::prepare::ProfileError;
 use mintmark_identity::svid::x509::{
     CaCertificate, CaSubject, Certificate, LeafRequest, LeafSubject, Serial, Usage,
@@ -125,7 +125,7 @@ fn id_05_no_upper_case_stands_in_what_is_issued() {
 
 #[test]
 fn id_13_an_id_of_2048_bytes_goes_through_a_certificate() {
-    for length in [SPIFFE_ID_MAX - 1, SPIFFE_ID_MAX] {
+    for length in [SPIFFE_ID_BYTES_MAX - 1, SPIFFE_ID_BYTES_MAX] {
         let path = "a".repeat(length - "spiffe://example.org/".len());
         let long = id(&format!("spiffe://example.org/{path}"));
         let leaf = root().leaf(&long).unwrap();

@@ -6,7 +6,7 @@
     reason = "tests"
 )]
 
-use mintmark_identity::spiffe_id::{SPIFFE_ID_MAX, SpiffeId, SpiffeIdError as E};
+use mintmark_identity::spiffe_id::{SPIFFE_ID_BYTES_MAX, SpiffeId, SpiffeIdError as E};
 use mintmark_identity::trust_domain::TrustDomain;
 use proptest::prelude::*;
 
@@ -511,7 +511,7 @@ fn json_form_is_the_text_and_is_checked() {
 /// bytes with a small state machine instead of splitting.
 fn oracle(text: &str) -> bool {
     let bytes = text.as_bytes();
-    if bytes.len() > SPIFFE_ID_MAX || bytes.len() < 10 || &bytes[..9] != b"spiffe://" {
+    if bytes.len() > SPIFFE_ID_BYTES_MAX || bytes.len() < 10 || &bytes[..9] != b"spiffe://" {
         return false;
     }
     let (mut in_path, mut host, mut segment) = (false, 0_usize, Vec::new());

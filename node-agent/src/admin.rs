@@ -24,10 +24,10 @@ use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
-    agent_svid::refusal::CurrentRefusal,
+    agent_svid::refusal::CurrentServerRefusal,
     cache::{entries::CachedEntry, state::AgentState},
     code, grpc_status,
-    local_api::LocalApi,
+    local_api::LocalApiState,
     server_client::ServerClient,
     server_tls::OwnSvid,
     workload::attestor::{AttestedProcess, ContainerName, PodKey},
@@ -43,11 +43,11 @@ const REQUEST_MAX: usize = 16 << 10;
 #[derive(Clone, Debug)]
 pub struct AgentAdminService {
     /// What workloads are served from.
-    pub local_api: LocalApi,
+    pub local_api: LocalApiState,
     /// The agent's own SVID.
     pub own_svid: OwnSvid,
     /// Why servers do not accept the agent, while they do not.
-    pub refusal: CurrentRefusal,
+    pub server_refusal: CurrentServerRefusal,
     pub servers: ServerClient,
     /// Whether a stream of updates is open.
     pub connected: watch::Receiver<bool>,
@@ -84,7 +84,10 @@ impl AgentAdminService {
             .entries
             .near_matches(&process.selectors, now, NEAR_MATCHES_MAX);
         let missing = near.iter().flat_map(|near| &near.missing);
-        let off = self.local_api.workloads.disabled_selectors(missing);
+        let off = self
+            .local_api
+            .workload_attestors
+            .disabled_selectors(missing);
         let unreadable = process.unreadable.iter().chain(&off);
         ExplainResponse {
             selectors: to_wire(&process.selectors),
@@ -137,7 +140,7 @@ impl AgentAdminService {
                     u32::try_from(pid).map_err(|_| grpc_status::malformed("pid is negative"))?;
                 let attested = self
                     .local_api
-                    .workloads
+                    .workload_attestors
                     .attest_pid(pid)
                     .await
                     .map_err(|error| {
@@ -151,7 +154,7 @@ impl AgentAdminService {
                 Ok(self.explain_selectors(state, &attested))
             }
             Target::Uid(uid) => {
-                let attested = self.local_api.workloads.describe_user(uid).await;
+                let attested = self.local_api.workload_attestors.describe_user(uid).await;
                 Ok(self.explain_selectors(state, &attested))
             }
             Target::Pod(pod) => {
@@ -164,7 +167,7 @@ impl AgentAdminService {
                 };
                 let described = self
                     .local_api
-                    .workloads
+                    .workload_attestors
                     .describe_container(&container)
                     .await;
                 let described = described.ok_or_else(|| {
@@ -207,7 +210,7 @@ impl AgentAdmin for AgentAdminService {
     ) -> Result<Response<AgentStatus>, Status> {
         let state: Arc<AgentState> = self.local_api.cache.current();
         let own = self.own_svid.svid();
-        let refused = self.refusal.get();
+        let refused = self.server_refusal.get();
         let refused = refused.as_deref();
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
         let position = state.position.unwrap_or_default();
@@ -220,7 +223,7 @@ impl AgentAdmin for AgentAdminService {
                 .current()
                 .map_or_else(String::new, |server| server.to_string()),
             connected: *self.connected.borrow(),
-            last_update_ms: state.last_update.map_or(0, Timestamp::unix_millis),
+            last_update_ms: state.last_update_at.map_or(0, Timestamp::unix_millis),
             epoch: position.epoch,
             index: position.index,
             entries: count(state.entries.len()),
@@ -248,7 +251,7 @@ impl AgentAdmin for AgentAdminService {
         let explained = self.explain_target(&state, target).await?;
         Ok(Response::new(ExplainResponse {
             agent_id: self.agent_id(),
-            last_update_ms: state.last_update.map_or(0, Timestamp::unix_millis),
+            last_update_ms: state.last_update_at.map_or(0, Timestamp::unix_millis),
             connected: *self.connected.borrow(),
             ..explained
         }))

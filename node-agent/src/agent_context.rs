@@ -8,10 +8,10 @@ use mintmark_identity::clock::Timestamp;
 use tokio::sync::watch;
 
 use crate::{
-    agent_svid::refusal::CurrentRefusal,
-    cache::{AgentCache, cache_file::SavedPosition},
-    local_api::LocalApi,
-    log_check::LogCheckQueue,
+    agent_svid::refusal::CurrentServerRefusal,
+    cache::{AgentCache, cache_file::SavedCachePosition},
+    local_api::LocalApiState,
+    log_check::AuditLogCheckQueue,
     metrics::Metrics,
     server_client::ServerClient,
     server_tls::{ClientTls, OwnSvid},
@@ -21,15 +21,15 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct AgentContext {
     /// What local APIs stand on.
-    pub local_api: LocalApi,
+    pub local_api: LocalApiState,
     /// Entries, bundles and SVIDs that the agent serves.
     pub cache: AgentCache,
     /// Up to where the disk agrees with that.
-    pub persisted_cache_position: watch::Receiver<Option<SavedPosition>>,
+    pub saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
     /// The agent's own SVID as TLS shows it.
     pub own_svid: OwnSvid,
     /// Why servers do not accept the agent, while they do not.
-    pub refusal: CurrentRefusal,
+    pub server_refusal: CurrentServerRefusal,
     /// The servers.
     pub servers: ServerClient,
     /// Whether a stream of updates is open.
@@ -39,7 +39,7 @@ pub struct AgentContext {
     /// When the agent started.
     pub started_at: Timestamp,
     /// Issued SVIDs, some of which are looked up in the audit log.
-    pub audit_inclusion_check_queue: LogCheckQueue,
+    pub audit_log_checks: AuditLogCheckQueue,
     /// TLS towards servers.
     pub tls: ClientTls,
 }

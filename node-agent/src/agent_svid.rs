@@ -18,16 +18,16 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     attempts::{AttemptFailure, AttemptHistory},
-    refusal::{CurrentRefusal, RefusalReason},
+    refusal::{CurrentServerRefusal, RefusalReason},
     store::{IdentityStore, IdentityStoreError, StoredIdentity},
-    superseded::SupersededSvid,
+    superseded::SupersededSvidWatch,
 };
 use crate::{
     attestation::NodeAttestor,
-    cache::{AgentCache, rotation_plan::renewal_pause_max, state::AgentState},
+    cache::{AgentCache, rotation_plan::max_renewal_retry_delay, state::AgentState},
     code,
     config::AttestationEvidence,
-    log_check::LogCheckQueue,
+    log_check::AuditLogCheckQueue,
     metrics::Metrics,
     pinning::PinnedTrustDomainKey,
     server_client::ServerClient,
@@ -97,7 +97,7 @@ pub struct AgentSvidManager {
     /// Where that comes from: somebody may put a new token there.
     pub evidence: AttestationEvidence,
     /// Why servers do not accept it, while they do not.
-    pub refusal: CurrentRefusal,
+    pub server_refusal: CurrentServerRefusal,
     /// The SVID that the agent presents to servers.
     pub own_svid: OwnSvid,
     pub servers: ServerClient,
@@ -110,15 +110,15 @@ pub struct AgentSvidManager {
     /// What workloads are served from.
     pub cache: AgentCache,
     /// Number of the SVID that servers are shown. It rises with each new one, and is 0 while there is no valid one.
-    pub identity: watch::Sender<u64>,
+    pub svid_version: watch::Sender<u64>,
     /// The last number given: no two SVIDs have the same.
-    pub svid_version: u64,
+    pub last_svid_version: u64,
     /// Whether servers say that another of its SVIDs is in use.
-    pub superseded: SupersededSvid,
+    pub superseded_svid_watch: SupersededSvidWatch,
     /// The serial of the SVID whose own key was certified again, because the disk took no other.
     pub recertified_serial: Option<String>,
     /// Looks some of them up in the audit log.
-    pub log_checks: LogCheckQueue,
+    pub audit_log_checks: AuditLogCheckQueue,
     pub metrics: Arc<Metrics>,
 }
 
@@ -166,7 +166,7 @@ fn next_step(
 fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Duration {
     let end = end.filter(|end| *end > now);
     end.map_or(pause, |end| {
-        pause.min(renewal_pause_max(now, end, RETRY_FIRST))
+        pause.min(max_renewal_retry_delay(now, end, RETRY_FIRST))
     })
 }
 
@@ -199,7 +199,7 @@ impl AgentSvidManager {
     ) -> Result<(), FatalAgentError> {
         let mut attempts = AttemptHistory::new();
         let mut states = self.cache.watch();
-        let mut trust = self.trust.watch_replacements();
+        let mut trust = self.trust.watch_bundle_changes();
         let mut kept = true;
         loop {
             let now = self.host.clock.now();
@@ -213,7 +213,7 @@ impl AgentSvidManager {
                 let state = Arc::clone(&states.borrow_and_update());
                 let standing = self.standing(identity.as_ref(), &state, now);
                 let tainted = Arc::clone(&state.tainted_authorities);
-                (state.denied, tainted, standing)
+                (state.denial, tainted, standing)
             };
             // An SVID that servers refuse is withdrawn: whoever needs one then waits for the next.
             self.show(
@@ -243,7 +243,7 @@ impl AgentSvidManager {
                     // renewed.
                     Some(Err(AttemptFailure::SvidExpired)) => continue,
                     Some(Err(failure)) => {
-                        self.refusal.set(failure.refusal());
+                        self.server_refusal.set(failure.refusal_reason());
                         let (reason, is_unverified_server) = failure.into_retry_reason()?;
                         attempts.log_failure(step, &reason);
                         let draw = draw_u64(self.host.entropy.as_ref());
@@ -266,7 +266,7 @@ impl AgentSvidManager {
             };
             // The cache changes all the time. Only a denial or a taint concerns the agent's own SVID.
             let news = |state: &AgentState| {
-                state.denied.is_some() || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
+                state.denial.is_some() || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
             };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -275,7 +275,7 @@ impl AgentSvidManager {
                     // Servers that the last bundle could not verify may be known now.
                     attempts.bundle_recheck.clear();
                 }
-                () = self.superseded.wait_for_change() => {}
+                () = self.superseded_svid_watch.wait_for_change() => {}
                 changed = states.wait_for(|state| news(state)) => {
                     if changed.is_err() { return Ok(()) }
                 }
@@ -288,12 +288,15 @@ impl AgentSvidManager {
     /// replaced before it is due.
     fn sooner_if_superseded(&mut self, step: IdentityStep, now: Timestamp) -> IdentityStep {
         let IdentityStep::Wait(at) = step else {
-            self.superseded.reset();
+            self.superseded_svid_watch.reset();
             return step;
         };
-        let identity = *self.identity.borrow();
+        let identity = *self.svid_version.borrow();
         let draw = draw_u64(self.host.entropy.as_ref());
-        match self.superseded.replacement_time(identity, now, draw) {
+        match self
+            .superseded_svid_watch
+            .replacement_time(identity, now, draw)
+        {
             Some(sooner) if sooner <= now => IdentityStep::Renew,
             Some(sooner) => IdentityStep::Wait(at.min(sooner)),
             None => step,
@@ -313,10 +316,10 @@ impl AgentSvidManager {
         if own.svid.validity().not_after < now {
             return OwnSvidStatus::Refused;
         }
-        match verify::own_svid_authority(&own.chain, &self.trust.present(), now) {
+        match verify::own_svid_authority_id(&own.chain, &self.trust.current_authorities(), now) {
             None => OwnSvidStatus::Refused,
             Some(authority) => state
-                .taint_replacement_time(&authority, own.draw)
+                .taint_replacement_time(&authority, own.jitter_seed)
                 .map_or(OwnSvidStatus::Good, OwnSvidStatus::Tainted),
         }
     }
@@ -337,12 +340,12 @@ impl AgentSvidManager {
     /// Presents the SVID to servers while they accept it. One that a wrong clock had ended is valid again once the
     /// clock is right.
     fn show(&mut self, accepted: Option<&StoredIdentity>) {
-        let is_shown = *self.identity.borrow() != 0;
+        let is_shown = *self.svid_version.borrow() != 0;
         match accepted {
             Some(own) if !is_shown => self.present(own),
             None if is_shown => {
                 self.own_svid.set(None);
-                self.identity.send_replace(0);
+                self.svid_version.send_replace(0);
             }
             Some(_) | None => {}
         }
@@ -369,7 +372,7 @@ impl AgentSvidManager {
             // What the agent may serve was another's.
             self.cache.update(AgentState::reset);
         }
-        self.refusal.set(None);
+        self.server_refusal.set(None);
         let validity = identity.svid.validity();
         tracing::info!(
             agent_id = %identity.svid.spiffe_id(), serial = identity.svid.serial(),
@@ -382,8 +385,8 @@ impl AgentSvidManager {
     fn present(&mut self, identity: &StoredIdentity) {
         self.own_svid.set(Some(Arc::clone(&identity.svid)));
         self.servers.reconnect();
-        self.svid_version = self.svid_version.saturating_add(1);
-        self.identity.send_replace(self.svid_version);
+        self.last_svid_version = self.last_svid_version.saturating_add(1);
+        self.svid_version.send_replace(self.last_svid_version);
     }
 
     /// Does one step. `None` when the agent stops.
@@ -436,7 +439,7 @@ impl AgentSvidManager {
             return Ok(None);
         }
         let state = self.cache.current();
-        let seen = state.bundle_position();
+        let seen = state.bundle_epoch_and_sequence();
         let Err(error) = self
             .pinned_trust_domain_key
             .fetch_newer_bundle(&self.servers, &self.trust, seen)
@@ -446,7 +449,7 @@ impl AgentSvidManager {
         };
         let joined = own.filter(|_| error.is_signed_by_other_key() && !self.can_reattest());
         match joined
-            .map(|own| RefusalReason::for_other_trust_domain_key(&state, own.svid.spiffe_id()))
+            .map(|own| RefusalReason::trust_domain_key_mismatch(&state, own.svid.spiffe_id()))
         {
             Some(refused) if !is_usable => Err(AttemptFailure::RefusedByUnverifiedServer(refused)),
             None if !is_usable => Err(AttemptFailure::Retryable(error.to_string())),

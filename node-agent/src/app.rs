@@ -25,7 +25,7 @@ use self::open::open_files;
 use crate::{
     agent_context::AgentContext,
     agent_svid::{FatalAgentError, store::IdentityStoreError},
-    cache::{cache_file::SavedPosition, state::AgentState},
+    cache::{cache_file::SavedCachePosition, state::AgentState},
     code,
     config::{Config, LoadError},
     listeners::{ListenError, Listeners},
@@ -150,8 +150,8 @@ impl Agent {
     /// # Errors
     /// See [`StartError`]; nothing runs then.
     pub async fn start(host: Host, config: Config) -> Result<RunningAgent, StartError> {
-        let workloads = WorkloadAttestors::from_options(&host, &config.workload);
-        Self::start_with_attestors(host, config, workloads).await
+        let workload_attestors = WorkloadAttestors::from_options(&host, &config.workload);
+        Self::start_with_attestors(host, config, workload_attestors).await
     }
 
     /// The same with other workload attestors than those of the configuration: for machines
@@ -162,7 +162,7 @@ impl Agent {
     pub async fn start_with_attestors(
         host: Host,
         config: Config,
-        workloads: WorkloadAttestors,
+        workload_attestors: WorkloadAttestors,
     ) -> Result<RunningAgent, StartError> {
         tracing::info!(
             ?config,
@@ -173,7 +173,7 @@ impl Agent {
         let (drain, watch) = mintmark_runtime::drain::drain();
         let (tasks, readiness) = (Tasks::new(), Readiness::new());
         let (core, pending_log_checks) =
-            AgentContext::new(&host, &config, &opened, workloads, watch.clone())?;
+            AgentContext::new(&host, &config, &opened, workload_attestors, watch.clone())?;
         let listeners = Listeners::bind(&host, &config).await?;
         let probes = listeners.probes_address();
         // The agent is not ready before every part has started.
@@ -224,8 +224,8 @@ impl RunningAgent {
 
     /// Why servers do not accept the agent, and what to do about it, while they do not.
     #[must_use]
-    pub fn refusal(&self) -> Option<String> {
-        Some(self.context.refusal.get()?.to_string())
+    pub fn server_refusal_message(&self) -> Option<String> {
+        Some(self.context.server_refusal.get()?.to_string())
     }
 
     /// What the agent serves from now.
@@ -242,8 +242,8 @@ impl RunningAgent {
 
     /// Follows up to where a restart would serve the same.
     #[must_use]
-    pub fn watch_saved_position(&self) -> watch::Receiver<Option<SavedPosition>> {
-        self.context.persisted_cache_position.clone()
+    pub fn watch_saved_cache_position(&self) -> watch::Receiver<Option<SavedCachePosition>> {
+        self.context.saved_cache_position.clone()
     }
 
     /// Where the probes are served: the configured port 0 is a real one here.
@@ -381,6 +381,6 @@ where
         tracing::error!(error, "the agent ends");
     }
     let own = agent.drain.clone();
-    own.limit_to_outer_drain(drain, agent.stop()).await;
+    own.run_within_outer_drain(drain, agent.stop()).await;
     ended
 }

@@ -27,8 +27,8 @@ use crate::{
     config::Limits,
     grpc_status,
     local_api::{
-        AttestedCaller, LocalApi, MessageRenderer, MessageStream, StreamLimiter, StreamSlot,
-        represented_workload::ReferencedWorkload,
+        AttestedCaller, LocalApiState, MessageRenderer, MessageStream, StreamLimiter, StreamSlot,
+        represented_workload::ResolvedWorkload,
     },
     workload_api::{
         bundles::{JwtBundlesRenderer, X509BundlesRenderer},
@@ -47,7 +47,7 @@ const REQUEST_MAX: usize = 64 << 10;
 /// Implements the SPIFFE Broker API.
 #[derive(Clone, Debug)]
 pub struct BrokerApi {
-    local_api: LocalApi,
+    local_api: LocalApiState,
     /// How many requests each broker may make.
     requests: Arc<RateLimiter>,
     /// How many streams each broker has.
@@ -66,7 +66,7 @@ struct BrokerRequest<'a> {
 impl BrokerApi {
     /// The service, ready to be routed behind [`guard::BrokerGuard::protect`].
     #[must_use]
-    pub fn service(local_api: LocalApi, limits: &Limits) -> ApiServer<Self> {
+    pub fn service(local_api: LocalApiState, limits: &Limits) -> ApiServer<Self> {
         let open = local_api.metrics.broker_streams.clone();
         let api = Self {
             requests: Arc::new(RateLimiter::new(limits.broker_request_rate())),
@@ -87,7 +87,7 @@ impl BrokerApi {
         let permission = permission.ok_or_else(|| Status::internal("not authorized"))?;
         let broker = permission.spiffe_id.to_string();
         // One line in the log for each request, so their number is limited first.
-        let taken = self.requests.take(&broker, 1);
+        let taken = self.requests.try_acquire(&broker, 1);
         taken.map_err(|wait| grpc_status::too_many_broker_requests(&broker, wait))?;
         self.local_api.metrics.broker_requests.inc();
         let reference = WorkloadReference::parse(reference)
@@ -172,12 +172,12 @@ impl BrokerApi {
     /// Ends a stream with its workload: a broker's connection outlives that.
     fn until_ended<M: Send + 'static>(
         &self,
-        workload: ReferencedWorkload,
+        workload: ResolvedWorkload,
         mut messages: MessageStream<M>,
     ) -> MessageStream<M> {
-        let workloads = self.local_api.workloads.clone();
+        let workload_attestors = self.local_api.workload_attestors.clone();
         Box::pin(async_stream::try_stream! {
-            let mut ended = pin!(workload.wait_until_ended(&workloads));
+            let mut ended = pin!(workload.wait_until_ended(&workload_attestors));
             loop {
                 let next = tokio::select! {
                     biased;

@@ -14,7 +14,7 @@ use mintmark_identity::{clock::Timestamp, entry::EntryId};
 use tokio::sync::watch;
 
 use self::{
-    rotation_plan::{IssueAttempt, IssueProgress},
+    rotation_plan::{FailedIssuance, IssuanceProgress},
     state::AgentState,
 };
 
@@ -30,8 +30,8 @@ pub mod state;
 #[derive(Clone, Debug)]
 pub struct AgentCache {
     state: Arc<watch::Sender<Arc<AgentState>>>,
-    wanted_entries: Arc<watch::Sender<BTreeMap<EntryId, usize>>>,
-    with_issue_progress: Arc<Mutex<IssueProgress>>,
+    requested_entries: Arc<watch::Sender<BTreeMap<EntryId, usize>>>,
+    with_issue_progress: Arc<Mutex<IssuanceProgress>>,
 }
 
 impl AgentCache {
@@ -40,7 +40,7 @@ impl AgentCache {
     pub fn new(state: AgentState) -> Self {
         Self {
             state: Arc::new(watch::Sender::new(Arc::new(state))),
-            wanted_entries: Arc::new(watch::Sender::new(BTreeMap::new())),
+            requested_entries: Arc::new(watch::Sender::new(BTreeMap::new())),
             with_issue_progress: Arc::default(),
         }
     }
@@ -58,8 +58,8 @@ impl AgentCache {
 
     /// Follows which entries are wanted.
     #[must_use]
-    pub fn watch_wanted_entries(&self) -> watch::Receiver<BTreeMap<EntryId, usize>> {
-        self.wanted_entries.subscribe()
+    pub fn watch_requested_entries(&self) -> watch::Receiver<BTreeMap<EntryId, usize>> {
+        self.requested_entries.subscribe()
     }
 
     /// Changes the state and wakes the watchers. The closure must be short: readers wait.
@@ -96,15 +96,15 @@ impl AgentCache {
 
     /// The entries that streams want now.
     #[must_use]
-    pub fn wanted_entries(&self) -> BTreeSet<EntryId> {
-        self.wanted_entries.borrow().keys().cloned().collect()
+    pub fn requested_entries(&self) -> BTreeSet<EntryId> {
+        self.requested_entries.borrow().keys().cloned().collect()
     }
 
     /// Declares that a stream wants these entries until the returned value is dropped.
     #[must_use]
-    pub fn request_svids(&self, ids: impl IntoIterator<Item = EntryId>) -> SvidDemand {
+    pub fn request_svids(&self, ids: impl IntoIterator<Item = EntryId>) -> SvidRequestGuard {
         let ids: BTreeSet<EntryId> = ids.into_iter().collect();
-        self.wanted_entries.send_if_modified(|wanted| {
+        self.requested_entries.send_if_modified(|wanted| {
             let before = wanted.len();
             for id in &ids {
                 let count = wanted.entry(id.clone()).or_insert(0);
@@ -112,14 +112,14 @@ impl AgentCache {
             }
             wanted.len() != before
         });
-        SvidDemand {
-            wanted: Arc::clone(&self.wanted_entries),
+        SvidRequestGuard {
+            wanted: Arc::clone(&self.requested_entries),
             ids,
         }
     }
 
     /// Reads or changes what is known of attempts to issue.
-    pub fn with_progress<R>(&self, access: impl FnOnce(&mut IssueProgress) -> R) -> R {
+    pub fn with_progress<R>(&self, access: impl FnOnce(&mut IssuanceProgress) -> R) -> R {
         access(
             &mut self
                 .with_issue_progress
@@ -130,24 +130,24 @@ impl AgentCache {
 
     /// The last problem with issuing for an entry, if it is still unsolved.
     #[must_use]
-    pub fn last_failed_attempt(&self, id: &EntryId) -> Option<IssueAttempt> {
+    pub fn last_failed_attempt(&self, id: &EntryId) -> Option<FailedIssuance> {
         self.with_progress(|progress| progress.attempts.get(id).cloned())
     }
 
     /// Notes that streams have heard of all entries that ended by `now`.
-    pub fn set_expiry_notified_until(&self, now: Timestamp) {
-        self.update(|state| state.expiry_notified_until = now);
+    pub fn mark_entry_expiries_notified(&self, now: Timestamp) {
+        self.update(|state| state.entry_expiry_notified_until = now);
     }
 }
 
 /// A stream's wish for entries; dropping it ends the wish.
 #[derive(Debug)]
-pub struct SvidDemand {
+pub struct SvidRequestGuard {
     wanted: Arc<watch::Sender<BTreeMap<EntryId, usize>>>,
     ids: BTreeSet<EntryId>,
 }
 
-impl SvidDemand {
+impl SvidRequestGuard {
     /// Whether this is a wish for exactly these entries.
     #[must_use]
     pub fn is_for(&self, ids: &BTreeSet<EntryId>) -> bool {
@@ -155,7 +155,7 @@ impl SvidDemand {
     }
 }
 
-impl Drop for SvidDemand {
+impl Drop for SvidRequestGuard {
     fn drop(&mut self) {
         self.wanted.send_if_modified(|wanted| {
             let before = wanted.len();

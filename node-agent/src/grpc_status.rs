@@ -71,7 +71,7 @@ pub fn is_unknown_authority(status: &Status) -> bool {
 #[must_use]
 pub fn is_svid_rejected(status: &Status) -> bool {
     matches!(
-        stable_code(status).as_deref(),
+        mintmark_error_code(status).as_deref(),
         Some(SVID_SUPERSEDED_CODE | SVID_UNVERIFIABLE_CODE)
     )
 }
@@ -79,7 +79,7 @@ pub fn is_svid_rejected(status: &Status) -> bool {
 /// Whether the agent's SVID does not verify at a server, which may know other authorities than the agent does.
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
-    stable_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
+    mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
 }
 
 /// Whether a call failed because the server did not show that it is one, for whatever reason.
@@ -108,7 +108,7 @@ fn tls_error(status: &Status) -> Option<&Error> {
 
 /// The stable code in a status that a server or an agent of ours sent.
 #[must_use]
-pub fn stable_code(status: &Status) -> Option<String> {
+pub fn mintmark_error_code(status: &Status) -> Option<String> {
     RpcStatus::decode(status.details())
         .ok()?
         .details
@@ -128,7 +128,7 @@ pub fn agent_denial(status: &Status) -> Option<AgentDenial> {
     ) {
         return None;
     }
-    match stable_code(status)?.as_str() {
+    match mintmark_error_code(status)?.as_str() {
         "MM-1103" => Some(AgentDenial::Banned),
         "MM-1105" => Some(AgentDenial::Evicted),
         _ => None,
@@ -203,7 +203,7 @@ pub fn too_many_broker_requests(broker: &str, wait: Duration) -> Status {
 
 /// The caller wants to act for a person who does not let it, or does not exist.
 #[must_use]
-pub fn not_delegated(person: &SpiffeId, programs: &[&str]) -> Status {
+pub fn delegation_not_granted(person: &SpiffeId, programs: &[&str]) -> Status {
     let programs = programs.join(" or ");
     let message = format!(
         "no identity issued ({}: {person} does not let {programs} act for them at this service)",
@@ -275,14 +275,14 @@ mod tests {
     fn spires_phrase_comes_first_and_the_code_is_in_text_and_details() {
         let status = no_identity();
         assert!(status.message().starts_with("no identity issued (MM-2003"));
-        assert_eq!(stable_code(&status).unwrap(), "MM-2003");
+        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2003");
         assert_eq!(status.code(), Code::PermissionDenied);
     }
 
     #[test]
     fn a_status_without_our_details_has_no_code() {
-        assert_eq!(stable_code(&Status::unavailable("x")), None);
+        assert_eq!(mintmark_error_code(&Status::unavailable("x")), None);
         let garbage = Status::with_details(Code::Internal, "x", vec![1_u8, 2, 3].into());
-        assert_eq!(stable_code(&garbage), None);
+        assert_eq!(mintmark_error_code(&garbage), None);
     }
 }

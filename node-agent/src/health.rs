@@ -20,10 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     agent_context::AgentContext,
-    agent_svid::refusal::CurrentRefusal,
+    agent_svid::refusal::CurrentServerRefusal,
     cache::{
         AgentCache,
-        rotation_plan::{PlanInputs, lacks_svids},
+        rotation_plan::{RotationPlanInputs, is_svid_outage},
         state::AgentDenial,
     },
     server_tls::OwnSvid,
@@ -39,7 +39,7 @@ pub struct HealthMonitor {
     clock: Arc<dyn Clock>,
     cache: AgentCache,
     own: OwnSvid,
-    refusal: CurrentRefusal,
+    server_refusal: CurrentServerRefusal,
     cache_limit: usize,
     readiness: Readiness,
     lacks_svids: bool,
@@ -55,7 +55,7 @@ impl HealthMonitor {
             clock: Arc::clone(&context.local_api.host.clock),
             cache: context.cache.clone(),
             own: context.own_svid.clone(),
-            refusal: context.refusal.clone(),
+            server_refusal: context.server_refusal.clone(),
             cache_limit,
             readiness: readiness.clone(),
             // The SVIDs of entries that were on disk expired there.
@@ -104,24 +104,24 @@ impl HealthMonitor {
     }
 
     fn present(&mut self) -> BTreeSet<&'static str> {
-        let (state, wanted_entries) = (self.cache.current(), self.cache.wanted_entries());
+        let (state, requested_entries) = (self.cache.current(), self.cache.requested_entries());
         let now = self.clock.now();
         self.lacks_svids = self.cache.with_progress(|progress| {
-            let inputs = PlanInputs {
+            let inputs = RotationPlanInputs {
                 state: &state,
-                wanted_entries: &wanted_entries,
+                requested_entries: &requested_entries,
                 progress,
                 cache_limit: self.cache_limit,
                 now,
             };
-            lacks_svids(&inputs, self.lacks_svids)
+            is_svid_outage(&inputs, self.lacks_svids)
         });
         let own = self.own.svid();
         let bundle = state.trust_bundle();
         let causes = [
-            ("banned", state.denied == Some(AgentDenial::Banned)),
-            ("evicted", state.denied == Some(AgentDenial::Evicted)),
-            ("refused", self.refusal.get().is_some()),
+            ("banned", state.denial == Some(AgentDenial::Banned)),
+            ("evicted", state.denial == Some(AgentDenial::Evicted)),
+            ("refused", self.server_refusal.get().is_some()),
             (
                 "own svid",
                 own.is_none_or(|svid| svid.validity().not_after < now),

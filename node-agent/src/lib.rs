@@ -48,7 +48,7 @@ pub mod workload_secrets;
 #[doc(hidden)]
 pub mod fuzzing {
     pub use crate::statement::{
-        StatementError, VerifiedStatement, verify_statement_response as verify_statement,
+        StatementError, VerifiedStatement, verify_statement_response as verify_trust_statement,
     };
     pub use crate::sync::convert::{ConvertError, parse_update};
 }

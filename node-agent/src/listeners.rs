@@ -25,7 +25,7 @@ use mintmark_runtime::{
     hardening::cap_connections_to_fd_limit,
     http::{HttpServer, probe_router},
     metrics::Metrics as Registry,
-    network::{Listener, UnixMode},
+    network::{Listener, SocketPermissions},
     readiness::Readiness,
     task::Tasks,
 };
@@ -56,7 +56,7 @@ const ADMIN_SERVICES: [&str; 1] = [AGENT_ADMIN];
 const BROKER_SERVICES: [&str; 1] = [BROKER_API];
 
 /// Whoever may enter the folder may connect: an operator can give it to the group of the brokers.
-const BROKER_MODE: UnixMode = UnixMode {
+const BROKER_MODE: SocketPermissions = SocketPermissions {
     socket: 0o666,
     directory: 0o700,
 };
@@ -95,11 +95,11 @@ impl Listeners {
         let network = &host.network;
         let (public, admin) = (&config.socket_path, &config.admin_socket_path);
         let public = network
-            .listen_unix(public, UnixMode::PUBLIC)
+            .listen_unix(public, SocketPermissions::PUBLIC)
             .await
             .map_err(listen(public.display().to_string()))?;
         let admin = network
-            .listen_unix(admin, UnixMode::PRIVATE)
+            .listen_unix(admin, SocketPermissions::PRIVATE)
             .await
             .map_err(listen(admin.display().to_string()))?;
         let broker = match config.broker.as_ref().map(|broker| &broker.socket_path) {
@@ -114,7 +114,7 @@ impl Listeners {
         let csi = match &config.csi {
             Some(options) => {
                 let path = options.socket_path();
-                let listener = network.listen_unix(&path, UnixMode::PRIVATE).await;
+                let listener = network.listen_unix(&path, SocketPermissions::PRIVATE).await;
                 let listener = listener.map_err(listen(path.display().to_string()))?;
                 Some((options.clone(), listener))
             }
@@ -194,7 +194,7 @@ impl Listeners {
         ];
         for (gate, listener) in sockets {
             let Some(listener) = listener else { continue };
-            if let Some(reachable) = listener.watch_reachable() {
+            if let Some(reachable) = listener.watch_socket_file() {
                 tasks.spawn(gate, readiness.clone().follow_condition(gate, reachable));
             }
         }
@@ -312,7 +312,7 @@ fn admin_routes(context: &AgentContext, config: &Config) -> (Routes, ServiceHeal
     let admin = AgentAdminService {
         local_api: context.local_api.clone(),
         own_svid: context.own_svid.clone(),
-        refusal: context.refusal.clone(),
+        server_refusal: context.server_refusal.clone(),
         servers: context.servers.clone(),
         connected: context.connected.subscribe(),
         started_at: context.started_at,

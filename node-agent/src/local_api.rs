@@ -18,7 +18,7 @@ use tonic::{Code, Extensions, Status};
 
 use crate::{
     cache::{
-        AgentCache, SvidDemand,
+        AgentCache, SvidRequestGuard,
         jwt_svids::JwtSvidCache,
         state::{AgentState, WorkloadIdentity},
     },
@@ -28,7 +28,7 @@ use crate::{
     workload::WorkloadAttestors,
 };
 
-use self::represented_workload::{ReferencedWorkload, RepresentedWorkload};
+use self::represented_workload::{RepresentedWorkload, ResolvedWorkload};
 pub use self::stream_limiter::{StreamLimiter, StreamSlot};
 
 pub mod represented_workload;
@@ -45,7 +45,7 @@ pub type MessageStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>
 
 /// What all local APIs share.
 #[derive(Clone, Debug)]
-pub struct LocalApi {
+pub struct LocalApiState {
     pub host: Host,
     pub cache: AgentCache,
     pub jwt_svid_cache: JwtSvidCache,
@@ -54,9 +54,9 @@ pub struct LocalApi {
     /// How many new tokens each user may have.
     pub token_rate_limiter: Arc<RateLimiter>,
     /// How often the log says something of a user's processes.
-    pub caller_log: CallerLogLimiter,
+    pub caller_log_limiter: CallerLogLimiter,
     /// Attests the processes that connect.
-    pub workloads: WorkloadAttestors,
+    pub workload_attestors: WorkloadAttestors,
     /// How many streams each user has.
     pub streams: StreamLimiter,
     /// Over how long pushes that carry no new SVID are spread.
@@ -85,7 +85,7 @@ impl AttestedCaller {
 
     /// The workload for which it asks, if it is a broker.
     #[must_use]
-    pub fn represented_workload(&self) -> Option<&ReferencedWorkload> {
+    pub fn represented_workload(&self) -> Option<&ResolvedWorkload> {
         self.represents
             .as_ref()
             .map(|represents| &represents.workload)
@@ -93,9 +93,9 @@ impl AttestedCaller {
 
     /// By whom its new tokens are counted.
     #[must_use]
-    pub fn token_quota_holder(&self) -> String {
+    pub fn jwt_rate_limit_key(&self) -> String {
         match &self.represents {
-            Some(represents) => represents.token_quota_holder(),
+            Some(represents) => represents.jwt_rate_limit_key(),
             None => format!("uid {}", self.uid()),
         }
     }
@@ -122,7 +122,7 @@ impl AttestedCaller {
     }
 }
 
-impl LocalApi {
+impl LocalApiState {
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.host.clock.now()
@@ -155,14 +155,14 @@ impl LocalApi {
         let looked_at = tokio::time::Instant::now();
         caller.selectors = self.attest(&caller.peer).await?;
         if let Some(represented) = &mut caller.represents {
-            represented.reattest(&self.workloads).await?;
+            represented.reattest(&self.workload_attestors).await?;
         }
         caller.looked_at = looked_at;
         Ok(())
     }
 
     async fn attest(&self, peer: &UnixPeer) -> Result<Selectors, Status> {
-        match self.workloads.attest_peer(peer).await {
+        match self.workload_attestors.attest_peer(peer).await {
             Ok(attested) => {
                 tracing::debug!(%peer, missing = attested.unreadable.len(), "attested");
                 Ok(attested.selectors)
@@ -170,7 +170,7 @@ impl LocalApi {
             Err(error) => {
                 self.metrics.attestations_failed.inc();
                 if self
-                    .caller_log
+                    .caller_log_limiter
                     .may_log_deduplicated(&peer.uid.to_string(), "not attested")
                 {
                     tracing::info!(%peer, %error, code = %code::CALLER_NOT_ATTESTED, "not attested");
@@ -194,7 +194,7 @@ impl LocalApi {
         state: &AgentState,
         caller: &AttestedCaller,
     ) -> Result<Vec<WorkloadIdentity>, Status> {
-        if let Some(denial) = state.denied {
+        if let Some(denial) = state.denial {
             return Err(grpc_status::agent_denied(denial));
         }
         if state.position.is_none() {
@@ -205,7 +205,7 @@ impl LocalApi {
         }
         let identities = state.identities(&caller.selectors, self.now());
         if identities.is_empty() {
-            self.metrics.denied.inc();
+            self.metrics.callers_denied.inc();
             self.tell_of_no_identity(&caller.peer);
             return Err(grpc_status::no_identity());
         }
@@ -213,7 +213,11 @@ impl LocalApi {
     }
 
     /// Makes these identities those whose SVIDs a stream wants.
-    pub fn request_svids(&self, demand: &mut Option<SvidDemand>, identities: &[WorkloadIdentity]) {
+    pub fn request_svids(
+        &self,
+        demand: &mut Option<SvidRequestGuard>,
+        identities: &[WorkloadIdentity],
+    ) {
         let ids: BTreeSet<EntryId> = identities
             .iter()
             .map(|identity| identity.entry.entry.id.clone())
@@ -226,7 +230,7 @@ impl LocalApi {
 
     fn tell_of_no_identity(&self, peer: &UnixPeer) {
         if self
-            .caller_log
+            .caller_log_limiter
             .may_log_deduplicated(&peer.uid.to_string(), "no identity")
         {
             tracing::info!(
@@ -274,11 +278,11 @@ pub trait MessageRenderer: Send + Sync + 'static {
 }
 
 struct StateFollower<R: MessageRenderer> {
-    local_api: LocalApi,
+    local_api: LocalApiState,
     caller: AttestedCaller,
     render: R,
     changes: tokio::sync::watch::Receiver<Arc<AgentState>>,
-    want: Option<SvidDemand>,
+    want: Option<SvidRequestGuard>,
     last: Option<(R::Message, Vec<String>)>,
     give_up_waiting: tokio::time::Instant,
     splay: Duration,
@@ -292,7 +296,7 @@ enum RenderOutcome<M> {
 }
 
 impl<R: MessageRenderer> StateFollower<R> {
-    fn new(local_api: LocalApi, caller: AttestedCaller, slot: StreamSlot, render: R) -> Self {
+    fn new(local_api: LocalApiState, caller: AttestedCaller, slot: StreamSlot, render: R) -> Self {
         let mut changes = local_api.cache.watch();
         changes.mark_changed();
         let splay = random_fraction(

@@ -64,7 +64,7 @@ struct SampledKinds {
 
 /// Where issued SVIDs are noted. A clone notes for the same.
 #[derive(Clone, Debug)]
-pub struct LogCheckQueue {
+pub struct AuditLogCheckQueue {
     entropy: Arc<dyn Entropy>,
     cache: AgentCache,
     metrics: Arc<Metrics>,
@@ -76,16 +76,16 @@ pub struct LogCheckQueue {
 
 /// SVIDs that are not checked yet.
 #[derive(Debug)]
-pub struct PendingLogChecks(mpsc::Receiver<ExpectedLeaf>);
+pub struct PendingAuditLogChecks(mpsc::Receiver<ExpectedLeaf>);
 
-impl LogCheckQueue {
+impl AuditLogCheckQueue {
     /// Nothing is noted yet.
     #[must_use]
     pub fn new(
         entropy: Arc<dyn Entropy>,
         cache: AgentCache,
         metrics: Arc<Metrics>,
-    ) -> (Self, PendingLogChecks) {
+    ) -> (Self, PendingAuditLogChecks) {
         let (wanted, due) = mpsc::channel(1);
         let receipts = Self {
             entropy,
@@ -95,7 +95,7 @@ impl LogCheckQueue {
             begun: Arc::default(),
             epoch: Arc::default(),
         };
-        (receipts, PendingLogChecks(due))
+        (receipts, PendingAuditLogChecks(due))
     }
 
     /// Notes what was issued for workloads.
@@ -142,13 +142,13 @@ impl LogCheckQueue {
 
     /// The latest epoch that the agent has heard of.
     fn epoch(&self) -> u64 {
-        let (pushed, _) = self.cache.current().bundle_position();
+        let (pushed, _) = self.cache.current().bundle_epoch_and_sequence();
         pushed.max(self.epoch.load(Relaxed))
     }
 
     /// Says that an SVID is not in the log.
     fn report(&self, leaf: Option<LeafPosition>, problem: &str) {
-        self.metrics.svids_outside_log.inc();
+        self.metrics.svids_missing_from_audit_log.inc();
         tracing::error!(
             leaf = leaf.map(|leaf| leaf.leaf_index),
             problem,
@@ -190,19 +190,19 @@ impl CheckResult {
 
 /// Looks SVIDs up.
 #[derive(Debug)]
-pub struct LogChecker {
+pub struct AuditLogChecker {
     pub servers: ServerClient,
     /// What says which key the log has.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     /// Where SVIDs are noted, and reported.
-    pub audit_inclusion_check_queue: LogCheckQueue,
+    pub audit_log_checks: AuditLogCheckQueue,
     /// The last epoch that was asked for, and the key of its log.
     pub log_key: Mutex<Option<(u64, String)>>,
 }
 
-impl LogChecker {
+impl AuditLogChecker {
     /// Runs until `stop`.
-    pub async fn run(self, mut pending_log_checks: PendingLogChecks, stop: CancellationToken) {
+    pub async fn run(self, mut pending_log_checks: PendingAuditLogChecks, stop: CancellationToken) {
         let looking = async {
             while let Some(wanted) = pending_log_checks.0.recv().await {
                 tokio::time::sleep(CHECKPOINT_WAIT).await;
@@ -226,12 +226,11 @@ impl LogChecker {
         }
         match answer {
             CheckResult::Proved => {
-                self.audit_inclusion_check_queue.metrics.svids_in_log.inc();
+                self.audit_log_checks.metrics.svids_found_in_audit_log.inc();
             }
             // A log that is still too short after minutes never had it.
             CheckResult::Missing(problem) | CheckResult::Beyond(problem) => {
-                self.audit_inclusion_check_queue
-                    .report(Some(expected.leaf), &problem);
+                self.audit_log_checks.report(Some(expected.leaf), &problem);
             }
             CheckResult::Unknown(problem) => {
                 tracing::debug!(
@@ -340,9 +339,7 @@ impl LogChecker {
             .fetch_log_key(self.servers.channel(server))
             .await;
         let (epoch, key) = told.map_err(|error| describe_with_causes(&error).to_string())?;
-        self.audit_inclusion_check_queue
-            .epoch
-            .fetch_max(epoch, Relaxed);
+        self.audit_log_checks.epoch.fetch_max(epoch, Relaxed);
         Ok((epoch, key))
     }
 }

@@ -40,13 +40,13 @@ pub struct Metrics {
     /// Messages sent to streams.
     pub stream_messages_sent: Counter,
     /// X.509-SVIDs received from servers.
-    pub issued: Counter,
+    pub x509_svids_issued: Counter,
     /// Requests for X.509-SVIDs that failed.
     pub issue_failures: Counter,
     /// Callers that could not be attested.
     pub attestations_failed: Counter,
     /// Callers without an identity.
-    pub denied: Counter,
+    pub callers_denied: Counter,
     /// Requests of brokers.
     pub broker_requests: Counter,
     /// Those that were refused, also because the caller is no broker.
@@ -60,9 +60,9 @@ pub struct Metrics {
     /// Secrets that Envoy refused.
     pub sds_nacks: Counter,
     /// SVIDs that were looked up in the audit log, and are there.
-    pub svids_in_log: Counter,
+    pub svids_found_in_audit_log: Counter,
     /// SVIDs that are not there.
-    pub svids_outside_log: Counter,
+    pub svids_missing_from_audit_log: Counter,
 }
 
 impl Metrics {
@@ -123,7 +123,7 @@ impl Metrics {
             (
                 "issued",
                 "Old: use mintmark_agent_svids_issued_total",
-                &self.issued,
+                &self.x509_svids_issued,
             ),
             (
                 "issue_failures",
@@ -135,7 +135,11 @@ impl Metrics {
                 "Callers not attested",
                 &self.attestations_failed,
             ),
-            ("denied", "Callers without an identity", &self.denied),
+            (
+                "denied",
+                "Callers without an identity",
+                &self.callers_denied,
+            ),
             (
                 "broker_requests",
                 "Requests of brokers for identities of workloads",
@@ -164,12 +168,12 @@ impl Metrics {
             (
                 "svids_in_log",
                 "SVIDs that were looked up in the audit log, and are there",
-                &self.svids_in_log,
+                &self.svids_found_in_audit_log,
             ),
             (
                 "svids_outside_log",
                 "SVIDs that servers issued to this agent outside the audit log",
-                &self.svids_outside_log,
+                &self.svids_missing_from_audit_log,
             ),
             ("sds_nacks", "Secrets that Envoy refused", &self.sds_nacks),
         ] {

@@ -27,16 +27,16 @@ use mintmark_runtime::{
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
-use self::kept_statement::SavedStatement;
+use self::saved_statement::SavedTrustStatement;
 use crate::{
     code,
     server_client::{CallFailure, ServerClient},
     server_tls::ClientTls,
     statement::{self, StatementError, VerifiedStatement},
-    trust::{BundleOutcome, ServerTrust},
+    trust::{BundleUpdateOutcome, ServerTrust},
 };
 
-mod kept_statement;
+mod saved_statement;
 
 /// After this many failures in a row an agent asks again what to trust, and then after each further multiple of it.
 const RECHECK_AFTER_FAILURES: u32 = 5;
@@ -104,7 +104,7 @@ pub struct PinnedTrustDomainKey {
     configured_pin: Option<TrustDomainKeyPin>,
     unverified_tls: ClientTls,
     known: Arc<Mutex<StoredPin>>,
-    kept: SavedStatement,
+    kept: SavedTrustStatement,
 }
 
 impl PinnedTrustDomainKey {
@@ -118,7 +118,8 @@ impl PinnedTrustDomainKey {
         unverified_tls: ClientTls,
     ) -> Self {
         let known = Arc::new(Mutex::new(read(&host, &file)));
-        let kept = SavedStatement::open(host.clone(), file.with_file_name("last-statement.pb"));
+        let kept =
+            SavedTrustStatement::open(host.clone(), file.with_file_name("last-statement.pb"));
         Self {
             host,
             trust_domain,
@@ -157,7 +158,7 @@ impl PinnedTrustDomainKey {
         &self,
         servers: &ServerClient,
         trust: &ServerTrust,
-        min_position: (u64, u64),
+        min_epoch_and_sequence: (u64, u64),
     ) -> Result<(), StatementError> {
         let Some(pin) = self.pin() else {
             return Err(match trust.expired_at(self.host.clock.now()) {
@@ -165,14 +166,14 @@ impl PinnedTrustDomainKey {
                 None => StatementError::refused("no pin of the trust-domain key is known"),
             });
         };
-        let mut replaced = trust.watch_replacements();
+        let mut replaced = trust.watch_bundle_changes();
         replaced.mark_unchanged();
         let ask = async |address| {
             let (channel, kept) = (self.unverified(address), self.kept.to_response());
             let question = statement::statement_request(&*self.host.entropy, kept);
-            let asked = self.signed_statement(channel, question, Some(pin), min_position);
+            let asked = self.signed_statement(channel, question, Some(pin), min_epoch_and_sequence);
             let (statement, _) = asked.await?;
-            if trust.update(Arc::clone(&statement.trust)) == BundleOutcome::Older {
+            if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::Older {
                 return Err(StatementError::refused(
                     "it is older than what this agent has heard meanwhile",
                 ));
@@ -224,7 +225,7 @@ impl PinnedTrustDomainKey {
 
     /// The public key of the audit log in an epoch, if it is known.
     #[must_use]
-    pub fn log_key_in_epoch(&self, epoch: u64) -> Option<String> {
+    pub fn log_vkey_for_epoch(&self, epoch: u64) -> Option<String> {
         self.kept.log_vkey(epoch)
     }
 
@@ -251,8 +252,11 @@ impl PinnedTrustDomainKey {
 
     /// Learns the pin over a connection that verified the server: then an outage longer than every bundle needs no
     /// person.
-    pub async fn learn_pin(&self, verified_channel: Channel, min_position: (u64, u64)) {
-        match self.statement(verified_channel, None, min_position).await {
+    pub async fn learn_pin(&self, verified_channel: Channel, min_epoch_and_sequence: (u64, u64)) {
+        match self
+            .statement(verified_channel, None, min_epoch_and_sequence)
+            .await
+        {
             Ok(statement) => {
                 tracing::info!(
                     pin = hex::encode(statement.pin),
@@ -270,7 +274,7 @@ impl PinnedTrustDomainKey {
     ///
     /// A server of the same cluster that is behind shares at least the authority that signed its own SVID: with that the
     /// connection has verified it.
-    pub async fn adopt_other_cluster(
+    pub async fn reset_if_cluster_replaced(
         &self,
         servers: &ServerClient,
         current_trust: &ClusterAuthorities,
@@ -296,11 +300,15 @@ impl PinnedTrustDomainKey {
 
     /// Whether the server that is asked first knows less than this agent, which has `seen` this epoch and sequence: an old
     /// copy of its data may have taken the place of the newer ones.
-    pub async fn is_server_behind(&self, servers: &ServerClient, min_position: (u64, u64)) -> bool {
+    pub async fn is_server_behind(
+        &self,
+        servers: &ServerClient,
+        min_epoch_and_sequence: (u64, u64),
+    ) -> bool {
         let Some(server) = servers.current() else {
             return false;
         };
-        let asked = self.statement(servers.channel(&server), self.pin(), min_position);
+        let asked = self.statement(servers.channel(&server), self.pin(), min_epoch_and_sequence);
         let answer = tokio::time::timeout(FRESHNESS_PROOF_TIMEOUT, asked).await;
         matches!(answer, Ok(Err(StatementError::Outdated)))
     }
@@ -333,10 +341,10 @@ impl PinnedTrustDomainKey {
         &self,
         channel: Channel,
         pin: Option<TrustDomainKeyPin>,
-        min_position: (u64, u64),
+        min_epoch_and_sequence: (u64, u64),
     ) -> Result<VerifiedStatement, StatementError> {
         let question = statement::statement_request(&*self.host.entropy, None);
-        let asked = self.signed_statement(channel, question, pin, min_position);
+        let asked = self.signed_statement(channel, question, pin, min_epoch_and_sequence);
         asked.await.map(|(statement, _)| statement)
     }
 
@@ -346,12 +354,18 @@ impl PinnedTrustDomainKey {
         channel: Channel,
         question: GetStatementRequest,
         pin: Option<TrustDomainKeyPin>,
-        min_position: (u64, u64),
+        min_epoch_and_sequence: (u64, u64),
     ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
         let known = self.known();
-        let min_position = min_position.max((known.epoch, known.sequence));
-        statement::fetch_signed_statement(channel, question, &self.trust_domain, pin, min_position)
-            .await
+        let min_epoch_and_sequence = min_epoch_and_sequence.max((known.epoch, known.sequence));
+        statement::fetch_signed_statement(
+            channel,
+            question,
+            &self.trust_domain,
+            pin,
+            min_epoch_and_sequence,
+        )
+        .await
     }
 
     async fn remember(&self, statement: &VerifiedStatement) {

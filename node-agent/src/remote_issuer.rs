@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use crate::{
     cache::{AgentCache, entries::CachedEntry},
     issuer::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request},
-    log_check::LogCheckQueue,
+    log_check::AuditLogCheckQueue,
     server_client::ServerClient,
 };
 
@@ -36,7 +36,7 @@ pub struct RemoteIssuer {
     /// The machine.
     pub host: Host,
     /// Looks some of them up in the audit log.
-    pub audit_inclusion_check_queue: LogCheckQueue,
+    pub audit_log_checks: AuditLogCheckQueue,
 }
 
 #[async_trait]
@@ -61,8 +61,7 @@ impl SvidIssuer for RemoteIssuer {
         let answers: Vec<_> = answers
             .map(|answer| answer.map_err(|error| error.with_request_id(id)))
             .collect();
-        self.audit_inclusion_check_queue
-            .add_chains(answers.iter().flatten());
+        self.audit_log_checks.add_chains(answers.iter().flatten());
         Ok(answers)
     }
 
@@ -106,7 +105,7 @@ impl RemoteIssuer {
         };
         let checked = self.check(response.token, subject, actor, audience, issued_at);
         let issued = checked.map_err(|error| error.with_request_id(id))?;
-        self.audit_inclusion_check_queue
+        self.audit_log_checks
             .add_token(&issued.token, response.leaf);
         Ok(issued)
     }

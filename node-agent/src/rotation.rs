@@ -25,7 +25,8 @@ use crate::{
         entries::CachedEntry,
         jwt_svids::JwtSvidCache,
         rotation_plan::{
-            IssueAttempt, PlanInputs, RotationAction, RotationPlan, plan_rotation, retry_at,
+            FailedIssuance, RotationAction, RotationPlan, RotationPlanInputs, plan_rotation,
+            retry_at,
         },
         state::{AgentState, CachedSvid, CertificateInputs},
     },
@@ -76,13 +77,13 @@ impl SvidRotation {
     /// Runs until the token is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut states = self.cache.watch();
-        let mut wanted_entries = self.cache.watch_wanted_entries();
+        let mut requested_entries = self.cache.watch_requested_entries();
         let mut batches = FuturesUnordered::new();
         let mut batch_size = BATCH_MAX;
         let mut own_bundle: Option<Arc<Bundle>> = None;
         loop {
             let state = Arc::clone(&states.borrow_and_update());
-            wanted_entries.mark_unchanged();
+            requested_entries.mark_unchanged();
             self.follow_bundle(&state, &mut own_bundle).await;
             let plan = self.plan();
             self.tidy(&plan);
@@ -96,7 +97,7 @@ impl SvidRotation {
             let sleep = self.sleep(plan.wake_at);
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
-                changed = wanted_entries.changed() => if changed.is_err() { return },
+                changed = requested_entries.changed() => if changed.is_err() { return },
                 Some(batch) = batches.next() => batch_size = self.take(batch, batch_size).await,
                 () = self.loop_waker.wait() => self.forget_passing_failures(),
                 () = sleep => {}
@@ -107,12 +108,12 @@ impl SvidRotation {
 
     fn plan(&self) -> RotationPlan {
         let state = self.cache.current();
-        let wanted_entries = self.cache.wanted_entries();
+        let requested_entries = self.cache.requested_entries();
         let now = self.host.clock.now();
         let inputs = |progress: &mut _| {
-            plan_rotation(&PlanInputs {
+            plan_rotation(&RotationPlanInputs {
                 state: &state,
-                wanted_entries: &wanted_entries,
+                requested_entries: &requested_entries,
                 progress,
                 cache_limit: self.cache_limit,
                 now,
@@ -149,7 +150,7 @@ impl SvidRotation {
             });
         }
         if plan.actions.contains(&RotationAction::NotifyStreams) {
-            self.cache.set_expiry_notified_until(now);
+            self.cache.mark_entry_expiries_notified(now);
         }
         let state = self.cache.current();
         self.cache.with_progress(|progress| {
@@ -383,7 +384,7 @@ impl SvidRotation {
             }
         });
         self.metrics
-            .issued
+            .x509_svids_issued
             .inc_by(u64::try_from(svids.len()).unwrap_or(u64::MAX));
         self.cache.update(|state| {
             // A bundle that changed meanwhile may lack the authority; what is not put is asked for again.
@@ -433,7 +434,7 @@ impl SvidRotation {
                 let problem = error.to_string();
                 let count = problems.entry(problem.clone()).or_insert(0);
                 *count = count.saturating_add(1);
-                let attempt = IssueAttempt {
+                let attempt = FailedIssuance {
                     failures,
                     is_renewal: renewing,
                     failed_at: now,

@@ -19,7 +19,7 @@ use mintmark_proto::envoy::service::{
 use tonic::{Request, Response, Status, Streaming};
 
 use self::{
-    secrets::{EnvoyFeatures, SdsResourceNames, WantedSecrets},
+    secrets::{EnvoyFeatures, RequestedSecrets, SdsResourceNames},
     stream::SdsStream,
 };
 use crate::{grpc_status, local_api::MessageStream, workload_secrets::SecretFetcher};
@@ -75,7 +75,7 @@ impl SecretDiscoveryService for SdsService {
         secrets::check_type(&request.type_url)?;
         let caller = self.fetcher.local_api.attest_caller(&extensions).await?;
         let slot = self.fetcher.local_api.streams.open(caller.uid())?;
-        let wanted = WantedSecrets::new(request.resource_names);
+        let wanted = RequestedSecrets::new(request.resource_names);
         let envoy = EnvoyFeatures::from_node(request.node.as_ref());
         let mut exchange =
             SdsStream::new(self.fetcher.clone(), caller, slot, Arc::clone(&self.names));

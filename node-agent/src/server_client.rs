@@ -129,8 +129,8 @@ impl ServerClient {
     }
 
     /// Asks this server last from now on.
-    pub fn put_last(&self, address: &Address) {
-        self.reorder(|order| order.put_last(address));
+    pub fn deprioritize(&self, address: &Address) {
+        self.reorder(|order| order.deprioritize(address));
     }
 
     /// Takes the addresses from a changed configuration.
@@ -162,7 +162,7 @@ impl ServerClient {
                     tls: Some(Arc::clone(&self.tls)),
                 };
                 let options = ChannelOptions {
-                    deadline: CALL_DEADLINE,
+                    response_timeout: CALL_DEADLINE,
                     keep_alive_interval: KEEP_ALIVE_INTERVAL,
                     keep_alive_timeout: KEEP_ALIVE_INTERVAL,
                     ..ChannelOptions::default()
@@ -250,10 +250,10 @@ impl ServerClient {
                 self.with(|known| known.response_times.record(took));
                 self.prefer(server);
             }
-            ServerObservation::Failed => self.put_last(server),
+            ServerObservation::Failed => self.deprioritize(server),
             ServerObservation::SlowerThanOtherServer => {
                 tracing::debug!(%server, "did not answer in time");
-                self.put_last(server);
+                self.deprioritize(server);
                 // Nobody waits for what became of its connection.
                 self.with(|known| known.channels.remove(server));
             }

@@ -115,27 +115,30 @@ pub async fn fetch_statement(
     entropy: &dyn Entropy,
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
-    min_position: (u64, u64),
+    min_epoch_and_sequence: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
     let exchanged = fetch_signed_statement(
         channel,
         statement_request(entropy, None),
         domain,
         pin,
-        min_position,
+        min_epoch_and_sequence,
     )
     .await;
     exchanged.map(|(statement, _)| statement)
 }
 
-/// A question that only a new statement answers. A server that was restored learns from the `known` one what it has lost.
+/// A question that only a new statement answers. A server that was restored learns from `last_known_statement` what it has lost.
 #[must_use]
 pub fn statement_request(
     entropy: &dyn Entropy,
-    known: Option<GetStatementResponse>,
+    last_known_statement: Option<GetStatementResponse>,
 ) -> GetStatementRequest {
     let nonce = draw_bytes::<32>(entropy).to_vec();
-    GetStatementRequest { nonce, known }
+    GetStatementRequest {
+        nonce,
+        known: last_known_statement,
+    }
 }
 
 /// As `ask`, with the signed answer.
@@ -147,12 +150,13 @@ pub async fn fetch_signed_statement(
     request: GetStatementRequest,
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
-    min_position: (u64, u64),
+    min_epoch_and_sequence: (u64, u64),
 ) -> Result<(VerifiedStatement, GetStatementResponse), StatementError> {
     let mut client = AgentClient::new(channel).max_decoding_message_size(RESPONSE_MAX);
     let nonce = request.nonce.clone();
     let response = client.get_statement(request).await?.into_inner();
-    let verified = verify_statement_response(&response, &nonce, domain, pin, min_position)?;
+    let verified =
+        verify_statement_response(&response, &nonce, domain, pin, min_epoch_and_sequence)?;
     Ok((verified, response))
 }
 
@@ -165,7 +169,7 @@ pub fn verify_statement_response(
     nonce: &[u8],
     domain: &TrustDomain,
     pin: Option<TrustDomainKeyPin>,
-    min_position: (u64, u64),
+    min_epoch_and_sequence: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
     let certificate = &response.trust_domain_key_certificate;
     let pin = match pin {
@@ -179,7 +183,7 @@ pub fn verify_statement_response(
         native: response.native_signature.clone(),
         alternative: response.alternative_signature.clone(),
     };
-    signed::verify_statement(&pin, certificate, &response.statement, &signatures)
+    signed::verify_trust_statement(&pin, certificate, &response.statement, &signatures)
         .map_err(StatementError::InvalidSignature)?;
     let statement = Statement::decode(response.statement.as_slice())
         .map_err(|_| StatementError::refused("it cannot be read"))?;
@@ -190,7 +194,7 @@ pub fn verify_statement_response(
         return Err(StatementError::refused("it is about another trust domain"));
     }
     let position = (statement.epoch, statement.sequence);
-    if position < min_position {
+    if position < min_epoch_and_sequence {
         return Err(StatementError::Outdated);
     }
     let (trust, _skipped) = ClusterAuthorities::from_document(domain, &statement.bundle_document)

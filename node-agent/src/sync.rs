@@ -17,16 +17,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use crate::{
-    agent_svid::refusal::CurrentRefusal,
+    agent_svid::refusal::CurrentServerRefusal,
     cache::{
         AgentCache,
-        cache_file::SavedPosition,
+        cache_file::SavedCachePosition,
         state::{AgentDenial, AgentState, NodeAliases, ServerPosition, ServerUpdate},
     },
     code,
     grpc_status::{
         SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, is_svid_rejected,
-        is_svid_unverifiable, is_unknown_authority, stable_code,
+        is_svid_unverifiable, is_unknown_authority, mintmark_error_code,
     },
     metrics::Metrics,
     pinning::{BundleRecheck, PinnedTrustDomainKey},
@@ -61,23 +61,23 @@ pub struct UpdateStream {
     /// What TLS shows.
     pub own_svid: OwnSvid,
     /// Rises whenever the agent has a new SVID of its own; 0 while it has none that holds.
-    pub identity: watch::Receiver<u64>,
+    pub svid_version: watch::Receiver<u64>,
     /// Up to where the disk agrees with the cache.
-    pub persisted_cache_position: watch::Receiver<Option<SavedPosition>>,
+    pub saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
     /// Up to which bundle a restart would verify servers with the same.
-    pub saved_trust_sequence: watch::Receiver<u64>,
+    pub saved_bundle_sequence: watch::Receiver<u64>,
     /// Which identity servers do not accept, because another of this agent is in use.
-    pub superseded: watch::Sender<u64>,
+    pub superseded_svid_version: watch::Sender<u64>,
     /// Whom the agent believes.
     pub trust: ServerTrust,
     /// How it gets a bundle when no server can be verified with the one it has.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     /// The epoch whose servers were shown what this agent knows of the time before.
-    pub statement_sent_in_epoch: u64,
+    pub last_statement_sent_epoch: u64,
     /// Why servers do not accept the agent. Cleared as soon as one does.
-    pub refusal: CurrentRefusal,
+    pub server_refusal: CurrentServerRefusal,
     /// Woken when a server was reached.
-    pub server_reached: LoopWaker,
+    pub rotation_waker: LoopWaker,
     /// Whether a stream is open.
     pub connected: Arc<watch::Sender<bool>>,
     pub metrics: Arc<Metrics>,
@@ -152,18 +152,18 @@ impl UpdateStream {
                     self.set_connected(true);
                     let address = session.address.clone();
                     tracing::info!(server = %address, "receiving updates");
-                    let heard = self.cache.current().last_update;
+                    let heard = self.cache.current().last_update_at;
                     let end = self.listen(session, &stop).await;
                     self.set_connected(false);
                     // A server that takes the stream only to refuse it deserves longer and longer pauses.
-                    if self.cache.current().last_update != heard {
+                    if self.cache.current().last_update_at != heard {
                         backoff.reset();
                     }
                     if let SessionEnd::Failed(status) = &end {
                         let status = describe_with_causes(status);
                         tracing::warn!(server = %address, status, "the stream of updates ended");
                         // Otherwise the next attempt would begin with the server that has just failed.
-                        self.servers.put_last(&address);
+                        self.servers.deprioritize(&address);
                     }
                     end
                 }
@@ -182,27 +182,27 @@ impl UpdateStream {
                 SessionEnd::Restored(epoch) => self.show_past(epoch).await,
                 SessionEnd::Failed(status)
                     if status.code() == Code::FailedPrecondition
-                        && self.adopt_other_cluster().await => {}
+                        && self.reset_if_cluster_replaced().await => {}
                 SessionEnd::Failed(status) => {
                     let delay = backoff.next_delay(draw_u64(self.host.entropy.as_ref()));
                     // One or two failures are usual while a server restarts.
-                    if backoff.failures() == 3 {
+                    if backoff.consecutive_failures() == 3 {
                         tell_silence(&status);
                     }
                     // One side does not know the other's authority: it may have missed a rotation, and a signed
                     // statement shows which.
                     let is_doubtful =
                         is_unknown_authority(&status) || is_svid_unverifiable(&status);
-                    doubt.record_failure(is_doubtful, backoff.failures(), delay);
+                    doubt.record_failure(is_doubtful, backoff.consecutive_failures(), delay);
                     // Servers do not believe an agent whose authority was revoked while it did not listen.
                     let suspects =
                         !was_open && !self.cache.current().tainted_authorities.is_empty();
                     let asks = doubt.is_due() || suspects && !suspected;
                     suspected |= suspects;
-                    let mut identity = self.identity.clone();
+                    let mut svid_version = self.svid_version.clone();
                     tokio::select! {
                         () = self.pause(delay, asks) => {}
-                        changed = identity.changed() => {
+                        changed = svid_version.changed() => {
                             if changed.is_err() {
                                 return;
                             }
@@ -235,7 +235,7 @@ impl UpdateStream {
     /// Waits until the agent has another identity than the one that was denied. False if the agent ends.
     async fn is_another(&mut self, stop: &CancellationToken) -> bool {
         tokio::select! {
-            changed = self.identity.changed() => changed.is_ok(),
+            changed = self.svid_version.changed() => changed.is_ok(),
             () = stop.cancelled() => false,
         }
     }
@@ -263,18 +263,21 @@ impl UpdateStream {
     /// Shows the servers of a new epoch the last statement of the epoch before, from which they learn what they
     /// have lost.
     async fn show_past(&mut self, epoch: u64) {
-        self.statement_sent_in_epoch = epoch;
+        self.last_statement_sent_epoch = epoch;
         self.learned_trust().await;
     }
 
     /// Whether the servers are of a cluster that was set up in the place of the one that this agent knows. That one knows
     /// nothing of what the agent has seen, so its servers seem to be behind for ever.
-    async fn adopt_other_cluster(&self) -> bool {
-        let Some(known) = self.cache.current().cluster_trust.clone() else {
+    async fn reset_if_cluster_replaced(&self) -> bool {
+        let Some(known) = self.cache.current().cluster_authorities.clone() else {
             return false;
         };
         let pinned = &self.pinned_trust_domain_key;
-        if !pinned.adopt_other_cluster(&self.servers, &known).await {
+        if !pinned
+            .reset_if_cluster_replaced(&self.servers, &known)
+            .await
+        {
             return false;
         }
         tracing::warn!(
@@ -286,7 +289,7 @@ impl UpdateStream {
 
     /// Epoch and sequence of the bundle that servers sent last.
     fn seen(&self) -> (u64, u64) {
-        self.cache.current().bundle_position()
+        self.cache.current().bundle_epoch_and_sequence()
     }
 
     fn set_connected(&self, connected: bool) {
@@ -294,8 +297,8 @@ impl UpdateStream {
         self.metrics.quorum_reachable.set(i64::from(connected));
         self.connected.send_replace(connected);
         if connected {
-            self.refusal.set(None);
-            self.server_reached.wake();
+            self.server_refusal.set(None);
+            self.rotation_waker.wake();
         }
     }
 
@@ -303,12 +306,12 @@ impl UpdateStream {
     /// when the agent stops.
     async fn open_any(&mut self, stop: &CancellationToken) -> Option<Result<OpenStream, Status>> {
         tokio::select! {
-            known = self.identity.wait_for(|identity| *identity != 0) => {
+            known = self.svid_version.wait_for(|svid_version| *svid_version != 0) => {
                 known.ok()?;
             }
             () = stop.cancelled() => return None,
         }
-        let identity = *self.identity.borrow_and_update();
+        let svid_version = *self.svid_version.borrow_and_update();
         let this = &*self;
         let opening = this.servers.call_any(|server| this.open(server), judge);
         let opened = tokio::select! {
@@ -319,8 +322,8 @@ impl UpdateStream {
             && is_svid_rejected(status)
         {
             // Told once, so that what follows has its pauses.
-            self.superseded
-                .send_if_modified(|told| std::mem::replace(told, identity) != identity);
+            self.superseded_svid_version
+                .send_if_modified(|told| std::mem::replace(told, svid_version) != svid_version);
         }
         Some(opened)
     }
@@ -337,7 +340,7 @@ impl UpdateStream {
                 .map(Vec::from)
                 .unwrap_or_default(),
             log_vkey: seen
-                .and_then(|seen| self.pinned_trust_domain_key.log_key_in_epoch(seen.epoch))
+                .and_then(|seen| self.pinned_trust_domain_key.log_vkey_for_epoch(seen.epoch))
                 .unwrap_or_default(),
             host: self.host.machine_name().unwrap_or_default(),
         };
@@ -363,7 +366,7 @@ impl UpdateStream {
     }
 
     async fn listen(&mut self, mut session: OpenStream, stop: &CancellationToken) -> SessionEnd {
-        let mut acknowledged: Option<SavedPosition> = None;
+        let mut acknowledged: Option<SavedCachePosition> = None;
         let mut seeking = ServerSearch::default();
         if let Some(first) = session.first.take()
             && let Some(end) = self.take(first, &session.address, &mut seeking)
@@ -371,7 +374,7 @@ impl UpdateStream {
             return end;
         }
         // This server has heard no acknowledgement yet, so the last one is repeated.
-        self.persisted_cache_position.mark_changed();
+        self.saved_cache_position.mark_changed();
         loop {
             tokio::select! {
                 message = session.incoming.message() => {
@@ -379,11 +382,11 @@ impl UpdateStream {
                         Ok(Some(message)) => self.take(message, &session.address, &mut seeking),
                         Ok(None) => Some(SessionEnd::Failed(Status::unavailable("the server closed the stream"))),
                         // The server ends the stream of the last SVID when it sees the new one.
-                        Err(_) if self.identity.has_changed().unwrap_or(false) => {
+                        Err(_) if self.svid_version.has_changed().unwrap_or(false) => {
                             Some(SessionEnd::NewIdentity)
                         }
                         // So it does when the agent attests again, a moment before the new one arrives.
-                        Err(status) if stable_code(&status).as_deref() == Some(SVID_SUPERSEDED_CODE) => {
+                        Err(status) if mintmark_error_code(&status).as_deref() == Some(SVID_SUPERSEDED_CODE) => {
                             Some(SessionEnd::NewIdentity)
                         }
                         Err(status) => Some(SessionEnd::Failed(status)),
@@ -392,14 +395,14 @@ impl UpdateStream {
                         return end;
                     }
                 }
-                persisted_cache_position = self.persisted_cache_position.changed() => {
-                    if persisted_cache_position.is_err() {
+                saved_cache_position = self.saved_cache_position.changed() => {
+                    if saved_cache_position.is_err() {
                         return SessionEnd::Stopped;
                     }
                     self.acknowledge(&session, &mut acknowledged);
                 }
-                saved_trust_sequence = self.saved_trust_sequence.changed() => {
-                    if saved_trust_sequence.is_err() {
+                saved_bundle_sequence = self.saved_bundle_sequence.changed() => {
+                    if saved_bundle_sequence.is_err() {
                         return SessionEnd::Stopped;
                     }
                     self.acknowledge(&session, &mut acknowledged);
@@ -409,7 +412,7 @@ impl UpdateStream {
                     self.servers.prefer(&session.address);
                     return SessionEnd::Switch(session);
                 }
-                changed = self.identity.changed() => {
+                changed = self.svid_version.changed() => {
                     return if changed.is_err() { SessionEnd::Stopped } else { SessionEnd::NewIdentity };
                 }
                 () = stop.cancelled() => return SessionEnd::Stopped,
@@ -420,23 +423,23 @@ impl UpdateStream {
     /// Acknowledges what is served and kept, if that is news, and no bundle that a restart would not
     /// trust. A full channel only means that the server is slow: the next acknowledgement says
     /// everything again.
-    fn acknowledge(&mut self, session: &OpenStream, acknowledged: &mut Option<SavedPosition>) {
-        let saved_trust_sequence = *self.saved_trust_sequence.borrow_and_update();
-        let persisted_cache_position =
-            self.persisted_cache_position
+    fn acknowledge(&mut self, session: &OpenStream, acknowledged: &mut Option<SavedCachePosition>) {
+        let saved_bundle_sequence = *self.saved_bundle_sequence.borrow_and_update();
+        let saved_cache_position =
+            self.saved_cache_position
                 .borrow_and_update()
-                .map(|persisted_cache_position| SavedPosition {
-                    bundle_sequence: persisted_cache_position
+                .map(|saved_cache_position| SavedCachePosition {
+                    bundle_sequence: saved_cache_position
                         .bundle_sequence
-                        .min(saved_trust_sequence),
-                    ..persisted_cache_position
+                        .min(saved_bundle_sequence),
+                    ..saved_cache_position
                 });
         // What is on disk may still be of the cluster before.
         let position = self.cache.current().position;
-        let persisted_cache_position = persisted_cache_position
-            .filter(|persisted_cache_position| Some(persisted_cache_position.position) <= position);
-        let Some(now) = persisted_cache_position
-            .filter(|persisted_cache_position| Some(*persisted_cache_position) != *acknowledged)
+        let saved_cache_position = saved_cache_position
+            .filter(|saved_cache_position| Some(saved_cache_position.position) <= position);
+        let Some(now) = saved_cache_position
+            .filter(|saved_cache_position| Some(*saved_cache_position) != *acknowledged)
         else {
             return;
         };
@@ -449,9 +452,9 @@ impl UpdateStream {
             body: Some(pb::agent_message::Body::Acknowledge(acknowledge)),
         };
         if session.outgoing.try_send(message).is_ok() {
-            *acknowledged = persisted_cache_position;
+            *acknowledged = saved_cache_position;
         } else {
-            self.persisted_cache_position.mark_changed();
+            self.saved_cache_position.mark_changed();
         }
     }
 
@@ -467,7 +470,8 @@ impl UpdateStream {
         };
         let chain: Vec<Vec<u8>> = own_svid.chain().iter().map(|one| one.to_vec()).collect();
         let now = self.host.clock.now();
-        let authority = verify::own_svid_authority(&chain, &self.trust.present(), now);
+        let authority =
+            verify::own_svid_authority_id(&chain, &self.trust.current_authorities(), now);
         authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
     }
 
@@ -550,7 +554,7 @@ impl UpdateStream {
     fn begins_epoch(&self, update: &pb::Update) -> Option<u64> {
         let seen = self.cache.current().position?;
         let epoch = update.position.as_ref()?.epoch;
-        (epoch > seen.epoch && epoch != self.statement_sent_in_epoch).then_some(epoch)
+        (epoch > seen.epoch && epoch != self.last_statement_sent_epoch).then_some(epoch)
     }
 
     /// An agent that lost its cache still knows whom it trusted last: a server that is behind that would have

@@ -4,7 +4,7 @@
 //! from servers later, kept in a file; and the pin of the trust-domain key, which outlives every
 //! bundle. Always holds: they are replaced whole and only by one from a verified server or a
 //! verified statement, and never by an older one than they have sent; the file is replaced in one
-//! step and ends up as the bundle that is trusted; [`Trust::watch_saved`] names no bundle that a restart
+//! step and ends up as the bundle that is trusted; [`Trust::watch_saved_bundle_sequence`] names no bundle that a restart
 //! would not verify servers with. Not here: statements themselves (`statement`).
 
 use std::{
@@ -67,7 +67,7 @@ pub enum TrustError {
 
 /// What became of a bundle that was told.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BundleOutcome {
+pub enum BundleUpdateOutcome {
     /// It is trusted from now on.
     New,
     /// It was trusted already.
@@ -96,8 +96,8 @@ pub struct ServerTrust {
 }
 
 impl ClusterAuthoritiesSource for ServerTrust {
-    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
-        Some(self.present())
+    fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
+        Some(self.current_authorities())
     }
 }
 
@@ -166,7 +166,7 @@ impl ServerTrust {
     /// Takes the bundle of the sealed cache when it is later than what was kept: the process may have
     /// ended between the two writes, and servers may show SVIDs that only the later one verifies.
     pub fn update_from_cache(&self, cached: &AgentState) {
-        let cached = cached.cluster_trust.as_ref();
+        let cached = cached.cluster_authorities.as_ref();
         if let Some(trust) = cached.filter(|trust| self.is_overtaken(trust.bundle())) {
             tracing::info!("the sealed cache has a later trust bundle than was kept");
             self.update(Arc::clone(trust));
@@ -175,31 +175,31 @@ impl ServerTrust {
 
     /// Whether a bundle that the cache held at the start is later than the one that is trusted.
     fn is_overtaken(&self, cached: &Bundle) -> bool {
-        !self.given_anew && cached.sequence > self.present().bundle().sequence
+        !self.given_anew && cached.sequence > self.current_authorities().bundle().sequence
     }
 
     /// Whom the agent obeys now.
     #[must_use]
-    pub fn present(&self) -> Arc<ClusterAuthorities> {
+    pub fn current_authorities(&self) -> Arc<ClusterAuthorities> {
         self.current.load_full()
     }
 
     /// Takes what was verified, unless it is older than what was told before: several who ask
     /// are answered in any order, and a server may lag behind.
-    pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleOutcome {
+    pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleUpdateOutcome {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = trust.bundle().sequence.unwrap_or(0);
         if sequence < *told {
-            return BundleOutcome::Older;
+            return BundleUpdateOutcome::Older;
         }
         *told = sequence;
-        if self.present() == trust {
-            return BundleOutcome::Same;
+        if self.current_authorities() == trust {
+            return BundleUpdateOutcome::Same;
         }
         self.current.store(trust);
         self.replacement_count
             .send_modify(|count| *count = count.saturating_add(1));
-        BundleOutcome::New
+        BundleUpdateOutcome::New
     }
 
     /// Whether later ones of its kind were told before.
@@ -211,20 +211,20 @@ impl ServerTrust {
 
     /// Follows the sequence of the servers' bundle up to which a restart would trust the same.
     #[must_use]
-    pub fn watch_saved(&self) -> watch::Receiver<u64> {
+    pub fn watch_saved_bundle_sequence(&self) -> watch::Receiver<u64> {
         self.watch_saved_sequence.subscribe()
     }
 
     /// Whether any authority in the bundle is valid now: otherwise no server can be verified.
     #[must_use]
     pub fn is_usable(&self, now: Timestamp) -> bool {
-        has_valid_anchor(self.present().bundle(), now)
+        has_valid_anchor(self.current_authorities().bundle(), now)
     }
 
     /// When the last authority of the bundle ended, if all have.
     #[must_use]
     pub fn expired_at(&self, now: Timestamp) -> Option<Timestamp> {
-        let present = self.present();
+        let present = self.current_authorities();
         let ends = present.bundle().x509.iter().filter_map(|anchor| {
             let authority = CaCertificate::parse(&anchor.certificate).ok()?;
             Some(authority.validity().not_after)
@@ -234,7 +234,7 @@ impl ServerTrust {
 
     /// Rises whenever the bundle is replaced.
     #[must_use]
-    pub fn watch_replacements(&self) -> watch::Receiver<u64> {
+    pub fn watch_bundle_changes(&self) -> watch::Receiver<u64> {
         self.replacement_count.subscribe()
     }
 
@@ -242,7 +242,7 @@ impl ServerTrust {
     pub async fn save(&self) -> bool {
         // One writes at a time, so that what was trusted last is written last.
         let mut on_disk = self.on_disk.lock().await;
-        let present = self.present();
+        let present = self.current_authorities();
         // Before anything was told there is only the pin.
         let is_empty = present.bundle().x509.is_empty();
         if is_empty || on_disk.as_ref() == Some(&present) {
@@ -282,13 +282,13 @@ impl ServerTrust {
         let mut backoff = Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_MAX);
         // What the cache held at the start is not news: `catch_up` has taken it, or something later
         // stands in its place.
-        let old = changes.borrow().cluster_trust.clone();
+        let old = changes.borrow().cluster_authorities.clone();
         let mut done = true;
-        let mut taken = old.filter(|old| *old != self.present());
+        let mut taken = old.filter(|old| *old != self.current_authorities());
         loop {
             let (trust, sequence) = {
                 let state = changes.borrow_and_update();
-                (state.cluster_trust.clone(), state.bundle_sequence)
+                (state.cluster_authorities.clone(), state.bundle_sequence)
             };
             // It is taken once: a statement may have brought something later since.
             if let Some(trust) = trust

@@ -99,7 +99,7 @@ pub fn still_verifies(svid: &CachedSvid, bundles: &BundleSet, now: Timestamp) ->
 
 /// The authority that signed the agent's own SVID, if servers accept it.
 #[must_use]
-pub fn own_svid_authority(
+pub fn own_svid_authority_id(
     chain: &[Vec<u8>],
     trust: &ClusterAuthorities,
     now: Timestamp,

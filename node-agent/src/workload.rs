@@ -106,7 +106,7 @@ impl WorkloadAttestors {
             return Err(AttestError::ProcessExited);
         }
         let attested = attested?;
-        if let Some(owner) = &peer.socket_owner
+        if let Some(owner) = &peer.socket_pod_uid
             && attested.pod != Some(strip_uid_separators(owner))
         {
             return Err(AttestError::SocketOfOtherPod);
@@ -117,17 +117,17 @@ impl WorkloadAttestors {
         }
     }
 
-    /// The selectors of a pod that somebody names, as of at most `age_max` ago.
+    /// The selectors of a pod that somebody names, as of at most `max_cache_age` ago.
     ///
     /// # Errors
     /// When this node has no such pod, or nobody can be asked about it.
     pub async fn attest_pod(
         &self,
         pod: &PodReference,
-        age_max: Duration,
+        max_cache_age: Duration,
     ) -> Result<AttestedPod, PodNotAttested> {
         for attestor in self.attestors.iter() {
-            if let Some(attested) = attestor.attest_pod(pod, age_max).await {
+            if let Some(attested) = attestor.attest_pod(pod, max_cache_age).await {
                 return attested;
             }
         }

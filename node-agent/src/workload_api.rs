@@ -18,7 +18,7 @@ use tonic::{
 
 use crate::{
     code, grpc_status,
-    local_api::{AttestedCaller, LocalApi, MessageRenderer, MessageStream, StreamSlot},
+    local_api::{AttestedCaller, LocalApiState, MessageRenderer, MessageStream, StreamSlot},
 };
 
 pub mod bundles;
@@ -34,7 +34,7 @@ const REQUEST_MAX: usize = 128 << 10;
 /// Implements the SPIFFE Workload API.
 #[derive(Clone, Debug)]
 pub struct WorkloadApi {
-    local_api: LocalApi,
+    local_api: LocalApiState,
     allowed_foreign_claims: std::sync::Arc<[String]>,
 }
 
@@ -48,13 +48,16 @@ impl WorkloadApi {
     /// The service, ready to be routed. `allowed_foreign_claims` names the claims of other trust
     /// domains' tokens that `ValidateJWTSVID` passes on.
     #[must_use]
-    pub fn service(local_api: LocalApi, allowed_foreign_claims: Vec<String>) -> WorkloadApiService {
+    pub fn service(
+        local_api: LocalApiState,
+        allowed_foreign_claims: Vec<String>,
+    ) -> WorkloadApiService {
         let api = Self {
             local_api,
             allowed_foreign_claims: allowed_foreign_claims.into(),
         };
         let server = SpiffeWorkloadApiServer::new(api).max_decoding_message_size(REQUEST_MAX);
-        InterceptedService::new(server, check_header)
+        InterceptedService::new(server, check_workload_api_header)
     }
 
     async fn stream<R: MessageRenderer>(
@@ -79,7 +82,7 @@ impl WorkloadApi {
     }
 }
 
-pub(crate) fn check_header(request: Request<()>) -> Result<Request<()>, Status> {
+pub(crate) fn check_workload_api_header(request: Request<()>) -> Result<Request<()>, Status> {
     check_security_header(request, HEADER)
 }
 

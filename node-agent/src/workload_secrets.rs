@@ -17,19 +17,19 @@ use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedSe
 
 use crate::{
     code, grpc_status,
-    local_api::{AttestedCaller, LocalApi, MessageStream},
+    local_api::{AttestedCaller, LocalApiState, MessageStream},
     server_client::ServerClient,
-    workload_api::check_header,
+    workload_api::check_workload_api_header,
 };
 
 /// How often servers are asked whether a secret has another value.
-pub const CHECK_PERIOD: Duration = Duration::from_secs(15);
+pub const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The largest request, which holds a name.
 const REQUEST_MAX: usize = 4 << 10;
 
 /// A secret as a process has it.
 #[derive(Clone, Debug)]
-pub struct HeldSecret {
+pub struct VersionedSecret {
     pub version: SecretVersion,
     pub value: SecretBytes,
 }
@@ -37,7 +37,7 @@ pub struct HeldSecret {
 /// Asks the servers for secrets.
 #[derive(Clone, Debug)]
 pub struct SecretFetcher {
-    pub local_api: LocalApi,
+    pub local_api: LocalApiState,
     pub servers: ServerClient,
 }
 
@@ -50,9 +50,9 @@ impl SecretFetcher {
         &self,
         caller: &mut AttestedCaller,
         name: &str,
-        held_version: Option<SecretVersion>,
-    ) -> Result<Option<HeldSecret>, Status> {
-        if held_version.is_none() {
+        current_version: Option<SecretVersion>,
+    ) -> Result<Option<VersionedSecret>, Status> {
+        if current_version.is_none() {
             self.count_release(caller)?;
         }
         loop {
@@ -60,7 +60,7 @@ impl SecretFetcher {
             let request = FetchSecretRequest {
                 name: name.to_owned(),
                 entry_ids: asked.iter().map(ToString::to_string).collect(),
-                known: held_version,
+                known: current_version,
             };
             let id = RequestId::draw(self.local_api.host.entropy.as_ref());
             let answer = self.servers.call(|address| {
@@ -73,14 +73,14 @@ impl SecretFetcher {
                 .map_err(|status| secret_refused(name, &status, id))?;
             let answer = answer.into_inner();
             let version = answer.version.unwrap_or_default();
-            if held_version == Some(version) {
+            if current_version == Some(version) {
                 return Ok(None);
             }
             let value = SecretBytes::new(answer.value);
             // The secret may be that of an identity which the process has lost meanwhile.
             let now = self.entry_ids(caller).await?;
             if asked.iter().all(|id| now.contains(id)) {
-                return Ok(Some(HeldSecret { version, value }));
+                return Ok(Some(VersionedSecret { version, value }));
             }
         }
     }
@@ -99,7 +99,10 @@ impl SecretFetcher {
     /// Each value that goes out is a leaf in the audit log for good.
     fn count_release(&self, caller: &AttestedCaller) -> Result<(), Status> {
         let uid = caller.uid();
-        let taken = self.local_api.token_rate_limiter.take(&uid.to_string(), 1);
+        let taken = self
+            .local_api
+            .token_rate_limiter
+            .try_acquire(&uid.to_string(), 1);
         taken.map_err(|wait| {
             let wait = wait.as_secs_f64();
             let text = format!("uid {uid} asks for secrets too often; wait {wait:.1} s");
@@ -130,7 +133,7 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
 
 /// Whether a secret that is there stays good after this error.
 #[must_use]
-pub fn may_keep_secret(status: &Status) -> bool {
+pub fn may_keep_secret_after(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
 }
 
@@ -139,7 +142,7 @@ pub fn may_keep_secret(status: &Status) -> bool {
 pub struct WorkloadSecretsService(SecretFetcher);
 
 /// The service behind its header check.
-pub type GuardedWorkloadSecrets = InterceptedService<
+pub type HeaderCheckedSecretsService = InterceptedService<
     WorkloadSecretsServer<WorkloadSecretsService>,
     fn(Request<()>) -> Result<Request<()>, Status>,
 >;
@@ -147,9 +150,12 @@ pub type GuardedWorkloadSecrets = InterceptedService<
 impl WorkloadSecretsService {
     /// The service, ready to be routed.
     #[must_use]
-    pub fn service(fetcher: SecretFetcher) -> GuardedWorkloadSecrets {
+    pub fn service(fetcher: SecretFetcher) -> HeaderCheckedSecretsService {
         let server = WorkloadSecretsServer::new(Self(fetcher));
-        InterceptedService::new(server.max_decoding_message_size(REQUEST_MAX), check_header)
+        InterceptedService::new(
+            server.max_decoding_message_size(REQUEST_MAX),
+            check_workload_api_header,
+        )
     }
 }
 
@@ -175,11 +181,11 @@ impl WorkloadSecrets for WorkloadSecretsService {
                     yield WatchSecretResponse { value: secret.value.expose().to_vec() };
                 }
                 let shutdown = fetcher.local_api.drain.wait_for_start();
-                if tokio::time::timeout(CHECK_PERIOD, shutdown).await.is_ok() {
+                if tokio::time::timeout(SECRET_POLL_INTERVAL, shutdown).await.is_ok() {
                     Err(grpc_status::shutting_down())?;
                 }
                 next = match fetcher.fetch(&mut caller, &name, held).await {
-                    Err(status) if may_keep_secret(&status) => None,
+                    Err(status) if may_keep_secret_after(&status) => None,
                     fetched => fetched?,
                 };
             }

@@ -16,11 +16,11 @@ impl Actor {
 
     /// Somebody with roles, by SPIFFE ID, and the hash of the key that an operator's SVID is for.
     #[must_use]
-    pub fn operator(spiffe_id: String, key: Option<&[u8; 32]>) -> Self {
+    pub fn operator(spiffe_id: String, key_hash: Option<&[u8; 32]>) -> Self {
         Self {
             kind: Kind::Operator.into(),
             spiffe_id,
-            key_sha256: key.map_or_else(Vec::new, |key| key.to_vec()),
+            key_sha256: key_hash.map_or_else(Vec::new, |key_hash| key_hash.to_vec()),
             ..Self::default()
         }
     }

@@ -112,17 +112,17 @@ impl ConvertError {
         }
     }
 
-    /// The same fault, seen from the message that holds this one in `outer`.
+    /// The same fault, seen from the message that holds this one in `parent_field`.
     #[must_use]
-    pub fn in_field(mut self, outer: &str) -> Self {
-        self.field = format!("{outer}.{}", self.field);
+    pub fn with_parent_field(mut self, parent_field: &str) -> Self {
+        self.field = format!("{parent_field}.{}", self.field);
         self
     }
 
     /// Field, rule and what is behind it in one line, for the message of a gRPC
     /// status.
     #[must_use]
-    pub fn explain(&self) -> String {
+    pub fn full_message(&self) -> String {
         let mut line = format!("{}: {}", self.field, self.reason);
         let mut cause = std::error::Error::source(&self.reason);
         while let Some(deeper) = cause {
@@ -140,7 +140,7 @@ where
     T: TryFrom<&'a W, Error = ConvertError>,
 {
     let value = value.ok_or_else(|| ConvertError::new(field, FieldProblem::Missing))?;
-    T::try_from(value).map_err(|error| error.in_field(field))
+    T::try_from(value).map_err(|error| error.with_parent_field(field))
 }
 
 /// Converts each element of a list, naming the position of a bad one.
@@ -211,11 +211,15 @@ mod tests {
 
     #[test]
     fn an_error_says_its_own_layer_and_keeps_the_cause() {
-        let error = ConvertError::new("path", SpiffeIdError::TrailingSlash).in_field("spiffe_id");
+        let error =
+            ConvertError::new("path", SpiffeIdError::TrailingSlash).with_parent_field("spiffe_id");
         assert_eq!(error.to_string(), "field spiffe_id.path is not acceptable");
         let cause = error.source().unwrap();
         assert_eq!(cause.to_string(), "path ends with a slash");
-        assert_eq!(error.explain(), "spiffe_id.path: path ends with a slash");
+        assert_eq!(
+            error.full_message(),
+            "spiffe_id.path: path ends with a slash"
+        );
     }
 
     #[test]

@@ -22,7 +22,8 @@ use mintmark_identity::spiffe_id::{SpiffeId, SpiffeIdError};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::agent::agent_to_spire;
 use mintmark_proto::convert::entry::{
-    entry_from_spire, entry_to_spire, requested_entry, requested_id, updated_entry,
+    apply_entry_update, entry_from_create_request, entry_from_spire, entry_to_spire,
+    parse_requested_id,
 };
 use mintmark_proto::convert::svid::{JwtSvidRecord, X509SvidRecord, join_token_to_spire};
 use mintmark_proto::convert::{ConvertError, FieldProblem};
@@ -104,15 +105,15 @@ proptest! {
         let wire = entry_to_spire(&entry, None);
         let id = EntryId::parse("drawn").unwrap();
         let created_at = Timestamp::from_unix_millis(5_500);
-        let created = requested_entry(&wire, id.clone(), created_at).unwrap();
-        prop_assert_eq!(requested_id(&wire).unwrap().unwrap(), entry.id.clone());
+        let created = entry_from_create_request(&wire, id.clone(), created_at).unwrap();
+        prop_assert_eq!(parse_requested_id(&wire).unwrap().unwrap(), entry.id.clone());
         let expected = RegistrationEntry { id, created_at, revision: 0, ..entry };
         prop_assert_eq!(created, expected);
     }
 
     #[test]
     fn an_update_without_a_mask_takes_all_that_a_caller_may_set(a in entry(), b in entry()) {
-        let updated = updated_entry(&a, &entry_to_spire(&b, None), None).unwrap();
+        let updated = apply_entry_update(&a, &entry_to_spire(&b, None), None).unwrap();
         let expected = RegistrationEntry {
             id: a.id, revision: a.revision, created_at: a.created_at, ..b
         };
@@ -122,7 +123,7 @@ proptest! {
     #[test]
     fn an_update_with_an_empty_mask_changes_nothing(a in entry(), b in entry()) {
         let mask = types::EntryMask::default();
-        let updated = updated_entry(&a, &entry_to_spire(&b, None), Some(&mask)).unwrap();
+        let updated = apply_entry_update(&a, &entry_to_spire(&b, None), Some(&mask)).unwrap();
         prop_assert_eq!(updated, a);
     }
 
@@ -283,7 +284,7 @@ fn each_bad_field_of_a_state_entry_is_named() {
         spoil(&mut wire);
         let error = RegistrationEntry::try_from(&wire).unwrap_err();
         assert_eq!(error.field, field);
-        assert!(error.explain().starts_with(field));
+        assert!(error.full_message().starts_with(field));
     }
 }
 
@@ -443,7 +444,7 @@ fn an_input_mask_changes_exactly_what_it_names() {
     for (name, set, copy) in MASK_ROWS {
         let mut mask = types::EntryMask::default();
         set(&mut mask);
-        let updated = updated_entry(&current, &update, Some(&mask)).unwrap();
+        let updated = apply_entry_update(&current, &update, Some(&mask)).unwrap();
         let mut expected = entry_to_spire(&current, None);
         if !matches!(name, "revision_number" | "created_at") {
             copy(&mut expected, &update);
@@ -462,9 +463,9 @@ fn an_input_mask_hides_bad_fields_that_it_does_not_name() {
         hint: true,
         ..Default::default()
     };
-    let updated = updated_entry(&full_entry(), &update, Some(&hint)).unwrap();
+    let updated = apply_entry_update(&full_entry(), &update, Some(&hint)).unwrap();
     assert_eq!(updated.hint, "new");
-    let error = updated_entry(&full_entry(), &update, None).unwrap_err();
+    let error = apply_entry_update(&full_entry(), &update, None).unwrap_err();
     assert_eq!(error.field, "selectors[0].value");
 }
 

@@ -196,7 +196,7 @@ fn each_bad_field_of_a_bundle_is_named() {
         ("refresh_hint", |b| b.refresh_hint = -1),
     ] {
         let error = fault(spoil);
-        assert_eq!(error.field, field, "{}", error.explain());
+        assert_eq!(error.field, field, "{}", error.full_message());
     }
 }
 

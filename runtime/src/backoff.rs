@@ -39,7 +39,7 @@ impl Backoff {
 
     /// How often in a row it failed.
     #[must_use]
-    pub const fn failures(&self) -> u32 {
+    pub const fn consecutive_failures(&self) -> u32 {
         self.failures
     }
 
@@ -49,10 +49,10 @@ impl Backoff {
     }
 }
 
-/// `whole · draw / 2⁶⁴`: a part of a duration, chosen evenly by a random draw.
+/// `max_duration · jitter_seed / 2⁶⁴`: a part of a duration, chosen evenly by a random draw.
 #[must_use]
-pub fn random_fraction(whole: Duration, jitter_seed: u64) -> Duration {
-    let nanos = whole.as_nanos().min(u128::from(u64::MAX));
+pub fn random_fraction(max_duration: Duration, jitter_seed: u64) -> Duration {
+    let nanos = max_duration.as_nanos().min(u128::from(u64::MAX));
     // Both factors are below 2⁶⁴, so the product fits and the quotient is below `nanos`.
     let part = nanos.saturating_mul(u128::from(jitter_seed)) >> 64;
     Duration::from_nanos(u64::try_from(part).unwrap_or(u64::MAX))
@@ -69,7 +69,7 @@ mod tests {
             .map(|_| backoff.next_delay(u64::MAX).as_millis())
             .collect();
         assert_eq!(longest, [99, 199, 399, 799, 999, 999]);
-        assert_eq!(backoff.failures(), 6);
+        assert_eq!(backoff.consecutive_failures(), 6);
     }
 
     #[test]

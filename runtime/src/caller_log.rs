@@ -55,7 +55,9 @@ impl CallerLogLimiter {
     #[must_use]
     pub fn may_log(&self, caller: &str) -> bool {
         let inner = &self.0;
-        if inner.of_caller.take(caller, 1).is_err() || inner.of_all.take("", 1).is_err() {
+        if inner.of_caller.try_acquire(caller, 1).is_err()
+            || inner.of_all.try_acquire("", 1).is_err()
+        {
             inner.left_out.fetch_add(1, Ordering::Relaxed);
             return false;
         }
@@ -71,7 +73,7 @@ impl CallerLogLimiter {
     #[must_use]
     pub fn may_log_deduplicated(&self, caller: &str, message: &str) -> bool {
         let same = format!("{caller} {message}");
-        self.0.repeated.take(&same, 1).is_ok() && self.may_log(caller)
+        self.0.repeated.try_acquire(&same, 1).is_ok() && self.may_log(caller)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Responsible for asking a child process one question. Always holds: it inherits neither files nor variables, is ended when
 //! its time is over, and gives a bounded answer; so whatever it does costs its parent nothing. Not here: what bounds its memory
-//! ([`crate::hardening::limit_own_process`], which the child calls).
+//! ([`crate::hardening::limit_memory_and_cpu`], which the child calls).
 
 use std::io;
 use std::path::Path;

@@ -238,7 +238,7 @@ pub fn parse<T: DeserializeOwned>(
 }
 
 /// An error of either language.
-struct SyntaxFault {
+struct ConfigParseError {
     line: Option<u64>,
     /// Which bytes are wrong, in TOML only.
     span: Option<Range<usize>>,
@@ -249,7 +249,7 @@ struct SyntaxFault {
     unknown: Option<Box<(String, Vec<String>)>>,
 }
 
-impl SyntaxFault {
+impl ConfigParseError {
     fn location(&self, path: &Path) -> ConfigLocation {
         ConfigLocation {
             path: path.to_owned(),
@@ -281,8 +281,8 @@ impl SyntaxFault {
     }
 }
 
-fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxFault> {
-    let table = DeTable::parse(text).map_err(|error| SyntaxFault {
+fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
+    let table = DeTable::parse(text).map_err(|error| ConfigParseError {
         line: line_of(&error, text),
         span: error.span(),
         path: None,
@@ -296,14 +296,14 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxFault> {
 fn read_table<T: DeserializeOwned>(
     table: Spanned<DeTable<'_>>,
     text: &str,
-) -> Result<T, SyntaxFault> {
+) -> Result<T, ConfigParseError> {
     serde_path_to_error::deserialize(toml::Deserializer::from(table)).map_err(|error| {
         let inner = error.inner();
-        SyntaxFault {
+        ConfigParseError {
             line: line_of(inner, text),
             span: inner.span(),
             message: inner.message().to_owned(),
-            unknown: split_unknown_field(inner.message()).map(Box::new),
+            unknown: parse_unknown_field_error(inner.message()).map(Box::new),
             path: Some(error.path().clone()),
         }
     })
@@ -315,7 +315,7 @@ fn line_of(error: &toml::de::Error, text: &str) -> Option<u64> {
     u64::try_from(line).ok()?.checked_add(1)
 }
 
-fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxFault> {
+fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
     let path = RefCell::new(None);
     let result = serde_saphyr::with_deserializer_from_str(text, |deserializer| {
         serde_path_to_error::deserialize(deserializer).map_err(|error| {
@@ -333,7 +333,7 @@ fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxFault> {
             }
             _ => None,
         };
-        SyntaxFault {
+        ConfigParseError {
             line: error.location().map(|location| location.line()),
             span: None,
             path: path.into_inner(),
@@ -346,7 +346,7 @@ fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxFault> {
 /// Takes serde's own message for an unknown field apart, which is all that parsers of TOML and JSON keep of it:
 /// ``unknown field `a`, expected one of `b`, `c` ``.
 #[must_use]
-pub fn split_unknown_field(message: &str) -> Option<(String, Vec<String>)> {
+pub fn parse_unknown_field_error(message: &str) -> Option<(String, Vec<String>)> {
     let rest = message.strip_prefix("unknown field ")?;
     let mut quoted = rest.split('`').skip(1).step_by(2).map(str::to_owned);
     let field = quoted.next()?;

@@ -34,7 +34,7 @@ pub const EXIT_USAGE: u8 = 64;
 /// What a configuration says about the process of its daemon.
 pub trait DaemonConfig {
     /// How log messages are written.
-    fn read_log_format(&self) -> LogFormat;
+    fn log_format(&self) -> LogFormat;
     /// Which log messages are written; the one thing that every daemon changes without a restart.
     fn log_filter(&self) -> &str;
     /// How long work may go on once a signal has asked the daemon to end.
@@ -103,7 +103,7 @@ impl DaemonProcess {
         parent_process: Option<ParentProcess>,
     ) -> Result<Self, ProcessError> {
         let clock = Arc::clone(&host.clock);
-        let log = init_logging(config.read_log_format(), config.log_filter(), clock)?;
+        let log = init_logging(config.log_format(), config.log_filter(), clock)?;
         log_panics();
         disable_dumps_and_ptrace();
         raise_open_files_limit();
@@ -178,7 +178,7 @@ fn follow(parent_process: ParentProcess, trigger: DrainTrigger, grace: Duration,
 /// How a configuration file wants the log to be written, as far as that can be told: for the error that ended a daemon,
 /// perhaps before there was a log. Called only then, for a pipe can be read just once.
 #[must_use]
-pub fn log_format(disk: &dyn Disk, path: &Path) -> LogFormat {
+pub fn log_format_from_file(disk: &dyn Disk, path: &Path) -> LogFormat {
     /// What all daemons' files have in common.
     #[derive(Default, Deserialize)]
     #[serde(default)]
@@ -223,7 +223,7 @@ mod tests {
         let format = |text: &str| {
             let path = Path::new("/daemon.toml");
             disk.write_atomic(path, text.as_bytes(), 0o600).unwrap();
-            log_format(&*disk, path)
+            log_format_from_file(&*disk, path)
         };
         let wrong = "trust_domain = 7\nno_such_key = 1\n[log]\nformat = \"json\"\nlevel = 3\n";
         assert_eq!(format(wrong), LogFormat::Json);

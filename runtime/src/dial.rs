@@ -63,7 +63,7 @@ impl fmt::Display for DialTarget {
 pub(crate) async fn dial(
     network: &dyn Network,
     target: &DialTarget,
-    protocol: &'static [u8],
+    alpn_protocol: &'static [u8],
     timeout: Duration,
 ) -> io::Result<TlsClientStream> {
     let connecting = async {
@@ -83,7 +83,7 @@ pub(crate) async fn dial(
         DialTarget::Tcp {
             address,
             tls: Some(source),
-        } => secure(stream, address, source, protocol, timeout).await,
+        } => secure(stream, address, source, alpn_protocol, timeout).await,
         _ => Ok(plain(stream)),
     }
 }
@@ -92,7 +92,7 @@ fn plain(stream: BoxStream) -> TlsClientStream {
     TlsClientStream {
         stream,
         peer_certificates: Vec::new(),
-        exporter: None,
+        tls_exporter: None,
     }
 }
 
@@ -107,6 +107,6 @@ async fn secure(
         let message = format!("{} cannot be a server name in TLS", address.host());
         io::Error::new(io::ErrorKind::InvalidInput, message)
     })?;
-    let config = tls::with_client_protocol(source(), protocol);
+    let config = tls::with_default_client_alpn(source(), protocol);
     tls::connect(stream, config, name, limit).await
 }

@@ -40,9 +40,9 @@ pub const READ_LEN_MAX: u64 = 256 * 1024 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileOwner {
     /// Numeric user id.
-    pub user: u32,
+    pub uid: u32,
     /// Numeric group id.
-    pub group: u32,
+    pub gid: u32,
 }
 
 /// A folder that others can change.
@@ -60,16 +60,16 @@ pub struct UntrustedFile {
     /// What it holds.
     pub content: Vec<u8>,
     /// The number of the user that owns it.
-    pub owner: u32,
+    pub owner_uid: u32,
 }
 
 /// How large a file system is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
     /// Bytes that can still be written without special rights.
-    pub free: u64,
+    pub free_bytes: u64,
     /// Bytes in all, used or not.
-    pub size: u64,
+    pub total_bytes: u64,
 }
 
 /// Whether an error, or one of its causes, says that there is no room on the disk. What was written before is whole then:
@@ -123,7 +123,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// As [`Self::write_atomic`]; `PermissionDenied` when this process may not give files away.
-    fn write_atomic_for(
+    fn write_atomic_with_owner(
         &self,
         owner: FileOwner,
         path: &Path,
@@ -169,7 +169,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
             return Ok(());
         }
         let kept = self.read_from(path, 0, length)?;
-        self.write_atomic(path, &kept, self.metadata_mode(path)?)
+        self.write_atomic(path, &kept, self.permission_bits(path)?)
     }
 
     /// Gives a file another name in the same file system, durably; what had that name is gone. Simulated disks do not.
@@ -195,7 +195,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
     fn link_target(&self, path: &Path) -> io::Result<Option<PathBuf>> {
-        self.metadata_mode(path).map(|_| None)
+        self.permission_bits(path).map(|_| None)
     }
 
     /// A folder, at the path or on the way to it, that others than root and this process's user can change: they can put
@@ -224,7 +224,10 @@ pub trait Disk: Send + Sync + fmt::Debug {
     ) -> io::Result<UntrustedFile> {
         let _ = follow_symlinks;
         let content = self.read_from(path, 0, length_max)?;
-        Ok(UntrustedFile { content, owner: 0 })
+        Ok(UntrustedFile {
+            content,
+            owner_uid: 0,
+        })
     }
 
     /// The owner of a file or folder. Simulated disks do not know.
@@ -299,30 +302,30 @@ pub trait Disk: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// `NotFound`.
-    fn metadata_mode(&self, path: &Path) -> io::Result<u32>;
+    fn permission_bits(&self, path: &Path) -> io::Result<u32>;
 
     /// The mode of a file that others than its owner may use. None if it is private, as a secret has to be.
     ///
     /// # Errors
-    /// As [`Self::metadata_mode`].
+    /// As [`Self::permission_bits`].
     fn mode_if_exposed(&self, path: &Path) -> io::Result<Option<u32>> {
-        let mode = self.metadata_mode(path)?;
+        let mode = self.permission_bits(path)?;
         Ok((mode & MODE_GROUP_AND_OTHERS != 0).then_some(mode))
     }
 
     /// Whether a file belongs to root or to this process's user. Simulated disks have one user.
     ///
     /// # Errors
-    /// As [`Self::metadata_mode`].
+    /// As [`Self::permission_bits`].
     fn has_trusted_owner(&self, path: &Path) -> io::Result<bool> {
-        self.metadata_mode(path).map(|_| true)
+        self.permission_bits(path).map(|_| true)
     }
 
     /// As [`Self::mode_if_exposed`], for a key that several services share: its owner may let a group read it, as Debian does
     /// with `ssl-cert`. Another user's group may have any members.
     ///
     /// # Errors
-    /// As [`Self::metadata_mode`].
+    /// As [`Self::permission_bits`].
     fn shared_key_mode_if_exposed(&self, path: &Path) -> io::Result<Option<u32>> {
         let Some(mode) = self.mode_if_exposed(path)? else {
             return Ok(None);

@@ -75,7 +75,7 @@ impl DrainTrigger {
 
     /// Does `work`, which ends in this drain; when the time of the `outer` drain is up first, so is that
     /// of this one.
-    pub async fn limit_to_outer_drain(&self, outer: &DrainWatch, work: impl Future<Output = ()>) {
+    pub async fn run_within_outer_drain(&self, outer: &DrainWatch, work: impl Future<Output = ()>) {
         let mut work = std::pin::pin!(work);
         tokio::select! {
             () = &mut work => return,
@@ -220,7 +220,7 @@ mod tests {
             outer.start(Duration::ZERO);
         };
         let work = async { assert!(!inner.wait_until_finished().await) };
-        tokio::join!(inner.limit_to_outer_drain(&signalled, work), hurried);
+        tokio::join!(inner.run_within_outer_drain(&signalled, work), hurried);
         assert_eq!(began.elapsed(), Duration::from_secs(1));
     }
 }

@@ -36,7 +36,7 @@ use crate::http::{Http1Service, REQUEST_TIMEOUT};
 use crate::network::{BoxStream, ConnectionPeer, Listener};
 use crate::serve::{
     ConnectionAdmission, ConnectionLifetime, ConnectionSlot, EstablishError, EstablishedConnection,
-    accept_loop, establish, serve_connection,
+    accept_loop, establish_connection, serve_connection,
 };
 pub use crate::serve::{ConnectionCache, ConnectionInfo, ConnectionLimits, ListenerMetrics};
 use crate::task::{TaskExecutor, Tasks, panic_message};
@@ -97,7 +97,7 @@ pub struct AnonymousClientLimits {
     /// Time for the first call.
     pub first_call_timeout: Duration,
     /// Time from the end of a call to the next one.
-    pub next_call_timeout: Duration,
+    pub between_calls_timeout: Duration,
 }
 
 impl Default for AnonymousClientLimits {
@@ -108,7 +108,7 @@ impl Default for AnonymousClientLimits {
             max_message_size: 100 * 1024,
             message_timeout: Duration::from_secs(10),
             first_call_timeout: Duration::from_secs(10),
-            next_call_timeout: Duration::from_secs(60),
+            between_calls_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -172,7 +172,7 @@ pub struct GrpcServer {
     /// The services.
     pub routes: Routes,
     /// For clients that speak HTTP/1.1, which are turned away without it. With TLS, all speak HTTP/2.
-    pub http1: Option<axum::Router>,
+    pub http1_router: Option<axum::Router>,
     /// How many connections, calls and bytes callers may use.
     pub limits: GrpcLimits,
     /// TLS; without it, plain text (Unix sockets).
@@ -193,9 +193,9 @@ impl std::fmt::Debug for GrpcServer {
 }
 
 /// What every connection of a listener shares.
-struct Shared {
+struct ListenerContext {
     routes: Routes,
-    http1: Option<axum::Router>,
+    http1_router: Option<axum::Router>,
     limits: GrpcLimits,
     tls: Option<ServerConfigSource>,
     entropy: Arc<dyn Entropy>,
@@ -210,7 +210,7 @@ impl GrpcServer {
     pub fn new(routes: Routes, entropy: Arc<dyn Entropy>) -> Self {
         Self {
             routes,
-            http1: None,
+            http1_router: None,
             limits: GrpcLimits::default(),
             tls: None,
             entropy,
@@ -228,7 +228,7 @@ impl GrpcServer {
     /// With something for clients that speak HTTP/1.1.
     #[must_use]
     pub fn with_http1(mut self, router: axum::Router) -> Self {
-        self.http1 = Some(router);
+        self.http1_router = Some(router);
         self
     }
 
@@ -250,9 +250,9 @@ impl GrpcServer {
     /// open run on in `tasks`, hold a guard of the drain, and end with it.
     pub async fn serve(self, mut listener: Box<dyn Listener>, tasks: &Tasks, drain: DrainWatch) {
         let admission = ConnectionAdmission::new(&self.limits.connections, self.metrics.clone());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ListenerContext {
             routes: self.routes.prepare(),
-            http1: self.http1,
+            http1_router: self.http1_router,
             limits: self.limits,
             tls: self.tls,
             entropy: self.entropy,
@@ -287,7 +287,7 @@ struct Connection {
     calls: Option<OpenCalls>,
 }
 
-impl Shared {
+impl ListenerContext {
     async fn connection(
         self: Arc<Self>,
         stream: BoxStream,
@@ -296,7 +296,7 @@ impl Shared {
     ) {
         let name = peer.to_string();
         let established = tokio::select! {
-            established = self.establish(stream, peer, slot) => established,
+            established = self.establish_connection(stream, peer, slot) => established,
             () = self.drain.wait_for_start() => return,
         };
         match established {
@@ -305,16 +305,16 @@ impl Shared {
                 let service = Http1Service {
                     router,
                     request_timeout: REQUEST_TIMEOUT,
-                    head_timeout: self.limits.connections.handshake_timeout,
+                    header_read_timeout: self.limits.connections.handshake_timeout,
                 };
                 service.serve(established, self.lifetime(), &name).await;
             }
-            Err(error) => error.record(&self.metrics, &name),
+            Err(error) => error.count_and_log(&self.metrics, &name),
         }
     }
 
     /// With a connection of HTTP/1.1 comes the router for it.
-    async fn establish(
+    async fn establish_connection(
         &self,
         stream: BoxStream,
         peer: ConnectionPeer,
@@ -322,10 +322,10 @@ impl Shared {
     ) -> Result<(EstablishedConnection, Option<axum::Router>), EstablishError> {
         let limit = self.limits.connections.handshake_timeout;
         let mut established =
-            establish(stream, peer, slot, self.tls.as_ref(), ALPN_H2, limit).await?;
+            establish_connection(stream, peer, slot, self.tls.as_ref(), ALPN_H2, limit).await?;
         let (version, stream) = detect_http_version(established.stream, limit).await?;
         if version == HttpVersion::Http1 {
-            let Some(router) = self.http1.clone() else {
+            let Some(router) = self.http1_router.clone() else {
                 let message = "the peer does not speak HTTP/2";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message).into());
             };
@@ -389,20 +389,23 @@ impl Shared {
             return std::future::pending().await;
         };
         let strangers = &self.limits.anonymous_clients;
-        let (first, next) = (strangers.first_call_timeout, strangers.next_call_timeout);
+        let (first, next) = (
+            strangers.first_call_timeout,
+            strangers.between_calls_timeout,
+        );
         calls.wait_until_idle(first, next).await;
-        self.metrics.idle_closed.inc();
+        self.metrics.idle_connections_closed.inc();
     }
 
     fn lifetime(&self) -> ConnectionLifetime {
         let limits = &self.limits.connections;
-        let age = limits.max_connection_age.map(|age| {
-            let jitter = random_fraction(age / 10, draw_u64(&*self.entropy));
-            age.saturating_add(jitter)
+        let max_age = limits.max_connection_age.map(|max_age| {
+            let jitter = random_fraction(max_age / 10, draw_u64(&*self.entropy));
+            max_age.saturating_add(jitter)
         });
         ConnectionLifetime {
-            age,
-            age_grace: limits.max_connection_age_grace,
+            max_age,
+            max_age_grace: limits.max_connection_age_grace,
             drain: self.drain.clone(),
         }
     }
@@ -432,10 +435,10 @@ impl Shared {
         request.extensions_mut().insert(connection.info.clone());
         let request = request.map(|body| Body::new(RequestBody::new(body, Arc::clone(&call))));
         let handled = AssertUnwindSafe(self.routes.clone().oneshot(request)).catch_unwind();
-        match deadlines.limit_response(handled).await {
+        match deadlines.await_within_deadline(handled).await {
             Err(status) => Ok(status.into_http()),
             Ok(Ok(Ok(response))) => {
-                Ok(reserve_response_memory(deadlines.limit_body(response), call).await)
+                Ok(reserve_response_memory(deadlines.apply_deadline_to_body(response), call).await)
             }
             Ok(Err(panic)) => {
                 let message = panic_message(panic.as_ref());

@@ -23,7 +23,7 @@ pub fn disable_dumps_and_ptrace() {
 ///
 /// # Errors
 /// When the system sets no limits.
-pub fn limit_own_process(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result<()> {
+pub fn limit_memory_and_cpu(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     // The limit counts what is mapped, used or not: the allocator's reserve, and a stack for each processor.
     let data_max = mapped_data_bytes()
@@ -68,21 +68,21 @@ pub fn open_files_max() -> u64 {
 
 /// As many of these connections as fit beside everything else that is open. Says so if not all do.
 #[must_use]
-pub fn cap_connections_to_fd_limit(wanted: usize) -> usize {
+pub fn cap_connections_to_fd_limit(max_connections: usize) -> usize {
     let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) else {
-        return wanted;
+        return max_connections;
     };
     let room = limit.saturating_sub(RESERVED_DESCRIPTORS) / DESCRIPTORS_PER_CONNECTION;
     let room = usize::try_from(room).unwrap_or(usize::MAX).max(1);
-    if room < wanted {
+    if room < max_connections {
         tracing::warn!(
             limit,
-            wanted,
+            wanted = max_connections,
             connections = room,
             "fewer connections than configured fit into the limit of open files: raise it (LimitNOFILE= in systemd)"
         );
     }
-    wanted.min(room)
+    max_connections.min(room)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::network::{BoxStream, ConnectionPeer, Listener};
 use crate::readiness::Readiness;
 use crate::serve::{
     ConnectionAdmission, ConnectionLifetime, ConnectionSlot, EstablishedConnection, accept_loop,
-    establish, serve_connection,
+    establish_connection, serve_connection,
 };
 pub use crate::serve::{ConnectionInfo, ConnectionLimits, ListenerMetrics};
 use crate::task::Tasks;
@@ -82,7 +82,7 @@ impl HttpServer {
                 // Probes, scrapers, bundle readers: far fewer than API clients, and none has a
                 // certificate.
                 max_connections: 1024,
-                max_anonymous: 1024,
+                max_anonymous_connections: 1024,
                 // So that who does not read an answer holds no place for ever.
                 max_connection_age: Some(Duration::from_secs(10 * 60)),
                 ..ConnectionLimits::default()
@@ -126,21 +126,21 @@ impl HttpServer {
         let limit = self.limits.handshake_timeout;
         let tls = self.tls.as_ref();
         let established = tokio::select! {
-            established = establish(stream, peer, slot, tls, ALPN_HTTP1, limit) => established,
+            established = establish_connection(stream, peer, slot, tls, ALPN_HTTP1, limit) => established,
             () = drain.wait_for_start() => return,
         };
         let established = match established {
             Ok(established) => established,
-            Err(error) => return error.record(&self.metrics, &name),
+            Err(error) => return error.count_and_log(&self.metrics, &name),
         };
         let service = Http1Service {
             router: self.router.clone(),
             request_timeout: self.request_timeout,
-            head_timeout: limit,
+            header_read_timeout: limit,
         };
         let lifetime = ConnectionLifetime {
-            age: self.limits.max_connection_age,
-            age_grace: self.limits.max_connection_age_grace,
+            max_age: self.limits.max_connection_age,
+            max_age_grace: self.limits.max_connection_age_grace,
             drain: drain.clone(),
         };
         service.serve(established, lifetime, &name).await;
@@ -153,7 +153,7 @@ pub(crate) struct Http1Service {
     /// Time for a response to begin.
     pub(crate) request_timeout: Duration,
     /// Time for the head of a request, from the end of the one before.
-    pub(crate) head_timeout: Duration,
+    pub(crate) header_read_timeout: Duration,
 }
 
 impl Http1Service {
@@ -171,7 +171,7 @@ impl Http1Service {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .auto_date_header(false)
-            .header_read_timeout(self.head_timeout)
+            .header_read_timeout(self.header_read_timeout)
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEAD_MAX)
             .serve_connection(TokioIo::new(stream), service);
@@ -205,7 +205,7 @@ impl Http1Service {
 /// `/metrics` (in OpenMetrics for who asks for it).
 pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -> Router {
     let ready = move || {
-        let mut pending = readiness.pending();
+        let mut pending = readiness.pending_conditions();
         if drain.is_started() {
             pending.push("draining");
         }
@@ -219,9 +219,12 @@ pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -
                 .is_ok_and(|value| value.contains(OPEN_METRICS))
         };
         let (kind, text) = if accepted.any(asks) {
-            (metrics::CONTENT_TYPE, metrics.open_metrics_text())
+            (
+                metrics::OPEN_METRICS_CONTENT_TYPE,
+                metrics.open_metrics_text(),
+            )
         } else {
-            (metrics::PLAIN_CONTENT_TYPE, metrics.prometheus_text())
+            (metrics::PROMETHEUS_CONTENT_TYPE, metrics.prometheus_text())
         };
         async move {
             match text {

@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of one answer: a node with the most pods that Kubernetes supports answers with about 2 MiB.
 const ANSWER_MAX: usize = 32 * 1024 * 1024;
 /// Kubernetes allows no longer names of objects.
-pub const OBJECT_NAME_MAX: usize = 253;
+pub const OBJECT_NAME_LEN_MAX: usize = 253;
 /// Bytes of a message that are repeated in an error.
 const MESSAGE_MAX: usize = 300;
 
@@ -72,11 +72,11 @@ pub struct KubernetesEndpoint {
     /// Where it listens.
     pub address: Address,
     /// PEM: whoever vouches for it. Without a file, what vouches for the API in the own pod.
-    pub roots: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// What is checked with them.
     pub checks: CertificateChecks,
     /// What shows who asks. Without a file, the token of the own pod.
-    pub token: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
 }
 
 /// Why a request was not answered as hoped.
@@ -115,7 +115,7 @@ pub enum KubernetesError {
 impl KubernetesError {
     /// Whether the object that was asked for does not exist.
     #[must_use]
-    pub fn is_missing(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Status { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 }
@@ -199,7 +199,7 @@ impl KubernetesClient {
     pub async fn delete(&self, path: &str) -> Result<(), KubernetesError> {
         let deleted = self.ask(Method::DELETE, path, None, Bytes::new()).await;
         match deleted {
-            Err(error) if error.is_missing() => Ok(()),
+            Err(error) if error.is_not_found() => Ok(()),
             deleted => deleted.map(|serde::de::IgnoredAny| ()),
         }
     }
@@ -283,12 +283,12 @@ impl KubernetesClient {
                 kubeconfig::load_kubeconfig(&*self.host.disk, path)
             }
             KubernetesAccess::Direct(direct) => {
-                let roots = match &direct.roots {
+                let roots = match &direct.ca_file {
                     _ if direct.checks == CertificateChecks::None => Vec::new(),
                     Some(path) => certificates(path, &self.read(path)?)?,
                     None => self.own_roots()?,
                 };
-                let token = match &direct.token {
+                let token = match &direct.token_file {
                     Some(path) => text_of(path, &self.read(path)?)?,
                     None => self.read_own("token")?,
                 };
@@ -334,7 +334,7 @@ impl KubernetesClient {
 #[must_use]
 pub fn is_object_name(name: &str) -> bool {
     let is_inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    name.len() <= OBJECT_NAME_MAX
+    name.len() <= OBJECT_NAME_LEN_MAX
         && name.starts_with(is_inner)
         && name.ends_with(is_inner)
         && name.chars().all(|c| is_inner(c) || "-.".contains(c))

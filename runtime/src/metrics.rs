@@ -13,9 +13,10 @@ use prometheus_client::registry::Registry;
 pub mod svids;
 
 /// The `Content-Type` of `Metrics::text`.
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub const OPEN_METRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The `Content-Type` of [`Metrics::prometheus_text`].
-pub const PLAIN_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The metrics of one process. A clone shares them.
 #[derive(Clone)]

@@ -21,7 +21,7 @@ mod delivery;
 mod os;
 mod public;
 
-pub use self::delivery::DeliveryTracker;
+pub use self::delivery::TcpAckTracker;
 pub use self::os::OsNetwork;
 pub use self::public::{NotPublicError, PublicNetwork, is_public_address};
 
@@ -105,8 +105,8 @@ pub trait Network: Send + Sync + fmt::Debug {
     async fn connect_with_delivery_tracker(
         &self,
         address: &Address,
-    ) -> io::Result<(BoxStream, DeliveryTracker)> {
-        Ok((self.connect(address).await?, DeliveryTracker::default()))
+    ) -> io::Result<(BoxStream, TcpAckTracker)> {
+        Ok((self.connect(address).await?, TcpAckTracker::default()))
     }
 
     /// Listens on a TCP address. Port 0 picks a free port; see [`Listener::local_address`].
@@ -136,7 +136,11 @@ pub trait Network: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// See [`unix::BindError`], which is the source of the error returned.
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>>;
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>>;
 
     /// The same in a folder that is a volume of its clients, who reach it by another path: this one may be longer than a
     /// socket address. The folder must exist.
@@ -146,7 +150,7 @@ pub trait Network: Send + Sync + fmt::Debug {
     async fn listen_unix_in_existing_directory(
         &self,
         path: &Path,
-        mode: UnixMode,
+        mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>> {
         self.listen_unix(path, mode).await
     }
@@ -165,21 +169,21 @@ pub trait Listener: Send {
     fn local_address(&self) -> String;
 
     /// Says whether peers find it, where that can change: a socket is a file, which somebody may remove.
-    fn watch_reachable(&self) -> Option<watch::Receiver<bool>> {
+    fn watch_socket_file(&self) -> Option<watch::Receiver<bool>> {
         None
     }
 }
 
 /// Access rights of a Unix socket and of the folder it is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UnixMode {
+pub struct SocketPermissions {
     /// Mode of the socket itself; connecting needs write permission on it.
     pub socket: u32,
     /// Mode of the folder it is in, if that does not exist yet. Existing folders are left as they are.
     pub directory: u32,
 }
 
-impl UnixMode {
+impl SocketPermissions {
     /// Every local user may connect: the Workload API.
     pub const PUBLIC: Self = Self {
         socket: 0o777,

@@ -51,15 +51,15 @@ impl RateLimiter {
     ///
     /// # Errors
     /// The wait, when the bucket holds less.
-    pub fn take(&self, caller: &str, count: usize) -> Result<(), Duration> {
-        self.take_at_rate(caller, count, self.rate.per_second)
+    pub fn try_acquire(&self, caller: &str, count: usize) -> Result<(), Duration> {
+        self.try_acquire_at_rate(caller, count, self.rate.per_second)
     }
 
     /// The same for a caller that may do it `per_second` for ever, and not as often as others.
     ///
     /// # Errors
-    /// As [`Self::take`].
-    pub fn take_at_rate(
+    /// As [`Self::try_acquire`].
+    pub fn try_acquire_at_rate(
         &self,
         caller: &str,
         count: usize,
@@ -118,18 +118,18 @@ mod tests {
             per_second: 1,
         });
         assert_eq!(
-            [limiter.take("a", 2), limiter.take("a", 1)],
+            [limiter.try_acquire("a", 2), limiter.try_acquire("a", 1)],
             [Ok(()), Ok(())]
         );
-        assert_eq!(limiter.take("a", 1), Err(Duration::from_secs(1)));
+        assert_eq!(limiter.try_acquire("a", 1), Err(Duration::from_secs(1)));
         assert_eq!(
-            limiter.take("b", 3),
+            limiter.try_acquire("b", 3),
             Ok(()),
             "callers do not share a bucket"
         );
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(limiter.take("a", 1), Ok(()));
-        assert!(limiter.take("a", 1).is_err());
+        assert_eq!(limiter.try_acquire("a", 1), Ok(()));
+        assert!(limiter.try_acquire("a", 1).is_err());
     }
 
     #[tokio::test(start_paused = true)]
@@ -138,8 +138,8 @@ mod tests {
             burst: 2,
             per_second: 1,
         });
-        assert_eq!(limiter.take("a", 500), Ok(()));
-        assert_eq!(limiter.take("a", 500), Err(Duration::from_secs(2)));
+        assert_eq!(limiter.try_acquire("a", 500), Ok(()));
+        assert_eq!(limiter.try_acquire("a", 500), Err(Duration::from_secs(2)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -149,7 +149,7 @@ mod tests {
             per_second: 1,
         });
         for caller in 0..CALLERS_MAX + 10 {
-            let _ = limiter.take(&format!("caller {caller}"), 1);
+            let _ = limiter.try_acquire(&format!("caller {caller}"), 1);
         }
         let held = limiter.buckets.lock().map(|buckets| buckets.len()).ok();
         assert_eq!(held, Some(CALLERS_MAX));

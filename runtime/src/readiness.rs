@@ -52,12 +52,12 @@ impl Readiness {
     /// True when no gate is closed.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.pending().is_empty()
+        self.pending_conditions().is_empty()
     }
 
     /// The names of the closed gates, sorted.
     #[must_use]
-    pub fn pending(&self) -> Vec<&'static str> {
+    pub fn pending_conditions(&self) -> Vec<&'static str> {
         let closed = self.0.closed.lock().unwrap_or_else(PoisonError::into_inner);
         closed.keys().copied().collect()
     }
@@ -127,7 +127,7 @@ impl Readiness {
         let mut changes = self.0.changed.subscribe();
         loop {
             changes.mark_unchanged();
-            let now = self.pending();
+            let now = self.pending_conditions();
             if now != pending {
                 return now;
             }
@@ -184,9 +184,9 @@ mod tests {
         assert!(readiness.is_ready());
         let store = readiness.add_condition("store");
         let leader = readiness.add_condition("leader");
-        assert_eq!(readiness.pending(), ["leader", "store"]);
+        assert_eq!(readiness.pending_conditions(), ["leader", "store"]);
         store.complete();
-        assert_eq!(readiness.pending(), ["leader"]);
+        assert_eq!(readiness.pending_conditions(), ["leader"]);
         assert!(!readiness.is_ready());
         drop(leader);
         assert!(readiness.is_ready());
@@ -198,7 +198,7 @@ mod tests {
         let first = readiness.add_condition("listener");
         let second = readiness.add_condition("listener");
         drop(first);
-        assert_eq!(readiness.pending(), ["listener"]);
+        assert_eq!(readiness.pending_conditions(), ["listener"]);
         drop(second);
         assert!(readiness.is_ready());
     }

@@ -43,7 +43,7 @@ struct RequestLogContext {
 /// Works on a request where the log knows whose it is, until its answer was sent. One that has a name shows it in all of
 /// its lines.
 pub async fn with_request_log(
-    State(lines): State<RequestLog>,
+    State(request_log): State<RequestLog>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -53,9 +53,9 @@ pub async fn with_request_log(
         .is_some_and(ConnectionInfo::has_identity);
     let told = RequestLogContext {
         lines: if is_known {
-            lines.known
+            request_log.known
         } else {
-            lines.strangers
+            request_log.strangers
         },
         connection,
     };
@@ -70,7 +70,7 @@ pub async fn with_request_log(
 
 /// Whether the log may have a line about the caller of this request. What no caller causes always may.
 #[must_use]
-pub fn may_log_caller() -> bool {
+pub fn may_log_about_caller() -> bool {
     let may_tell = REQUEST.try_with(|told| {
         let caller = told.connection.as_ref().map(ConnectionInfo::rate_limit_key);
         told.lines.may_log(&caller.unwrap_or_default())

@@ -87,9 +87,9 @@ pub struct ConnectionLimits {
     /// TLS handshakes at one time; from one address half as many.
     pub max_handshakes: usize,
     /// Connections at one time of network clients without a certificate.
-    pub max_anonymous: usize,
+    pub max_anonymous_connections: usize,
     /// The same, from one address.
-    pub max_anonymous_per_address: usize,
+    pub max_anonymous_connections_per_ip: usize,
     /// Connections at one time of clients that show a certificate with one name.
     pub max_connections_per_identity: usize,
     /// Connections at one time from one local user (Unix sockets only). The users of one range of
@@ -103,7 +103,7 @@ pub struct ConnectionLimits {
     /// The same, for one connection.
     pub max_request_bytes_per_connection: usize,
     /// The same, for one connection on which the client could have shown a certificate and did not.
-    pub max_request_bytes_per_anonymous: usize,
+    pub max_bytes_per_anonymous_connection: usize,
     /// Time for the TLS handshake, and again for the first bytes of the protocol.
     pub handshake_timeout: Duration,
     /// A connection this old is drained, so that load spreads and certificates are seen again.
@@ -121,9 +121,9 @@ impl Default for ConnectionLimits {
             // Descriptors are the scarce thing; services run with a limit of at least 65536.
             max_connections: 16_384,
             max_handshakes: 1024,
-            max_anonymous: 4096,
+            max_anonymous_connections: 4096,
             // New nodes attest within a second, so hundreds behind one address get in.
-            max_anonymous_per_address: 128,
+            max_anonymous_connections_per_ip: 128,
             // An agent has two or three; a name may also be that of many replicas.
             max_connections_per_identity: 256,
             max_connections_per_uid: 1024,
@@ -131,7 +131,7 @@ impl Default for ConnectionLimits {
             max_request_bytes_per_client: 64 * MIB,
             max_request_bytes_per_connection: 64 * MIB,
             // Several messages of the largest size that a stranger may send.
-            max_request_bytes_per_anonymous: MIB / 2,
+            max_bytes_per_anonymous_connection: MIB / 2,
             handshake_timeout: Duration::from_secs(10),
             max_connection_age: None,
             max_connection_age_grace: Duration::from_secs(30),
@@ -172,7 +172,7 @@ pub(crate) async fn accept_loop(
                 admission.metrics().accept_errors.inc();
                 // One listener retries; there is no herd to spread, so no jitter.
                 let delay = backoff.next_delay(u64::MAX);
-                if backoff.failures() == 1 {
+                if backoff.consecutive_failures() == 1 {
                     let listener = listener.local_address();
                     tracing::warn!(%error, listener, "cannot accept a connection");
                 }
@@ -205,7 +205,7 @@ pub(crate) enum EstablishError {
 
 impl EstablishError {
     /// Counts it and tells of it.
-    pub(crate) fn record(&self, metrics: &ListenerMetrics, peer: &str) {
+    pub(crate) fn count_and_log(&self, metrics: &ListenerMetrics, peer: &str) {
         match self {
             Self::HandshakeFailed(error) => {
                 metrics.handshakes_failed.inc();
@@ -219,7 +219,7 @@ impl EstablishError {
 }
 
 /// Brings an accepted stream to the point where the protocol begins.
-pub(crate) async fn establish(
+pub(crate) async fn establish_connection(
     stream: BoxStream,
     peer: ConnectionPeer,
     mut slot: ConnectionSlot,
@@ -236,19 +236,19 @@ pub(crate) async fn establish(
         };
         return Ok(EstablishedConnection { stream, info, slot });
     };
-    let config = tls::with_server_protocol(source(), alpn);
+    let config = tls::with_default_server_alpn(source(), alpn);
     let secured = tokio::select! {
         biased;
         secured = tls::accept(stream, config, handshake_timeout) => secured?,
         () = slot.wait_until_evicted() => return Err(EstablishError::QuotaExceeded),
     };
-    if !slot.assign_to_peer(&secured.peer_certificates) {
+    if !slot.try_move_to_peer_quota(&secured.peer_certificates) {
         return Err(EstablishError::QuotaExceeded);
     }
     let info = ConnectionInfo {
         peer,
         peer_certificates: secured.peer_certificates.into(),
-        tls_exporter: secured.exporter,
+        tls_exporter: secured.tls_exporter,
         cache: ConnectionCache::default(),
     };
     Ok(EstablishedConnection {
@@ -260,8 +260,8 @@ pub(crate) async fn establish(
 
 /// When a connection must end.
 pub(crate) struct ConnectionLifetime {
-    pub(crate) age: Option<Duration>,
-    pub(crate) age_grace: Duration,
+    pub(crate) max_age: Option<Duration>,
+    pub(crate) max_age_grace: Duration,
     pub(crate) drain: DrainWatch,
 }
 
@@ -277,8 +277,8 @@ pub(crate) async fn serve_connection<C: Future>(
     lifetime: ConnectionLifetime,
 ) -> Option<C::Output> {
     let ConnectionLifetime {
-        age,
-        age_grace,
+        max_age,
+        max_age_grace,
         drain,
     } = lifetime;
     let mut connection = pin!(connection);
@@ -287,7 +287,7 @@ pub(crate) async fn serve_connection<C: Future>(
         output = &mut connection => return Some(output),
         // A drain of the process has its own deadline.
         () = drain.wait_for_start() => None,
-        () = sleep_or_forever(age) => Some(age_grace),
+        () = sleep_or_forever(max_age) => Some(max_age_grace),
         () = close_signal => Some(IDLE_GRACE),
     };
     begin_shutdown(connection.as_mut());
@@ -353,10 +353,10 @@ mod tests {
         assert!(waited > Duration::from_secs(6) && waited < Duration::from_secs(7));
     }
 
-    fn lifetime(age: Option<u64>, drain: &DrainWatch) -> ConnectionLifetime {
+    fn lifetime(max_age: Option<u64>, drain: &DrainWatch) -> ConnectionLifetime {
         ConnectionLifetime {
-            age: age.map(Duration::from_secs),
-            age_grace: Duration::from_secs(5),
+            max_age: max_age.map(Duration::from_secs),
+            max_age_grace: Duration::from_secs(5),
             drain: drain.clone(),
         }
     }
@@ -386,7 +386,7 @@ mod tests {
             |_| {},
             tokio::time::sleep(Duration::from_secs(10)),
             ConnectionLifetime {
-                age_grace: Duration::from_secs(30),
+                max_age_grace: Duration::from_secs(30),
                 ..lifetime(Some(60), &watch)
             },
         )

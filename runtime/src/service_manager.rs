@@ -73,7 +73,7 @@ impl ServiceManager {
     }
 
     async fn tell_changes(&self, readiness: &Readiness) {
-        let mut pending = readiness.pending();
+        let mut pending = readiness.pending_conditions();
         loop {
             let status = status(&pending);
             if pending.is_empty() && self.started.set(readiness.clone()).is_ok() {
@@ -100,7 +100,7 @@ impl ServiceManager {
             return;
         };
         let status = match problem {
-            None => status(&readiness.pending()),
+            None => status(&readiness.pending_conditions()),
             // One line is one message.
             Some(problem) => {
                 let problem = problem.replace('\n', " ");

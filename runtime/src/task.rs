@@ -91,7 +91,7 @@ impl Tasks {
     }
 
     /// Starts a task on behalf of one caller (a connection, a request). If it panics, that is
-    /// logged and counted in [`Tasks::panics`]; the process goes on.
+    /// logged and counted in [`Tasks::panic_count`]; the process goes on.
     pub fn spawn_isolated(
         &self,
         name: &'static str,
@@ -164,7 +164,7 @@ impl Tasks {
 
     /// Panics of any task so far. A simulator requires zero.
     #[must_use]
-    pub fn panics(&self) -> u64 {
+    pub fn panic_count(&self) -> u64 {
         self.0.panics.load(Ordering::Relaxed)
     }
 
@@ -191,11 +191,11 @@ impl Tasks {
         }
     }
 
-    /// Asks all tasks to end (through the token), waits for them up to `deadline`, then aborts
+    /// Asks all tasks to end (through the token), waits for them up to `timeout`, then aborts
     /// the rest. Returns the names of those that had to be aborted.
-    pub async fn shutdown(&self, deadline: Duration) -> Vec<&'static str> {
+    pub async fn shutdown(&self, timeout: Duration) -> Vec<&'static str> {
         self.0.token.cancel();
-        let _ = tokio::time::timeout(deadline, self.wait_until_all_ended()).await;
+        let _ = tokio::time::timeout(timeout, self.wait_until_all_ended()).await;
         let mut running = self.0.lock();
         running.closed = true;
         let mut names = Vec::new();
@@ -332,7 +332,7 @@ mod tests {
                 message: String::from("number 7"),
             }
         );
-        assert_eq!(tasks.panics(), 1);
+        assert_eq!(tasks.panic_count(), 1);
         assert!(tasks.running_names().is_empty());
     }
 
@@ -341,7 +341,7 @@ mod tests {
         let tasks = Tasks::new();
         tasks.spawn_isolated("request", async { panic!("one caller's bad luck") });
         tasks.wait_until_all_ended().await;
-        assert_eq!(tasks.panics(), 1);
+        assert_eq!(tasks.panic_count(), 1);
         let failed = tokio::time::timeout(Duration::from_secs(60), tasks.wait_for_panic()).await;
         assert!(failed.is_err());
     }

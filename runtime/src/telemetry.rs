@@ -64,7 +64,7 @@ static PROCESS_LOG: OnceLock<LogControl> = OnceLock::new();
 impl LogControl {
     /// What changes the log of this process; `None` before there is one.
     #[must_use]
-    pub fn of_process() -> Option<&'static Self> {
+    pub fn global() -> Option<&'static Self> {
         PROCESS_LOG.get()
     }
 

@@ -36,7 +36,7 @@ pub struct TlsStream {
     /// verifier has accepted it.
     pub peer_certificates: Vec<CertificateDer<'static>>,
     /// The same 32 bytes on both sides of this connection, and on no other.
-    pub exporter: Option<[u8; 32]>,
+    pub tls_exporter: Option<[u8; 32]>,
 }
 
 /// The server's side of a connection.
@@ -63,11 +63,11 @@ pub async fn accept(
 ) -> io::Result<TlsServerStream> {
     let handshake = TlsAcceptor::from(config).accept(stream);
     let stream = within(handshake_timeout, handshake).await?;
-    let (peer_certificates, exporter) = established(stream.get_ref().1);
+    let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
     Ok(TlsStream {
         stream: Box::new(stream),
         peer_certificates,
-        exporter,
+        tls_exporter,
     })
 }
 
@@ -83,16 +83,16 @@ pub async fn connect(
 ) -> io::Result<TlsClientStream> {
     let handshake = TlsConnector::from(config).connect(name, stream);
     let stream = within(handshake_timeout, handshake).await?;
-    let (peer_certificates, exporter) = established(stream.get_ref().1);
+    let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
     Ok(TlsStream {
         stream: Box::new(stream),
         peer_certificates,
-        exporter,
+        tls_exporter,
     })
 }
 
 /// The same configuration, offering `protocol` by ALPN unless it names protocols of its own.
-pub(crate) fn with_server_protocol(
+pub(crate) fn with_default_server_alpn(
     config: Arc<ServerConfig>,
     protocol: &'static [u8],
 ) -> Arc<ServerConfig> {
@@ -106,7 +106,7 @@ pub(crate) fn with_server_protocol(
 }
 
 /// The same configuration, asking for `protocol` by ALPN unless it names protocols of its own.
-pub(crate) fn with_client_protocol(
+pub(crate) fn with_default_client_alpn(
     config: Arc<ClientConfig>,
     protocol: &'static [u8],
 ) -> Arc<ClientConfig> {
@@ -137,8 +137,8 @@ fn established<D>(
     connection: &ConnectionCommon<D>,
 ) -> (Vec<CertificateDer<'static>>, Option<[u8; 32]>) {
     let certificates = connection.peer_certificates().unwrap_or_default();
-    let exporter = connection.export_keying_material([0; 32], EXPORTER_LABEL, None);
-    (certificates.to_vec(), exporter.ok())
+    let tls_exporter = connection.export_keying_material([0; 32], EXPORTER_LABEL, None);
+    (certificates.to_vec(), tls_exporter.ok())
 }
 
 #[cfg(any(test, feature = "testing"))]

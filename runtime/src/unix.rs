@@ -19,7 +19,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::disk::os::create_directories;
 use crate::error_text::describe_with_causes;
-use crate::network::{self, BoxStream, Listener, UnixMode};
+use crate::network::{self, BoxStream, Listener, SocketPermissions};
 
 pub mod peer;
 
@@ -101,7 +101,7 @@ pub struct UnixListener {
     #[expect(clippy::disallowed_types, reason = "this is where Unix sockets enter")]
     listener: tokio::net::UnixListener,
     file: SocketFile,
-    mode: UnixMode,
+    mode: SocketPermissions,
     /// When to look whether the socket is still there.
     look: Interval,
     reachable: watch::Sender<bool>,
@@ -118,7 +118,7 @@ impl UnixListener {
     /// # Errors
     /// One [`BindError`] per cause. Nothing was changed except, possibly, created folders and a
     /// removed stale socket.
-    pub async fn bind(path: &Path, mode: UnixMode) -> Result<Self, BindError> {
+    pub async fn bind(path: &Path, mode: SocketPermissions) -> Result<Self, BindError> {
         let length = path.as_os_str().len();
         if length > SOCKET_PATH_LEN_MAX {
             return Err(BindError::PathTooLong {
@@ -128,7 +128,7 @@ impl UnixListener {
         }
         // The folder may have been there with another mode, and others may need it: their sockets lie below it.
         let directory = create_parent(path, mode.directory)?;
-        Self::bind_address(path, path, UnixMode { directory, ..mode }).await
+        Self::bind_address(path, path, SocketPermissions { directory, ..mode }).await
     }
 
     /// Binds a socket whose clients reach its folder by another path, because it is a volume of theirs. The path may be
@@ -138,7 +138,7 @@ impl UnixListener {
     /// As [`Self::bind`].
     pub async fn bind_in_existing_directory(
         path: &Path,
-        mode: UnixMode,
+        mode: SocketPermissions,
     ) -> Result<Self, BindError> {
         let failed = |source| BindError::Bind {
             path: path.to_owned(),
@@ -159,7 +159,11 @@ impl UnixListener {
     }
 
     /// Binds the socket at `path`, to which `address` leads too.
-    async fn bind_address(path: &Path, address: &Path, mode: UnixMode) -> Result<Self, BindError> {
+    async fn bind_address(
+        path: &Path,
+        address: &Path,
+        mode: SocketPermissions,
+    ) -> Result<Self, BindError> {
         remove_stale(path, address).await?;
         let failed = |source| BindError::Bind {
             path: path.to_owned(),
@@ -319,7 +323,7 @@ impl Listener for UnixListener {
         self.file.path.display().to_string()
     }
 
-    fn watch_reachable(&self) -> Option<watch::Receiver<bool>> {
+    fn watch_socket_file(&self) -> Option<watch::Receiver<bool>> {
         Some(self.reachable.subscribe())
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::MODE_PUBLIC;
-use mintmark_runtime::network::UnixMode;
+use mintmark_runtime::network::SocketPermissions;
 use nix::sys::stat::{Mode, umask};
 
 #[tokio::test]
@@ -16,7 +16,10 @@ async fn modes_are_exact_whatever_the_umask() {
     let host = Host::os();
     let run = folder.path().join("run").join("agent");
     let path = run.join("api.sock");
-    let listener = host.network.listen_unix(&path, UnixMode::PUBLIC).await;
+    let listener = host
+        .network
+        .listen_unix(&path, SocketPermissions::PUBLIC)
+        .await;
     let _listener = listener.unwrap();
     assert_eq!(mode(&path), 0o777);
     assert_eq!(mode(&run), 0o755);

@@ -11,7 +11,7 @@ use std::error::Error as StdError;
 use thiserror::Error;
 
 use crate::checkpoint::Checkpoint;
-use crate::proof::{HashReader, ReadError, root_at};
+use crate::proof::{HashReader, ReadError, root_at_size};
 use crate::tile::{LEVEL_MAX, TILE_HEIGHT, TILE_WIDTH, TileId, TileLevel};
 use crate::tree::{Hash, node_hash};
 
@@ -21,7 +21,7 @@ pub trait TileReader {
     ///
     /// # Errors
     /// When it cannot be read.
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError>;
+    fn tile(&self, level: u8, tile_index: u64) -> Result<Option<Vec<Hash>>, TileReadError>;
 }
 
 /// What a [`TileReader`] says when it fails.
@@ -29,7 +29,7 @@ pub type TileReadError = Box<dyn StdError + Send + Sync>;
 
 /// The nodes that tiles hold, or that follow from them.
 #[derive(Debug)]
-pub struct TileNodes<R>(pub R);
+pub struct TileHashReader<R>(pub R);
 
 /// Where the hashes are that a node of the tree follows from: the level of their tiles, the first of them, and how many.
 fn hashes_of_node(level: u8, index: u64) -> Option<(u8, u64, u64)> {
@@ -39,12 +39,12 @@ fn hashes_of_node(level: u8, index: u64) -> Option<(u8, u64, u64)> {
     Some((tiles, index.checked_mul(count)?, count))
 }
 
-/// The tile that a node of the tree is in, or follows from, when the tree has `size` leaves.
+/// The tile that a node of the tree is in, or follows from, when the tree has `tree_size` leaves.
 #[must_use]
-pub fn tile_with_node(level: u8, index: u64, size: u64) -> Option<TileId> {
+pub fn tile_containing_node(level: u8, index: u64, tree_size: u64) -> Option<TileId> {
     let (level, first, _) = hashes_of_node(level, index)?;
     let index = first / TILE_WIDTH;
-    let nodes = size >> (u32::from(level) * u32::from(TILE_HEIGHT));
+    let nodes = tree_size >> (u32::from(level) * u32::from(TILE_HEIGHT));
     let width = nodes.checked_sub(index.checked_mul(TILE_WIDTH)?)?;
     (width > 0).then_some(TileId {
         level: TileLevel::Hashes(level),
@@ -53,7 +53,7 @@ pub fn tile_with_node(level: u8, index: u64, size: u64) -> Option<TileId> {
     })
 }
 
-impl<R: TileReader> HashReader for TileNodes<R> {
+impl<R: TileReader> HashReader for TileHashReader<R> {
     fn node(&self, level: u8, index: u64) -> Result<Hash, ReadError> {
         let absent = || ReadError::Missing { level, index };
         let (tiles, first, count) = hashes_of_node(level, index).ok_or_else(absent)?;
@@ -109,15 +109,15 @@ pub struct CheckedTiles {
 struct Tiles(BTreeMap<u8, (u64, Vec<Hash>)>);
 
 impl Tiles {
-    fn get(&self, level: u8, number: u64) -> Option<&[Hash]> {
+    fn get(&self, level: u8, tile_index: u64) -> Option<&[Hash]> {
         let (kept, hashes) = self.0.get(&level)?;
-        (*kept == number).then_some(hashes.as_slice())
+        (*kept == tile_index).then_some(hashes.as_slice())
     }
 }
 
 impl TileReader for &Tiles {
-    fn tile(&self, level: u8, number: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
-        Ok(self.get(level, number).map(<[Hash]>::to_vec))
+    fn tile(&self, level: u8, tile_index: u64) -> Result<Option<Vec<Hash>>, TileReadError> {
+        Ok(self.get(level, tile_index).map(<[Hash]>::to_vec))
     }
 }
 
@@ -139,10 +139,13 @@ impl CheckedTiles {
     ///
     /// # Errors
     /// When they do not lead to the checkpoint's root.
-    pub fn open(checkpoint: &Checkpoint, edge: Vec<Vec<Hash>>) -> Result<Self, TileMismatch> {
+    pub fn open(
+        checkpoint: &Checkpoint,
+        edge_tile_hashes: Vec<Vec<Hash>>,
+    ) -> Result<Self, TileMismatch> {
         let size = checkpoint.size;
         let mut tiles = Tiles::default();
-        let mut given = edge.into_iter();
+        let mut given = edge_tile_hashes.into_iter();
         for id in edge_tiles(size) {
             let hashes = given.next().filter(|it| it.len() == usize::from(id.width));
             let hashes = hashes.ok_or(TileMismatch::Altered(id))?;
@@ -150,7 +153,7 @@ impl CheckedTiles {
                 tiles.0.insert(level, (id.index, hashes));
             }
         }
-        match root_at(&TileNodes(&tiles), size) {
+        match root_at_size(&TileHashReader(&tiles), size) {
             Ok(root) if root == checkpoint.root => Ok(Self {
                 size,
                 edge: tiles,
@@ -168,26 +171,26 @@ impl CheckedTiles {
 
     /// The tile, once nothing is missing for it.
     #[must_use]
-    pub fn get(&self, level: u8, number: u64) -> Option<&[Hash]> {
-        let edge = self.edge.get(level, number);
-        edge.or_else(|| self.inner.get(level, number))
+    pub fn get(&self, level: u8, tile_index: u64) -> Option<&[Hash]> {
+        let edge = self.edge.get(level, tile_index);
+        edge.or_else(|| self.inner.get(level, tile_index))
     }
 
     /// The tile to [`add`](Self::add) next on the way to this one; `None` when it is here, or not in the tree.
     #[must_use]
-    pub fn next_missing(&self, level: u8, number: u64) -> Option<TileId> {
-        let (mut level, mut number) = (level, number);
+    pub fn next_missing(&self, level: u8, tile_index: u64) -> Option<TileId> {
+        let (mut level, mut tile_index) = (level, tile_index);
         let mut missing = None;
-        while self.get(level, number).is_none() {
+        while self.get(level, tile_index).is_none() {
             missing = Some(TileId {
                 level: TileLevel::Hashes(level),
-                index: number,
+                index: tile_index,
                 width: TILE_WIDTH as u16,
             });
             if level >= LEVEL_MAX {
                 return None;
             }
-            (level, number) = (level.saturating_add(1), number / TILE_WIDTH);
+            (level, tile_index) = (level.saturating_add(1), tile_index / TILE_WIDTH);
         }
         missing.filter(|id| self.expected(*id).is_some())
     }

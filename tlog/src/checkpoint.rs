@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use thiserror::Error;
 
-use crate::note::{NoteError, NoteMismatch, NoteVerifier, SignedNote};
+use crate::note::{NoteError, NoteVerifier, NoteVerifyError, SignedNote};
 use crate::tree::Hash;
 
 /// Size and root of a log's tree.
@@ -48,7 +48,7 @@ pub enum OpenCheckpointError {
     Note(#[source] NoteError),
     /// The signature is missing or wrong.
     #[error("the checkpoint is not signed by the log")]
-    Signature(#[source] NoteMismatch),
+    Signature(#[source] NoteVerifyError),
     /// The signed text is not a checkpoint.
     #[error("the signed note is not a checkpoint")]
     Checkpoint(#[source] CheckpointError),

@@ -71,7 +71,7 @@ impl WitnessKey {
     /// The text of a note that the witness cosigned.
     ///
     /// # Errors
-    /// As for `Self::cosigned`.
+    /// As for [`Self::cosigned_at`].
     pub fn verify_text<'a>(&self, note: &'a SignedNote) -> Result<&'a str, CosignatureError> {
         self.cosigned_at(note).map(|_| note.unverified_text())
     }
@@ -103,7 +103,7 @@ impl WitnessKey {
         }
         let (time, line) =
             newest.ok_or(WitnessResponseError::Cosignature(CosignatureError::Missing))?;
-        note.replace(|other| self.matches_name_and_key_id(other), line);
+        note.replace_signatures(|other| self.matches_name_and_key_id(other), line);
         Ok(time)
     }
 
@@ -158,7 +158,7 @@ impl fmt::Debug for WitnessSigner {
 
 /// Why a note cannot be cosigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum NotCosignable {
+pub enum WitnessSignError {
     /// It is about something else.
     #[error("the note is not a checkpoint")]
     Checkpoint(#[from] CheckpointError),
@@ -186,7 +186,7 @@ impl WitnessSigner {
     ///
     /// # Errors
     /// As for [`Self::from_seed`].
-    pub fn post_quantum(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
+    pub fn ml_dsa_from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
         let seed = hmac::Key::new(hmac::HMAC_SHA256, seed);
         let seed = hmac::sign(&seed, b"mintmark witness ML-DSA-44");
         let pair = PqdsaKeyPair::from_seed(&ML_DSA_44_SIGNING, seed.as_ref());
@@ -202,7 +202,7 @@ impl WitnessSigner {
     ///
     /// # Errors
     /// When it is another text, or was damaged.
-    pub fn parse_secret(text: &str) -> Result<[Self; 2], SignError> {
+    pub fn parse_secret_key(text: &str) -> Result<[Self; 2], SignError> {
         let malformed = || SignError::InvalidText(NoteError::MalformedVerifierKey);
         let text = text.strip_prefix(SECRET_PREFIX).ok_or_else(malformed)?;
         let mut parts = text.splitn(3, '+');
@@ -220,7 +220,7 @@ impl WitnessSigner {
         if format!("{:08x}", signer.key.key_id()) != id {
             return Err(malformed());
         }
-        Ok([signer, Self::post_quantum(name, seed)?])
+        Ok([signer, Self::ml_dsa_from_seed(name, seed)?])
     }
 
     /// The key pair with this seed as text, in the form that Go's `note` package has for private keys.
@@ -243,30 +243,30 @@ impl WitnessSigner {
         &self.key
     }
 
-    /// The signature line for a checkpoint, and the note with it and with the log's. `time` is in seconds since 1970.
+    /// The signature line for a checkpoint, and the note with it and with the log's. `unix_seconds` is in seconds since 1970.
     ///
     /// # Errors
     /// When the note is about something else, or its log has too long a name.
     pub fn cosign(
         &self,
         note: &SignedNote,
-        time: u64,
-    ) -> Result<(NoteSignature, SignedNote), NotCosignable> {
+        unix_seconds: u64,
+    ) -> Result<(NoteSignature, SignedNote), WitnessSignError> {
         let text = note.unverified_text();
         Checkpoint::parse(text)?;
         // Later times cannot be written down.
-        let time = time.min(i64::MAX.unsigned_abs());
+        let unix_seconds = unix_seconds.min(i64::MAX.unsigned_abs());
         let message = self
             .key
-            .message(text, time)
-            .ok_or(NotCosignable::SigningFailed)?;
-        let mut signature = time.to_be_bytes().to_vec();
+            .message(text, unix_seconds)
+            .ok_or(WitnessSignError::SigningFailed)?;
+        let mut signature = unix_seconds.to_be_bytes().to_vec();
         match &self.pair {
             Pair::Ed25519(pair) => signature.extend_from_slice(pair.sign(&message).as_ref()),
             Pair::MlDsa44(pair) => {
                 let mut signed = vec![0; ML_DSA_44_SIGNING.signature_len()];
                 let made = pair.sign(&message, &mut signed);
-                made.map_err(|_| NotCosignable::SigningFailed)?;
+                made.map_err(|_| WitnessSignError::SigningFailed)?;
                 signature.append(&mut signed);
             }
         }
@@ -276,7 +276,7 @@ impl WitnessSigner {
             signature,
         };
         let mut cosigned = note.clone();
-        cosigned.replace(
+        cosigned.replace_signatures(
             |other| self.key.matches_name_and_key_id(other),
             line.clone(),
         );

@@ -23,6 +23,7 @@ pub mod witness_policy;
 
 pub use checkpoint::Checkpoint;
 pub use proof::{
-    HashReader, consistency_proof, inclusion_proof, root_at, verify_consistency, verify_inclusion,
+    HashReader, consistency_proof, inclusion_proof, root_at_size, verify_consistency,
+    verify_inclusion,
 };
 pub use tree::{CompletedNode, Frontier, Hash, leaf_hash, node_hash};

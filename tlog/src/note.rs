@@ -73,7 +73,7 @@ pub enum NoteError {
 
 /// Why a note is not believed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum NoteMismatch {
+pub enum NoteVerifyError {
     /// No signature line names this key.
     #[error("the note is not signed by this key")]
     NotSigned,
@@ -207,19 +207,19 @@ impl SignedNote {
     ///
     /// # Errors
     /// When this key did not sign, or any line in its name is wrong.
-    pub fn verify(&self, verifier: &NoteVerifier) -> Result<&str, NoteMismatch> {
+    pub fn verify(&self, verifier: &NoteVerifier) -> Result<&str, NoteVerifyError> {
         let mut signed = false;
         let named = |line: &&NoteSignature| verifier.matches_name_and_key_id(line);
         for line in self.signatures.iter().filter(named) {
             if !verifier.has_signed(self.text.as_bytes(), &line.signature) {
-                return Err(NoteMismatch::WrongSignature);
+                return Err(NoteVerifyError::WrongSignature);
             }
             signed = true;
         }
         if signed {
             Ok(&self.text)
         } else {
-            Err(NoteMismatch::NotSigned)
+            Err(NoteVerifyError::NotSigned)
         }
     }
 
@@ -240,7 +240,7 @@ impl SignedNote {
     }
 
     /// Puts a line that was checked in the place of those that `is_replaced` says. Of too many others, the last gives way.
-    pub(crate) fn replace(
+    pub(crate) fn replace_signatures(
         &mut self,
         is_replaced: impl Fn(&NoteSignature) -> bool,
         line: NoteSignature,
@@ -252,7 +252,7 @@ impl SignedNote {
 
     /// The same text with those signature lines that `is_kept` says; `None` if it says none.
     #[must_use]
-    pub fn with_signatures(&self, is_kept: impl Fn(&NoteSignature) -> bool) -> Option<Self> {
+    pub fn filter_signatures(&self, is_kept: impl Fn(&NoteSignature) -> bool) -> Option<Self> {
         let kept = self.signatures.iter().filter(|line| is_kept(line));
         let signatures: Vec<_> = kept.cloned().collect();
         (!signatures.is_empty()).then(|| Self {

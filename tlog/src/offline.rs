@@ -14,7 +14,7 @@ use thiserror::Error;
 
 use crate::checkpoint::{Checkpoint, OpenCheckpointError, parse_number};
 use crate::note::{NOTE_LENGTH_MAX, NoteVerifier};
-use crate::proof::{ProofMismatch, parse_hash_lines, verify_inclusion};
+use crate::proof::{ProofVerifyError, parse_hash_lines, verify_inclusion};
 use crate::tree::Hash;
 
 /// The first line.
@@ -64,13 +64,13 @@ pub enum OfflineProofError {
 
 /// Why a proof does not prove that a leaf is in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum NotProved {
+pub enum OfflineVerifyError {
     /// The checkpoint is not the log's.
     #[error("the checkpoint in the proof is not to be believed")]
     Checkpoint(#[source] OpenCheckpointError),
     /// The hashes do not lead from this leaf to the checkpoint.
     #[error("the leaf is not the one that the checkpoint vouches for")]
-    Leaf(#[source] ProofMismatch),
+    Leaf(#[source] ProofVerifyError),
 }
 
 impl OfflineProof {
@@ -79,11 +79,16 @@ impl OfflineProof {
     ///
     /// # Errors
     /// Why it is not proved.
-    pub fn verify(&self, leaf: &Hash, verifier: &NoteVerifier) -> Result<Checkpoint, NotProved> {
+    pub fn verify(
+        &self,
+        leaf: &Hash,
+        verifier: &NoteVerifier,
+    ) -> Result<Checkpoint, OfflineVerifyError> {
         let checkpoint =
-            Checkpoint::open(&self.checkpoint, verifier).map_err(NotProved::Checkpoint)?;
+            Checkpoint::open(&self.checkpoint, verifier).map_err(OfflineVerifyError::Checkpoint)?;
         let (size, root) = (checkpoint.size, &checkpoint.root);
-        verify_inclusion(leaf, self.index, size, &self.hashes, root).map_err(NotProved::Leaf)?;
+        verify_inclusion(leaf, self.index, size, &self.hashes, root)
+            .map_err(OfflineVerifyError::Leaf)?;
         Ok(checkpoint)
     }
 }

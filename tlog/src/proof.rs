@@ -60,12 +60,12 @@ pub enum ProofError {
         size: u64,
     },
     /// The older tree is larger than the newer one.
-    #[error("a tree of {old} leaves is not a prefix of one of {new}")]
+    #[error("a tree of {old_size} leaves is not a prefix of one of {new_size}")]
     SizesReversed {
         /// Leaves of the tree that is called older.
-        old: u64,
+        old_size: u64,
         /// Leaves of the tree that is called newer.
-        new: u64,
+        new_size: u64,
     },
     /// A node that the proof needs could not be read.
     #[error("a node of the tree could not be read")]
@@ -74,7 +74,7 @@ pub enum ProofError {
 
 /// Why a proof does not prove what it claims.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum ProofMismatch {
+pub enum ProofVerifyError {
     /// The leaf lies beyond the tree, or the older tree is larger.
     #[error("the sizes contradict each other")]
     InvalidTreeSizes,
@@ -96,7 +96,7 @@ impl From<ReadError> for ProofError {
 ///
 /// # Errors
 /// When a node cannot be read.
-pub fn root_at(reader: &impl HashReader, size: u64) -> Result<Hash, ReadError> {
+pub fn root_at_size(reader: &impl HashReader, size: u64) -> Result<Hash, ReadError> {
     if size == 0 {
         return Ok(empty_root());
     }
@@ -134,27 +134,27 @@ pub fn inclusion_proof(
     Ok(proof)
 }
 
-/// Proof that the tree of `old` leaves is a prefix of the one of `new` leaves
-/// (RFC 6962 section 2.1.2). Empty when the sizes are equal or `old` is 0.
+/// Proof that the tree of `old_size` leaves is a prefix of the one of `new_size` leaves
+/// (RFC 6962 section 2.1.2). Empty when the sizes are equal or `old_size` is 0.
 ///
 /// # Errors
-/// When `old` exceeds `new` or a node cannot be read.
+/// When `old_size` exceeds `new_size` or a node cannot be read.
 pub fn consistency_proof(
     reader: &impl HashReader,
-    old: u64,
-    new: u64,
+    old_size: u64,
+    new_size: u64,
 ) -> Result<Vec<Hash>, ProofError> {
-    if old > new {
-        return Err(ProofError::SizesReversed { old, new });
+    if old_size > new_size {
+        return Err(ProofError::SizesReversed { old_size, new_size });
     }
-    if old == 0 || old == new {
+    if old_size == 0 || old_size == new_size {
         return Ok(Vec::new());
     }
     let mut proof = Vec::new();
-    let (mut start, mut end) = (0, new);
-    while end > old {
+    let (mut start, mut end) = (0, new_size);
+    while end > old_size {
         let middle = start + split_point(end - start);
-        if old <= middle {
+        if old_size <= middle {
             proof.push(range_root(reader, middle, end)?);
             end = middle;
         } else {
@@ -182,15 +182,15 @@ pub fn verify_inclusion(
     size: u64,
     proof: &[Hash],
     root: &Hash,
-) -> Result<(), ProofMismatch> {
+) -> Result<(), ProofVerifyError> {
     if index >= size {
-        return Err(ProofMismatch::InvalidTreeSizes);
+        return Err(ProofVerifyError::InvalidTreeSizes);
     }
     let (mut node, mut last) = (index, size - 1);
     let mut hash = *leaf;
     for sibling in proof {
         if last == 0 {
-            return Err(ProofMismatch::WrongProofLength);
+            return Err(ProofVerifyError::WrongProofLength);
         }
         if node & 1 == 1 || node == last {
             hash = node_hash(sibling, &hash);
@@ -202,12 +202,12 @@ pub fn verify_inclusion(
         last >>= 1;
     }
     if last != 0 {
-        return Err(ProofMismatch::WrongProofLength);
+        return Err(ProofVerifyError::WrongProofLength);
     }
     if hash == *root {
         Ok(())
     } else {
-        Err(ProofMismatch::WrongRoot)
+        Err(ProofVerifyError::WrongRoot)
     }
 }
 
@@ -222,9 +222,9 @@ pub fn verify_consistency(
     new_size: u64,
     new_root: &Hash,
     proof: &[Hash],
-) -> Result<(), ProofMismatch> {
+) -> Result<(), ProofVerifyError> {
     if old_size > new_size {
-        return Err(ProofMismatch::InvalidTreeSizes);
+        return Err(ProofVerifyError::InvalidTreeSizes);
     }
     if old_size == new_size || old_size == 0 {
         let same = if old_size == new_size {
@@ -233,8 +233,8 @@ pub fn verify_consistency(
             *old_root == empty_root()
         };
         return match (proof.is_empty(), same) {
-            (false, _) => Err(ProofMismatch::WrongProofLength),
-            (true, false) => Err(ProofMismatch::WrongRoot),
+            (false, _) => Err(ProofVerifyError::WrongProofLength),
+            (true, false) => Err(ProofVerifyError::WrongRoot),
             (true, true) => Ok(()),
         };
     }
@@ -247,12 +247,14 @@ pub fn verify_consistency(
     let (seed, rest) = if node == 0 {
         (old_root, proof)
     } else {
-        proof.split_first().ok_or(ProofMismatch::WrongProofLength)?
+        proof
+            .split_first()
+            .ok_or(ProofVerifyError::WrongProofLength)?
     };
     let (mut old_hash, mut new_hash) = (*seed, *seed);
     for sibling in rest {
         if last == 0 {
-            return Err(ProofMismatch::WrongProofLength);
+            return Err(ProofVerifyError::WrongProofLength);
         }
         if node & 1 == 1 || node == last {
             old_hash = node_hash(sibling, &old_hash);
@@ -265,12 +267,12 @@ pub fn verify_consistency(
         last >>= 1;
     }
     if last != 0 {
-        return Err(ProofMismatch::WrongProofLength);
+        return Err(ProofVerifyError::WrongProofLength);
     }
     if old_hash == *old_root && new_hash == *new_root {
         Ok(())
     } else {
-        Err(ProofMismatch::WrongRoot)
+        Err(ProofVerifyError::WrongRoot)
     }
 }
 

@@ -158,13 +158,17 @@ impl TileId {
     }
 }
 
-/// Every tile that a tree of `size` leaves has and that of `old_size` leaves did not have: what has to be published
+/// Every tile that a tree of `new_size` leaves has and that of `old_size` leaves did not have: what has to be published
 /// when the tree grows. Entry bundles come first, then hash tiles from the lowest level up.
-pub fn tiles_added(old_size: u64, size: u64) -> impl Iterator<Item = TileId> {
-    let entries = level_tiles(TileLevel::Entries, old_size, size);
+pub fn tiles_added(old_size: u64, new_size: u64) -> impl Iterator<Item = TileId> {
+    let entries = level_tiles(TileLevel::Entries, old_size, new_size);
     let hashes = (0..=LEVEL_MAX).flat_map(move |level| {
         let shift = u32::from(level) * u32::from(TILE_HEIGHT);
-        level_tiles(TileLevel::Hashes(level), old_size >> shift, size >> shift)
+        level_tiles(
+            TileLevel::Hashes(level),
+            old_size >> shift,
+            new_size >> shift,
+        )
     });
     entries.chain(hashes)
 }

@@ -20,10 +20,10 @@ const FRONTIER_VERSION: u8 = 1;
 
 /// Hash of a leaf (RFC 6962 section 2.1): SHA-256 of 0x00 and the data.
 #[must_use]
-pub fn leaf_hash(data: &[u8]) -> Hash {
+pub fn leaf_hash(leaf_bytes: &[u8]) -> Hash {
     let mut hasher = Sha256::new();
     hasher.update([0]);
-    hasher.update(data);
+    hasher.update(leaf_bytes);
     hasher.finalize().into()
 }
 

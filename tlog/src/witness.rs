@@ -13,8 +13,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use thiserror::Error;
 
 use crate::checkpoint::{Checkpoint, parse_number};
-use crate::note::{NOTE_LENGTH_MAX, NoteError, NoteMismatch, NoteVerifier, SignedNote};
-use crate::proof::{ProofMismatch, parse_hash_lines, verify_consistency};
+use crate::note::{NOTE_LENGTH_MAX, NoteError, NoteVerifier, NoteVerifyError, SignedNote};
+use crate::proof::{ProofVerifyError, parse_hash_lines, verify_consistency};
 use crate::tree::{Hash, empty_root};
 
 /// Most hashes of a consistency proof, by the specification.
@@ -24,7 +24,7 @@ pub const PROOF_HASHES_MAX: usize = 63;
 pub const REQUEST_LENGTH_MAX: usize = NOTE_LENGTH_MAX + 4 * 1024;
 
 /// The kind of an answer that says how far the witness has seen the log.
-pub const SIZE_CONTENT_TYPE: &str = "text/x.tlog.size";
+pub const TREE_SIZE_CONTENT_TYPE: &str = "text/x.tlog.size";
 
 /// What the first line begins with.
 const OLD_SIZE_PREFIX: &str = "old ";
@@ -80,7 +80,7 @@ pub enum CosignRefusal {
     Fork,
     /// The proof does not lead from the last checkpoint to this one.
     #[error("the log does not go on from the last checkpoint here, or the proof is wrong")]
-    NotProved(#[source] ProofMismatch),
+    NotProved(#[source] ProofVerifyError),
 }
 
 impl CosignRefusal {
@@ -118,17 +118,17 @@ impl AddCheckpoint {
     /// Why not, by the first check that fails; they come in the order of the specification.
     pub fn check(
         &self,
-        logs: &[NoteVerifier],
+        log_verifiers: &[NoteVerifier],
         last_cosigned: Option<&Checkpoint>,
     ) -> Result<Checkpoint, CosignRefusal> {
         let origin = self.origin();
         let mut text = Err(CosignRefusal::UnknownLog);
-        for key in logs.iter().filter(|log| log.name() == origin) {
+        for key in log_verifiers.iter().filter(|log| log.name() == origin) {
             match self.note.verify(key) {
                 Ok(signed) => text = Ok(signed),
                 // A wrong line spoils a right one.
-                Err(NoteMismatch::WrongSignature) => return Err(CosignRefusal::NotSigned),
-                Err(NoteMismatch::NotSigned) => text = text.or(Err(CosignRefusal::NotSigned)),
+                Err(NoteVerifyError::WrongSignature) => return Err(CosignRefusal::NotSigned),
+                Err(NoteVerifyError::NotSigned) => text = text.or(Err(CosignRefusal::NotSigned)),
             }
         }
         let new = Checkpoint::parse(text?).map_err(|_| CosignRefusal::Malformed)?;
@@ -182,7 +182,7 @@ impl FromStr for AddCheckpoint {
     }
 }
 
-/// Reads an answer of kind [`SIZE_CONTENT_TYPE`].
+/// Reads an answer of kind [`TREE_SIZE_CONTENT_TYPE`].
 #[must_use]
 pub fn parse_size_response(response_body: &str) -> Option<u64> {
     parse_number(response_body.strip_suffix('\n')?)

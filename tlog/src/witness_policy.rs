@@ -125,11 +125,11 @@ pub enum PolicyProblem {
 
 /// How far a note satisfies a policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolicyResult {
+pub struct PolicyEvaluation {
     /// When each witness cosigned, in seconds since 1970, in the order of the policy; `None`: it has not.
-    pub cosigned: Vec<Option<u64>>,
+    pub cosignature_times: Vec<Option<u64>>,
     /// Whether there are enough of them.
-    pub is_quorum: bool,
+    pub meets_quorum: bool,
 }
 
 /// A line in the name of a witness is wrong, which spoils the note.
@@ -169,7 +169,7 @@ impl WitnessPolicy {
     ///
     /// # Errors
     /// As for [`Self::parse`]; also when there is such a key.
-    pub fn parse_ed25519(text: &[u8]) -> Result<Self, PolicyError> {
+    pub fn parse_ed25519_only(text: &[u8]) -> Result<Self, PolicyError> {
         Self::read(text, false)
     }
 
@@ -216,7 +216,7 @@ impl WitnessPolicy {
 
     /// Whether these witnesses are enough, said of each in the order of the policy.
     #[must_use]
-    pub fn is_quorum(&self, has_cosigned: &[bool]) -> bool {
+    pub fn meets_quorum(&self, has_cosigned: &[bool]) -> bool {
         let mut votes: Vec<bool> = Vec::with_capacity(self.voters.len());
         let is_for = |votes: &[bool], place: &usize| votes.get(*place).copied().unwrap_or(false);
         for voter in &self.voters {
@@ -236,10 +236,10 @@ impl WitnessPolicy {
     ///
     /// # Errors
     /// When a line in the name of a witness is wrong.
-    pub fn evaluate(&self, note: &SignedNote) -> Result<PolicyResult, WrongCosignature> {
-        let mut cosigned = Vec::with_capacity(self.witnesses.len());
+    pub fn evaluate(&self, note: &SignedNote) -> Result<PolicyEvaluation, WrongCosignature> {
+        let mut cosignature_times = Vec::with_capacity(self.witnesses.len());
         for witness in &self.witnesses {
-            cosigned.push(match witness.key.cosigned_at(note) {
+            cosignature_times.push(match witness.key.cosigned_at(note) {
                 Ok(time) => Some(time),
                 Err(CosignatureError::Missing) => None,
                 Err(CosignatureError::InvalidSignature) => {
@@ -248,10 +248,10 @@ impl WitnessPolicy {
                 }
             });
         }
-        let has_cosigned: Vec<bool> = cosigned.iter().map(Option::is_some).collect();
-        Ok(PolicyResult {
-            is_quorum: self.is_quorum(&has_cosigned),
-            cosigned,
+        let has_cosigned: Vec<bool> = cosignature_times.iter().map(Option::is_some).collect();
+        Ok(PolicyEvaluation {
+            meets_quorum: self.meets_quorum(&has_cosigned),
+            cosignature_times,
         })
     }
 }

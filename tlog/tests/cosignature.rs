@@ -47,7 +47,7 @@ fn a_foreign_cosignature_verifies_and_ours_has_the_same_bytes() {
 }
 
 fn post_quantum(name: &str, seed: u8) -> WitnessSigner {
-    WitnessSigner::post_quantum(name, &[seed; 32]).unwrap()
+    WitnessSigner::ml_dsa_from_seed(name, &[seed; 32]).unwrap()
 }
 
 /// The message as its specification has it, put together by hand.
@@ -168,7 +168,7 @@ fn an_answer_without_a_right_cosignature_changes_nothing() {
 #[test]
 fn a_private_key_is_a_text_that_shows_damage() {
     let text = WitnessSigner::encode_secret_key("one", &[1; 32]).unwrap();
-    let [read, post_quantum] = WitnessSigner::parse_secret(&text).unwrap();
+    let [read, post_quantum] = WitnessSigner::parse_secret_key(&text).unwrap();
     assert_eq!(read.key(), witness("one", 1).key());
     assert_eq!(post_quantum.key(), self::post_quantum("one", 1).key());
     assert!(WitnessSigner::encode_secret_key("two words", &[1; 32]).is_err());
@@ -179,7 +179,10 @@ fn a_private_key_is_a_text_that_shows_damage() {
         text[..text.len() - 4].to_owned(),
         String::new(),
     ] {
-        assert!(WitnessSigner::parse_secret(&damaged).is_err(), "{damaged}");
+        assert!(
+            WitnessSigner::parse_secret_key(&damaged).is_err(),
+            "{damaged}"
+        );
     }
 }
 

@@ -5,7 +5,7 @@
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::checkpoint::{CheckpointError, OpenCheckpointError};
 use mintmark_tlog::note::{
-    NoteError, NoteMismatch, NoteSigner, NoteVerifier, SIGNATURES_MAX, SignError, SignedNote,
+    NoteError, NoteSigner, NoteVerifier, NoteVerifyError, SIGNATURES_MAX, SignError, SignedNote,
 };
 use proptest::prelude::*;
 
@@ -43,7 +43,7 @@ fn an_altered_note_does_not_verify() {
     let verifier = NoteVerifier::parse(FOREIGN_VKEY).unwrap();
     let altered = FOREIGN_TEXT.replace("answer", "Answer");
     let note = SignedNote::parse(&format!("{altered}\n{FOREIGN_SIGNATURE}")).unwrap();
-    assert_eq!(note.verify(&verifier), Err(NoteMismatch::WrongSignature));
+    assert_eq!(note.verify(&verifier), Err(NoteVerifyError::WrongSignature));
 }
 
 #[test]
@@ -52,11 +52,11 @@ fn another_key_or_name_does_not_verify() {
     assert_eq!(note.verify(signer("log", 1).verifier()), Ok("text\n"));
     assert_eq!(
         note.verify(signer("log", 2).verifier()),
-        Err(NoteMismatch::NotSigned)
+        Err(NoteVerifyError::NotSigned)
     );
     assert_eq!(
         note.verify(signer("other", 1).verifier()),
-        Err(NoteMismatch::NotSigned)
+        Err(NoteVerifyError::NotSigned)
     );
 }
 
@@ -70,7 +70,7 @@ fn one_wrong_line_spoils_a_right_one_of_the_same_key() {
     assert_eq!(note.signatures().len(), 2);
     assert_eq!(
         note.verify(signer.verifier()),
-        Err(NoteMismatch::WrongSignature)
+        Err(NoteVerifyError::WrongSignature)
     );
 }
 
@@ -272,13 +272,15 @@ fn a_checkpoint_opens_only_under_the_key_of_its_origin() {
     let refused = Checkpoint::open(&note, other_key.verifier());
     assert_eq!(
         refused,
-        Err(OpenCheckpointError::Signature(NoteMismatch::NotSigned))
+        Err(OpenCheckpointError::Signature(NoteVerifyError::NotSigned))
     );
     let tampered = note.replace("20852163", "20852164");
     let refused = Checkpoint::open(&tampered, log.verifier());
     assert_eq!(
         refused,
-        Err(OpenCheckpointError::Signature(NoteMismatch::WrongSignature))
+        Err(OpenCheckpointError::Signature(
+            NoteVerifyError::WrongSignature
+        ))
     );
     // The key of another log signs our origin.
     let foreign = signer("example.org/audit/2", 1);

@@ -6,7 +6,7 @@ mod naive;
 
 use mintmark_tlog::checkpoint::OpenCheckpointError;
 use mintmark_tlog::note::NoteSigner;
-use mintmark_tlog::offline::{NotProved, OfflineProof, OfflineProofError};
+use mintmark_tlog::offline::{OfflineProof, OfflineProofError, OfflineVerifyError};
 use mintmark_tlog::{Checkpoint, inclusion_proof, leaf_hash};
 use naive::Store;
 use proptest::prelude::*;
@@ -54,12 +54,17 @@ fn only_the_leaf_and_the_key_of_the_log_verify() {
     let checkpoint = proof.verify(&leaf, signer(1).verifier()).unwrap();
     assert_eq!(checkpoint.size, 9);
     let other = proof.verify(&leaf_hash(b"another"), signer(1).verifier());
-    assert!(matches!(other, Err(NotProved::Leaf(_))), "{other:?}");
+    assert!(
+        matches!(other, Err(OfflineVerifyError::Leaf(_))),
+        "{other:?}"
+    );
     let stranger = proof.verify(&leaf, signer(2).verifier());
     assert!(
         matches!(
             stranger,
-            Err(NotProved::Checkpoint(OpenCheckpointError::Signature(_)))
+            Err(OfflineVerifyError::Checkpoint(
+                OpenCheckpointError::Signature(_)
+            ))
         ),
         "{stranger:?}"
     );

@@ -54,7 +54,7 @@ fn nested_groups_count_as_the_specification_says() {
     assert_eq!(policy.logs()[0].url.as_deref(), Some("https://log.example"));
     assert_eq!(policy.witnesses().len(), 5);
     assert!(policy.needs_witnesses());
-    for (seeds, is_quorum) in [
+    for (seeds, meets_quorum) in [
         (&[1, 2, 4][..], true),
         (&[3, 1, 5], true),
         (&[1, 2, 3, 4, 5], true),
@@ -63,8 +63,8 @@ fn nested_groups_count_as_the_specification_says() {
         (&[], false),
     ] {
         let judgement = policy.evaluate(&cosigned_by(seeds)).unwrap();
-        assert_eq!(judgement.is_quorum, is_quorum, "{seeds:?}");
-        let count = judgement.cosigned.iter().flatten().count();
+        assert_eq!(judgement.meets_quorum, meets_quorum, "{seeds:?}");
+        let count = judgement.cosignature_times.iter().flatten().count();
         assert_eq!(count, seeds.len());
     }
 }
@@ -72,12 +72,12 @@ fn nested_groups_count_as_the_specification_says() {
 #[test]
 fn a_single_witness_or_none_can_be_the_quorum() {
     let one = WitnessPolicy::parse(format!("{}quorum w2\n", witnesses(2)).as_bytes()).unwrap();
-    assert!(one.evaluate(&cosigned_by(&[2])).unwrap().is_quorum);
-    assert!(!one.evaluate(&cosigned_by(&[1])).unwrap().is_quorum);
+    assert!(one.evaluate(&cosigned_by(&[2])).unwrap().meets_quorum);
+    assert!(!one.evaluate(&cosigned_by(&[1])).unwrap().meets_quorum);
     // A last line without its newline is one that somebody typed.
     let none = WitnessPolicy::parse(b"quorum none").unwrap();
     assert!(!none.needs_witnesses());
-    assert!(none.evaluate(&cosigned_by(&[])).unwrap().is_quorum);
+    assert!(none.evaluate(&cosigned_by(&[])).unwrap().meets_quorum);
 }
 
 #[test]
@@ -98,8 +98,8 @@ fn names_are_octets() {
     text.extend(line(b"\xfe", format!("{}\n", two.key())));
     text.extend(b"group \xc3\xa4 all \xfe \xff\n# \x80\nquorum \xc3\xa4\n");
     let policy = WitnessPolicy::parse(&text).unwrap();
-    assert!(!policy.is_quorum(&[true, false]));
-    assert!(policy.is_quorum(&[true, true]));
+    assert!(!policy.meets_quorum(&[true, false]));
+    assert!(policy.meets_quorum(&[true, true]));
 }
 
 #[test]
@@ -172,18 +172,23 @@ fn a_policy_may_be_as_large_as_the_specification_asks_and_no_larger_than_a_note(
     let text = format!("{}group all all{all}\nquorum all\n", witnesses(most));
     let policy = WitnessPolicy::parse(text.as_bytes()).unwrap();
     let everybody: Vec<u8> = (1..=most).collect();
-    assert!(policy.evaluate(&cosigned_by(&everybody)).unwrap().is_quorum);
+    assert!(
+        policy
+            .evaluate(&cosigned_by(&everybody))
+            .unwrap()
+            .meets_quorum
+    );
     assert_eq!(
         problem(witnesses(most + 1)),
         (WITNESSES_MAX + 1, PolicyProblem::TooManyItems)
     );
     let long = |seed| {
-        let signer = WitnessSigner::post_quantum("w", &[seed; 32]).unwrap();
+        let signer = WitnessSigner::ml_dsa_from_seed("w", &[seed; 32]).unwrap();
         format!("witness q{seed} {}\n", signer.key())
     };
     let text: String = (1..=17).map(long).collect();
     assert_eq!(problem(text), (17, PolicyProblem::TooManyItems));
-    let known_lately = WitnessPolicy::parse_ed25519(long(1).as_bytes()).unwrap_err();
+    let known_lately = WitnessPolicy::parse_ed25519_only(long(1).as_bytes()).unwrap_err();
     let expected = PolicyProblem::InvalidKey(NoteError::WrongAlgorithm);
     assert_eq!((known_lately.line, known_lately.problem), (1, expected));
     let mut text = witnesses(1);
@@ -204,6 +209,6 @@ proptest! {
         let text = format!("{}group g {needed} w1 w2 w3 w4 w5 w6\nquorum g\n", witnesses(6));
         let policy = WitnessPolicy::parse(text.as_bytes()).unwrap();
         let count = has_cosigned.iter().filter(|it| **it).count();
-        prop_assert_eq!(policy.is_quorum(&has_cosigned), count >= needed);
+        prop_assert_eq!(policy.meets_quorum(&has_cosigned), count >= needed);
     }
 }

@@ -4,11 +4,11 @@
 
 mod naive;
 
-use mintmark_tlog::proof::{ProofError, ProofMismatch, ReadError};
+use mintmark_tlog::proof::{ProofError, ProofVerifyError, ReadError};
 use mintmark_tlog::tree::empty_root;
 use mintmark_tlog::{
-    Hash, HashReader, consistency_proof, inclusion_proof, leaf_hash, root_at, verify_consistency,
-    verify_inclusion,
+    Hash, HashReader, consistency_proof, inclusion_proof, leaf_hash, root_at_size,
+    verify_consistency, verify_inclusion,
 };
 use naive::Store;
 use proptest::prelude::*;
@@ -21,7 +21,7 @@ fn every_inclusion_proof_of_small_trees_is_the_rfc_path_and_verifies() {
     let store = Store::of(&leaves);
     for size in 1..=SIZE_MAX {
         let root = naive::root(&leaves[..size]);
-        assert_eq!(root_at(&store, size as u64).unwrap(), root);
+        assert_eq!(root_at_size(&store, size as u64).unwrap(), root);
         for index in 0..size {
             let proof = inclusion_proof(&store, index as u64, size as u64).unwrap();
             assert_eq!(
@@ -66,38 +66,38 @@ fn an_inclusion_proof_for_another_leaf_place_size_or_root_is_refused() {
     let other = leaf_hash(b"another");
     assert_eq!(
         verify_inclusion(&other, 12, 21, &proof, &root),
-        Err(ProofMismatch::WrongRoot)
+        Err(ProofVerifyError::WrongRoot)
     );
     assert_eq!(
         verify_inclusion(&leaf, 13, 21, &proof, &root),
-        Err(ProofMismatch::WrongRoot)
+        Err(ProofVerifyError::WrongRoot)
     );
     assert_eq!(
         verify_inclusion(&leaf, 12, 40, &proof, &root),
-        Err(ProofMismatch::WrongProofLength)
+        Err(ProofVerifyError::WrongProofLength)
     );
     assert_eq!(
         verify_inclusion(&leaf, 12, 21, &proof, &other),
-        Err(ProofMismatch::WrongRoot)
+        Err(ProofVerifyError::WrongRoot)
     );
     assert_eq!(
         verify_inclusion(&leaf, 21, 21, &proof, &root),
-        Err(ProofMismatch::InvalidTreeSizes)
+        Err(ProofVerifyError::InvalidTreeSizes)
     );
     assert_eq!(
         verify_inclusion(&leaf, 0, 0, &[], &root),
-        Err(ProofMismatch::InvalidTreeSizes)
+        Err(ProofVerifyError::InvalidTreeSizes)
     );
 
     let short = &proof[..proof.len() - 1];
     assert_eq!(
         verify_inclusion(&leaf, 12, 21, short, &root),
-        Err(ProofMismatch::WrongProofLength)
+        Err(ProofVerifyError::WrongProofLength)
     );
     let long = [proof.clone(), vec![other]].concat();
     assert_eq!(
         verify_inclusion(&leaf, 12, 21, &long, &root),
-        Err(ProofMismatch::WrongProofLength)
+        Err(ProofVerifyError::WrongProofLength)
     );
 }
 
@@ -111,18 +111,24 @@ fn a_consistency_proof_of_a_rewritten_log_is_refused() {
     let proof = consistency_proof(&store, 9, 21).unwrap();
     let verify =
         |old, new, proof: &[Hash]| verify_consistency(old, &honest_old, new, &new_root, proof);
-    assert_eq!(verify(9, 21, &proof), Err(ProofMismatch::WrongRoot));
-    assert_eq!(verify(21, 9, &proof), Err(ProofMismatch::InvalidTreeSizes));
+    assert_eq!(verify(9, 21, &proof), Err(ProofVerifyError::WrongRoot));
+    assert_eq!(
+        verify(21, 9, &proof),
+        Err(ProofVerifyError::InvalidTreeSizes)
+    );
     assert_eq!(
         verify(9, 21, &proof[1..]),
-        Err(ProofMismatch::WrongProofLength)
+        Err(ProofVerifyError::WrongProofLength)
     );
-    assert_eq!(verify(9, 21, &[]), Err(ProofMismatch::WrongProofLength));
-    assert_eq!(verify(9, 9, &proof), Err(ProofMismatch::WrongProofLength));
-    assert_eq!(verify(9, 9, &[]), Err(ProofMismatch::WrongRoot));
+    assert_eq!(verify(9, 21, &[]), Err(ProofVerifyError::WrongProofLength));
+    assert_eq!(
+        verify(9, 9, &proof),
+        Err(ProofVerifyError::WrongProofLength)
+    );
+    assert_eq!(verify(9, 9, &[]), Err(ProofVerifyError::WrongRoot));
     assert_eq!(
         verify(0, 21, &[]),
-        Err(ProofMismatch::WrongRoot),
+        Err(ProofVerifyError::WrongRoot),
         "not the empty root"
     );
     assert_eq!(
@@ -142,7 +148,10 @@ fn proofs_beyond_the_tree_are_not_made() {
     let reversed = consistency_proof(&store, 5, 4);
     assert!(matches!(
         reversed,
-        Err(ProofError::SizesReversed { old: 5, new: 4 })
+        Err(ProofError::SizesReversed {
+            old_size: 5,
+            new_size: 4
+        })
     ));
     let missing = inclusion_proof(&store, 0, 8);
     let Err(ProofError::Read(ReadError::Missing { level: 2, index: 1 })) = missing else {
@@ -159,11 +168,11 @@ proptest! {
         let leaves = naive::leaves(size);
         let store = Store::of(&leaves);
         let (index, size) = (pick.index(size) as u64, size as u64);
-        let root = root_at(&store, size).unwrap();
+        let root = root_at_size(&store, size).unwrap();
         let leaf = store.node(0, index).unwrap();
         let mut proof = inclusion_proof(&store, index, size).unwrap();
         prop_assert_eq!(verify_inclusion(&leaf, index, size, &proof, &root), Ok(()));
-        let old_root = root_at(&store, index).unwrap();
+        let old_root = root_at_size(&store, index).unwrap();
         let mut consistency = consistency_proof(&store, index, size).unwrap();
         prop_assert_eq!(verify_consistency(index, &old_root, size, &root, &consistency), Ok(()));
         if !proof.is_empty() {

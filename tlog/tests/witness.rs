@@ -6,7 +6,7 @@ mod naive;
 
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::note::{NoteSigner, NoteVerifier, SignedNote};
-use mintmark_tlog::proof::ProofMismatch;
+use mintmark_tlog::proof::ProofVerifyError;
 use mintmark_tlog::tree::empty_root;
 use mintmark_tlog::witness::{
     AddCheckpoint, AddCheckpointError, CosignRefusal, PROOF_HASHES_MAX, parse_size_response,
@@ -127,12 +127,12 @@ fn refusals_come_in_the_order_of_the_specification() {
                 proof: Vec::new(),
                 ..good.clone()
             },
-            CosignRefusal::NotProved(ProofMismatch::WrongProofLength),
+            CosignRefusal::NotProved(ProofVerifyError::WrongProofLength),
             422,
         ),
         (
             growth(5, 9, 1),
-            CosignRefusal::NotProved(ProofMismatch::WrongRoot),
+            CosignRefusal::NotProved(ProofVerifyError::WrongRoot),
             422,
         ),
     ];
@@ -153,7 +153,7 @@ fn the_first_checkpoint_is_taken_as_it_is_but_without_a_proof() {
     let refused = with_proof.check(&known(), None).unwrap_err();
     assert_eq!(
         refused,
-        CosignRefusal::NotProved(ProofMismatch::WrongProofLength)
+        CosignRefusal::NotProved(ProofVerifyError::WrongProofLength)
     );
     let empty = Checkpoint {
         root: empty_root(),

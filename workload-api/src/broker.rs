@@ -45,7 +45,7 @@ pub(crate) mod presented_svid;
 pub mod reference;
 
 pub use self::endpoint::BrokerEndpoint;
-use self::presented_svid::{PresentedSvid, RefusedSvid};
+use self::presented_svid::{LastRefusedSerial, PresentedSvid};
 pub use self::reference::{ReferenceError, WorkloadReference};
 
 /// How long connecting may take, the handshake included.
@@ -55,9 +55,9 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Broker {
     own_svid_source: X509Source,
-    agent: Peers,
+    allowed_agents: Peers,
     endpoint: BrokerEndpoint,
-    refused: RefusedSvid,
+    refused: LastRefusedSerial,
 }
 
 impl Broker {
@@ -68,14 +68,14 @@ impl Broker {
     /// When there is no valid address.
     pub fn new(
         own_svid_source: X509Source,
-        agent: Peers,
+        allowed_agents: Peers,
         address: Option<&str>,
     ) -> Result<Self, EndpointError> {
         Ok(Self {
             own_svid_source,
-            agent,
+            allowed_agents,
             endpoint: BrokerEndpoint::resolve(address)?,
-            refused: RefusedSvid::default(),
+            refused: LastRefusedSerial::default(),
         })
     }
 
@@ -95,7 +95,7 @@ impl Broker {
         let presented_svid = self.acceptable_svid().await;
         let tls = self
             .own_svid_source
-            .mutual_tls(self.agent.clone())
+            .mutual_tls(self.allowed_agents.clone())
             .protocols(["h2"]);
         let channel = match tls.client_config() {
             Ok(config) => open(&self.endpoint, Arc::new(config)).await,

@@ -225,7 +225,9 @@ fn authorities(
 
 /// Bundles are keyed by the SPIFFE ID of their trust domain.
 fn trust_domain(field: &'static str, id: &str) -> Result<TrustDomain, ClientError> {
-    let id: SpiffeId = id.parse().map_err(|e| ClientError::id(field, &e))?;
+    let id: SpiffeId = id
+        .parse()
+        .map_err(|e| ClientError::malformed_spiffe_id(field, &e))?;
     if id.has_path() {
         return Err(ClientError::malformed(
             field,

@@ -88,13 +88,13 @@ impl Endpoint {
     ///
     /// # Errors
     /// When neither is given, or the one that counts is not a valid address.
-    pub fn resolve(explicit: Option<&str>) -> Result<Self, EndpointError> {
+    pub fn resolve(explicit_address: Option<&str>) -> Result<Self, EndpointError> {
         #[expect(
             clippy::disallowed_methods,
             reason = "the specification names this variable"
         )]
         let variable = std::env::var_os(ENDPOINT_VARIABLE);
-        Self::choose(explicit, variable.as_deref())
+        Self::choose(explicit_address, variable.as_deref())
     }
 
     /// Whether what is sent there stays on this machine. The Workload API has no encryption of its own.

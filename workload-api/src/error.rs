@@ -106,7 +106,7 @@ impl ClientError {
         }
     }
 
-    pub(crate) fn id(field: &'static str, error: &SpiffeIdError) -> Self {
+    pub(crate) fn malformed_spiffe_id(field: &'static str, error: &SpiffeIdError) -> Self {
         Self::malformed(field, error.to_string())
     }
 }

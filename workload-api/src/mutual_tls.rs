@@ -170,7 +170,7 @@ async fn open(address: impl ToSocketAddrs, config: ClientConfig) -> io::Result<C
     let stream = TlsConnector::from(Arc::new(config))
         .connect(name, tcp)
         .await?;
-    Connection::established(stream.into())
+    Connection::from_tls_stream(stream.into())
 }
 
 /// Tries the addresses of a name one after the other. One that does not answer takes its share of the time, not all of it.

@@ -24,10 +24,10 @@ use mintmark_identity::trust_domain::TrustDomain;
 /// # }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peers(Named);
+pub struct Peers(AllowedPeers);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Named {
+enum AllowedPeers {
     Ids(BTreeSet<SpiffeId>),
     MembersOf(TrustDomain),
 }
@@ -42,21 +42,21 @@ impl Peers {
     /// Each of these identities. An empty list admits nobody.
     #[must_use]
     pub fn any_of(ids: impl IntoIterator<Item = SpiffeId>) -> Self {
-        Self(Named::Ids(ids.into_iter().collect()))
+        Self(AllowedPeers::Ids(ids.into_iter().collect()))
     }
 
     /// Everybody who has an identity of this trust domain, whatever it is.
     #[must_use]
     pub const fn members_of(trust_domain: TrustDomain) -> Self {
-        Self(Named::MembersOf(trust_domain))
+        Self(AllowedPeers::MembersOf(trust_domain))
     }
 
     /// Whether this identity may be on the other end.
     #[must_use]
     pub fn admits(&self, id: &SpiffeId) -> bool {
         match &self.0 {
-            Named::Ids(ids) => ids.contains(id),
-            Named::MembersOf(trust_domain) => id.is_member_of(trust_domain),
+            AllowedPeers::Ids(ids) => ids.contains(id),
+            AllowedPeers::MembersOf(trust_domain) => id.is_member_of(trust_domain),
         }
     }
 
@@ -79,15 +79,17 @@ impl Peers {
 impl fmt::Display for Peers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Named::Ids(ids) if ids.is_empty() => f.write_str("nobody"),
-            Named::Ids(ids) => {
+            AllowedPeers::Ids(ids) if ids.is_empty() => f.write_str("nobody"),
+            AllowedPeers::Ids(ids) => {
                 for (index, id) in ids.iter().enumerate() {
                     let between = if index == 0 { "" } else { " or " };
                     write!(f, "{between}{id}")?;
                 }
                 Ok(())
             }
-            Named::MembersOf(trust_domain) => write!(f, "a member of trust domain {trust_domain}"),
+            AllowedPeers::MembersOf(trust_domain) => {
+                write!(f, "a member of trust domain {trust_domain}")
+            }
         }
     }
 }

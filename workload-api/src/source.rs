@@ -91,7 +91,7 @@ pub enum Event<T> {
 }
 
 /// The stream of one kind of update.
-pub(crate) trait Feed: Send + Sync + 'static {
+pub(crate) trait UpdateFeed: Send + Sync + 'static {
     type Value: PartialEq + Send + Sync + fmt::Debug + 'static;
     type Stream: Send;
 
@@ -170,7 +170,7 @@ impl<T> Drop for SourceTask<T> {
 
 impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
     /// Starts the loop.
-    pub(crate) fn spawn<F: Feed<Value = T>>(feed: F, settings: Settings) -> Self {
+    pub(crate) fn spawn<F: UpdateFeed<Value = T>>(feed: F, settings: Settings) -> Self {
         let (sender, held) = watch::channel(SourceState::new());
         let handle = settings.runtime.clone().unwrap_or_else(Handle::current);
         let task = handle.spawn(run(feed, settings.clone(), sender));
@@ -183,7 +183,7 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
     }
 
     /// Starts the loop and waits for the first value.
-    pub(crate) async fn start<F: Feed<Value = T>>(
+    pub(crate) async fn start<F: UpdateFeed<Value = T>>(
         feed: F,
         settings: Settings,
     ) -> Result<Self, SourceError> {
@@ -242,7 +242,7 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
     }
 
     /// Why the source has ended and will hold nothing newer, if it has.
-    pub(crate) fn refusal(&self) -> Option<SourceError> {
+    pub(crate) fn terminal_error(&self) -> Option<SourceError> {
         let held = self.held.borrow();
         let problem = held.problem.as_ref().filter(|_| held.over)?;
         Some(SourceError::Refused(Arc::clone(problem)))
@@ -310,7 +310,11 @@ impl<T> Watch<T> {
     }
 }
 
-async fn run<F: Feed>(feed: F, settings: Settings, held: watch::Sender<SourceState<F::Value>>) {
+async fn run<F: UpdateFeed>(
+    feed: F,
+    settings: Settings,
+    held: watch::Sender<SourceState<F::Value>>,
+) {
     let mut schedule = RetrySchedule::new(settings.retry);
     // Tells callers who wait for an agent the reason, once.
     let mut is_told = false;
@@ -337,7 +341,7 @@ async fn run<F: Feed>(feed: F, settings: Settings, held: watch::Sender<SourceSta
 }
 
 /// Publishes what one stream brings until it ends; `delivering` is since when it brings something good.
-async fn follow<F: Feed>(
+async fn follow<F: UpdateFeed>(
     feed: &F,
     settings: &Settings,
     held: &watch::Sender<SourceState<F::Value>>,

@@ -71,10 +71,10 @@ async fn main() {
             Box::new(SyslogReceiver {
                 host: host.clone(),
                 address: syslog,
-                name: "localhost".try_into().unwrap(),
-                ca,
-                svid: None,
-                server: "ca1".to_owned(),
+                tls_server_name: "localhost".try_into().unwrap(),
+                ca_file: ca,
+                client_svid: None,
+                sender_hostname: "ca1".to_owned(),
             }),
         ),
         (

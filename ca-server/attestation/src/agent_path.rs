@@ -21,12 +21,12 @@ pub enum TemplateError {
     #[error("the path has to begin with /{0}/")]
     ReservedPath(&'static str),
     /// There is no such value.
-    #[error("{name:?} is no value of this attestor, which has {known}")]
+    #[error("{name:?} is no value of this attestor, which has {known_names}")]
     UnknownValue {
         /// What the template names.
         name: String,
         /// Names that the template may use.
-        known: String,
+        known_names: String,
     },
     /// Two values could run into each other.
     #[error("{0:?} has more than one value; put a / between them")]
@@ -60,7 +60,7 @@ impl AgentPathTemplate {
     pub fn parse(
         method: &'static str,
         template: &str,
-        values: &[&'static str],
+        variable_names: &[&'static str],
     ) -> Result<Self, TemplateError> {
         let rest = template.strip_prefix('/');
         let (first, rest) = rest
@@ -69,7 +69,9 @@ impl AgentPathTemplate {
         if first != method && named(first) != Some(("", PLUGIN_NAME, "")) {
             return Err(TemplateError::ReservedPath(method));
         }
-        let segments = rest.split('/').map(|text| Segment::parse(text, values));
+        let segments = rest
+            .split('/')
+            .map(|text| Segment::parse(text, variable_names));
         Ok(Self {
             method,
             segments: segments.collect::<Result<_, _>>()?,
@@ -105,16 +107,16 @@ impl AgentPathTemplate {
 }
 
 impl Segment {
-    fn parse(text: &str, values: &[&'static str]) -> Result<Self, TemplateError> {
+    fn parse(text: &str, variable_names: &[&'static str]) -> Result<Self, TemplateError> {
         let (before, value, after) = match named(text) {
             Some((_, _, after)) if after.contains("{{") => {
                 return Err(TemplateError::AmbiguousValues(text.to_owned()));
             }
             Some((before, name, after)) => {
-                let known = values.iter().find(|known| **known == name);
+                let known = variable_names.iter().find(|known| **known == name);
                 let known = known.ok_or_else(|| TemplateError::UnknownValue {
                     name: name.to_owned(),
-                    known: values.join(", "),
+                    known_names: variable_names.join(", "),
                 })?;
                 (before, Some(*known), after)
             }

@@ -44,7 +44,7 @@ pub struct ValidEvidence<'a> {
     /// What it answers to a challenge.
     pub answer: &'a (dyn Fn(&[u8]) -> Vec<u8> + Sync),
     /// What of it nobody else may learn.
-    pub must_not_leak: Vec<u8>,
+    pub secret_bytes: Vec<u8>,
 }
 
 async fn attest(
@@ -99,8 +99,8 @@ pub async fn check_attestor(attestor: &dyn NodeAttestor, valid_evidence: ValidEv
                 "{damaged:?} shows {other:?}"
             ),
             Err(error) => {
-                let must_not_leak = String::from_utf8_lossy(&valid_evidence.must_not_leak);
-                assert!(!error.to_string().contains(&*must_not_leak), "{error}");
+                let secret_bytes = String::from_utf8_lossy(&valid_evidence.secret_bytes);
+                assert!(!error.to_string().contains(&*secret_bytes), "{error}");
             }
         }
     }
@@ -109,7 +109,7 @@ pub async fn check_attestor(attestor: &dyn NodeAttestor, valid_evidence: ValidEv
 /// The audit log is read by more people than may know the evidence.
 fn reveals_nothing(shown: &NodeEvidence, good: &ValidEvidence<'_>) {
     let plain =
-        [&good.payload, &good.must_not_leak].map(|bytes| <[u8; 32]>::from(Sha256::digest(bytes)));
+        [&good.payload, &good.secret_bytes].map(|bytes| <[u8; 32]>::from(Sha256::digest(bytes)));
     assert!(!plain.contains(&shown.evidence_sha256));
     assert_ne!(shown.evidence_sha256, [0; 32]);
 }

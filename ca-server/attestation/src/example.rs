@@ -78,7 +78,7 @@ mod tests {
         let good = ValidEvidence {
             payload: b"web-1".to_vec(),
             answer: &|nonce| sign_challenge(&key, nonce),
-            must_not_leak: key.to_pkcs8().unwrap().to_vec(),
+            secret_bytes: key.to_pkcs8().unwrap().to_vec(),
         };
         check_attestor(&attestor, good).await;
     }

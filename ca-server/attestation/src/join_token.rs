@@ -131,11 +131,11 @@ mod tests {
 
     #[tokio::test]
     async fn it_conforms() {
-        let must_not_leak = b"a5f0c1e6-7a2d-4c3e".to_vec();
+        let secret_bytes = b"a5f0c1e6-7a2d-4c3e".to_vec();
         let good = ValidEvidence {
-            payload: must_not_leak.clone(),
+            payload: secret_bytes.clone(),
             answer: &|_| Vec::new(),
-            must_not_leak,
+            secret_bytes,
         };
         check_attestor(&JoinTokenAttestor, good).await;
     }

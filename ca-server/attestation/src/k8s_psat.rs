@@ -154,7 +154,7 @@ impl KubernetesCluster {
             .await;
         let review = review.map_err(|error| self.unasked(&error))?.status;
         if !review.authenticated {
-            if request_log::may_log_caller() {
+            if request_log::may_log_about_caller() {
                 tracing::info!(
                     cluster = self.settings.name,
                     reason = review.error,
@@ -174,7 +174,7 @@ impl KubernetesCluster {
         what: &str,
     ) -> Result<T, AttestationError> {
         self.api.get(path).await.map_err(|error| {
-            if error.is_missing() {
+            if error.is_not_found() {
                 let problem = format!("{what} of the token does not exist any more");
                 self.settings.refusal_error(&problem)
             } else {

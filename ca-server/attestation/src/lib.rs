@@ -136,12 +136,14 @@ impl Verified<NodeEvidence> {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AttestationError {
     /// No attestor of this kind.
-    #[error("attestation type {method:?} is not set up on this server, which accepts {accepted}")]
+    #[error(
+        "attestation type {method:?} is not set up on this server, which accepts {accepted_methods}"
+    )]
     UnknownMethod {
         /// What the node named.
         method: String,
         /// Attestation methods that this server accepts.
-        accepted: String,
+        accepted_methods: String,
     },
     /// The evidence is malformed.
     #[error("the evidence is malformed: {0}")]

@@ -30,12 +30,12 @@ pub enum ProgramTokenError {
     Malformed,
     /// Nobody added its issuer.
     #[error(
-        "the token is from the issuer {issuer:?}, which this cluster does not know; it knows {known}"
+        "the token is from the issuer {issuer:?}, which this cluster does not know; it knows {known_issuers}"
     )]
     UnknownIssuer {
         issuer: String,
         /// The URLs of those it knows.
-        known: String,
+        known_issuers: String,
     },
     /// It is good, but nobody wrote an entry for it.
     #[error("{0}")]
@@ -44,14 +44,17 @@ pub enum ProgramTokenError {
     #[error(transparent)]
     Issuer(#[from] ProviderError),
     /// The keys that an admin gave cannot be read any more.
-    #[error("the keys of issuer {name} cannot be read")]
+    #[error("the keys of issuer {issuer_name} cannot be read")]
     UnreadableIssuerKeys {
-        name: String,
+        issuer_name: String,
         source: ProviderKeysError,
     },
     /// It is not accepted.
-    #[error("the token of issuer {name} is not accepted")]
-    TokenRejected { name: String, source: IdTokenError },
+    #[error("the token of issuer {issuer_name} is not accepted")]
+    TokenRejected {
+        issuer_name: String,
+        source: IdTokenError,
+    },
 }
 
 impl ProgramTokenError {
@@ -64,7 +67,7 @@ impl ProgramTokenError {
 
 /// What a token shows.
 #[derive(Debug)]
-pub struct ProgramEvidence {
+pub struct ProgramTokenEvidence {
     /// Who made it.
     pub issuer: TokenIssuer,
     pub selectors: Selectors,
@@ -102,13 +105,13 @@ impl ProgramTokenVerifier {
         token: &str,
         issuers: &[TokenIssuer],
         now: Timestamp,
-    ) -> Result<Verified<ProgramEvidence>, ProgramTokenError> {
+    ) -> Result<Verified<ProgramTokenEvidence>, ProgramTokenError> {
         let claimed = claimed_issuer(token).ok_or(ProgramTokenError::Malformed)?;
         let Some(issuer) = issuers.iter().find(|one| one.url == claimed) else {
             let known: Vec<&str> = issuers.iter().map(|one| &*one.url).collect();
             return Err(ProgramTokenError::UnknownIssuer {
                 issuer: claimed.chars().take(200).collect(),
-                known: match known.is_empty() {
+                known_issuers: match known.is_empty() {
                     true => "none: an admin adds one with `mintmark issuer add`".to_owned(),
                     false => known.join(", "),
                 },
@@ -118,12 +121,12 @@ impl ProgramTokenVerifier {
             true => self.verify_by_published_keys(token, issuer, now).await?,
             false => verify_by_given_keys(token, issuer, now)?,
         };
-        Ok(Verified(ProgramEvidence {
+        Ok(Verified(ProgramTokenEvidence {
             selectors: issuer.platform.selectors(&verified),
             issued_at: verified.issued_at,
             expires_at: verified.expires_at,
             token_sha256: svid_hash_of_token(token),
-            token_id: verified.claim_text("jti").unwrap_or_default().to_owned(),
+            token_id: verified.string_claim("jti").unwrap_or_default().to_owned(),
             issuer: issuer.clone(),
         }))
     }
@@ -161,7 +164,7 @@ fn verify_by_given_keys(
 ) -> Result<IdToken, ProgramTokenError> {
     let keys = ProviderKeys::parse(&issuer.keys).map_err(|source| {
         ProgramTokenError::UnreadableIssuerKeys {
-            name: issuer.name.clone(),
+            issuer_name: issuer.name.clone(),
             source,
         }
     })?;
@@ -178,6 +181,9 @@ fn verify(
 }
 
 fn refused(issuer: &TokenIssuer, source: IdTokenError) -> ProgramTokenError {
-    let name = issuer.name.clone();
-    ProgramTokenError::TokenRejected { name, source }
+    let issuer_name = issuer.name.clone();
+    ProgramTokenError::TokenRejected {
+        issuer_name,
+        source,
+    }
 }

@@ -61,7 +61,7 @@ impl Attestors {
     pub fn new(
         host: &Host,
         settings: &AttestationSettings,
-        cluster: Arc<dyn ClusterAuthoritiesSource>,
+        cluster_authorities: Arc<dyn ClusterAuthoritiesSource>,
     ) -> Self {
         let mut all: Vec<Box<dyn NodeAttestor>> = vec![Box::new(JoinTokenAttestor)];
         if !settings.k8s_psat.is_empty() {
@@ -71,7 +71,7 @@ impl Attestors {
             all.push(Box::new(X509PopAttestor {
                 settings: settings.clone(),
                 host: host.clone(),
-                cluster,
+                cluster_authorities,
             }));
         }
         all.into()
@@ -92,10 +92,10 @@ impl Attestors {
     pub fn get(&self, method: &str) -> Result<&dyn NodeAttestor, AttestationError> {
         let found = self.0.iter().find(|one| one.method() == method);
         found.map(Box::as_ref).ok_or_else(|| {
-            let accepted: Vec<_> = self.0.iter().map(|one| one.method()).collect();
+            let accepted_methods: Vec<_> = self.0.iter().map(|one| one.method()).collect();
             AttestationError::UnknownMethod {
                 method: method.chars().take(64).collect(),
-                accepted: accepted.join(", "),
+                accepted_methods: accepted_methods.join(", "),
             }
         })
     }

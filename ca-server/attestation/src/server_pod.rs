@@ -57,7 +57,7 @@ pub async fn count_replicas(
 
 /// The number that a StatefulSet gave a pod of this name.
 #[must_use]
-pub fn pod_number(stateful_set: &str, pod: &str) -> Option<u32> {
+pub fn pod_ordinal(stateful_set: &str, pod: &str) -> Option<u32> {
     let text = pod.strip_prefix(stateful_set)?.strip_prefix('-')?;
     let number: u32 = text.parse().ok()?;
     // Kubernetes writes no zeros in front: `ca-server-01` is somebody else's.
@@ -114,11 +114,11 @@ impl ServerPodVerifier {
             return Err(refused("the token is expired, or not for servers"));
         }
         let own_namespace = self.api.own_namespace().map_err(|error| unasked(&error))?;
-        let owner = review.user.account().zip(review.user.pod());
+        let owner = review.user.service_account().zip(review.user.pod());
         let Some(((namespace, _), (name, uid))) = owner else {
             return Err(refused("the token is for no pod"));
         };
-        let number = pod_number(&self.stateful_set, name);
+        let number = pod_ordinal(&self.stateful_set, name);
         let Some(number) = number.filter(|_| namespace == own_namespace) else {
             return Err(self.not_ours(name));
         };
@@ -146,7 +146,7 @@ impl ServerPodVerifier {
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, AttestationError> {
         self.api.get(path).await.map_err(|error| {
-            if error.is_missing() {
+            if error.is_not_found() {
                 return refused("the pod of the token does not exist any more");
             }
             unasked(&error)

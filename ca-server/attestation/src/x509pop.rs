@@ -35,7 +35,8 @@ use mintmark_runtime::{error_text, request_log};
 use rustls_pki_types::{CertificateDer, alg_id};
 
 use self::settings::{
-    COMMON_NAME, ExchangeableSvids, FINGERPRINT, SERIAL_NUMBER, TrustedNodes, X509PopSettings,
+    COMMON_NAME_VARIABLE, ExchangeableSvids, FINGERPRINT_VARIABLE, SERIAL_NUMBER_VARIABLE,
+    TrustedNodes, X509PopSettings,
 };
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified, selector};
 
@@ -49,7 +50,7 @@ const RSA_KEY_MAX: usize = 1_040;
 pub struct X509PopAttestor {
     pub settings: X509PopSettings,
     pub host: Host,
-    pub cluster: Arc<dyn ClusterAuthoritiesSource>,
+    pub cluster_authorities: Arc<dyn ClusterAuthoritiesSource>,
 }
 
 /// Who can vouch for a certificate now.
@@ -111,11 +112,14 @@ impl NodeAttestor for X509PopAttestor {
 impl X509PopAttestor {
     fn authorities(&self) -> Result<NodeAuthorities, AttestationError> {
         if matches!(self.settings.trusted_nodes, TrustedNodes::Spiffe(_)) {
-            let trust = self.cluster.cluster_trust().ok_or_else(|| {
-                AttestationError::VerifierUnavailable(
-                    "there is no cluster yet: try again".to_owned(),
-                )
-            })?;
+            let trust = self
+                .cluster_authorities
+                .cluster_authorities()
+                .ok_or_else(|| {
+                    AttestationError::VerifierUnavailable(
+                        "there is no cluster yet: try again".to_owned(),
+                    )
+                })?;
             return Ok(NodeAuthorities::Cluster(trust));
         }
         let mut all = Vec::new();
@@ -234,10 +238,10 @@ fn verify_by<'a>(
 fn path_values(verified: &NonSvidCertificate<'_>) -> [(&'static str, String); 3] {
     let Certificate { parts, content } = &verified.certificate;
     [
-        (FINGERPRINT, fingerprint(parts.der)),
-        (SERIAL_NUMBER, content.serial.clone()),
+        (FINGERPRINT_VARIABLE, fingerprint(parts.der)),
+        (SERIAL_NUMBER_VARIABLE, content.serial.clone()),
         (
-            COMMON_NAME,
+            COMMON_NAME_VARIABLE,
             common_name(parts.tbs.subject).unwrap_or_default(),
         ),
     ]

@@ -65,8 +65,8 @@ impl CommittedLeaves for CommittedLog {
     ) -> Result<Vec<Bytes>, LeavesError> {
         let read = self.0.read_leaves(start..end, bytes_max).await;
         read.map_err(|error| match error {
-            ReadLeavesError::NotFetchedYet { first_absent } => {
-                LeavesError::NotFetchedYet(first_absent)
+            ReadLeavesError::NotFetchedYet { first_unreadable } => {
+                LeavesError::NotFetchedYet(first_unreadable)
             }
             ReadLeavesError::BeyondEnd { end } => LeavesError::BeyondEnd { size: end },
             ReadLeavesError::Store(error) => LeavesError::Store(error.into()),

@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use serde::Serialize;
-use serde_json::Value;
 
 pub mod builtin;
+pub mod event;
 pub mod job;
 mod pattern;
 pub mod rule;
 
-use self::rule::{DetectionRule, Threshold, field_text};
+use self::event::AuditEvent;
+use self::rule::{DetectionRule, Threshold};
 
 /// After a finding, a rule is silent about the same party for this long.
 pub const FINDING_COOLDOWN: Duration = Duration::from_hours(1);
@@ -77,12 +78,9 @@ impl SuspiciousActivityDetector {
         spans.map(|one| one.window).max().unwrap_or_default()
     }
 
-    /// Looks at the next leaf, which is given as the document that `mintmark audit tail -o json` prints.
-    pub fn observe(&mut self, event: &Value) -> Vec<Finding> {
-        let Some(time) = event.get("time").and_then(Value::as_str) else {
-            return Vec::new();
-        };
-        let Ok(at) = time.parse::<Timestamp>() else {
+    /// Looks at the next leaf.
+    pub fn observe(&mut self, event: &impl AuditEvent) -> Vec<Finding> {
+        let Some(at) = event.time() else {
             return Vec::new();
         };
         let found = self.0.iter_mut().filter_map(|one| {
@@ -91,8 +89,11 @@ impl SuspiciousActivityDetector {
                 rule: one.rule.name.clone(),
                 title: one.rule.title.clone(),
                 level: one.rule.level.name(),
-                time: time.to_owned(),
-                leaf: event.get("index").and_then(Value::as_u64).unwrap_or(0),
+                time: event.field("time").unwrap_or_default().into_owned(),
+                leaf: event
+                    .field("index")
+                    .and_then(|index| index.parse().ok())
+                    .unwrap_or(0),
                 party,
                 locks_out_operator: one.rule.locks_out_operator,
             })
@@ -103,11 +104,15 @@ impl SuspiciousActivityDetector {
 
 impl RuleState {
     /// The party that the rule has found something about.
-    fn observe(&mut self, at: Timestamp, event: &Value) -> Option<String> {
+    fn observe(&mut self, at: Timestamp, event: &impl AuditEvent) -> Option<String> {
         if !self.rule.matches(event) {
             return None;
         }
-        let named = self.rule.party.iter().map(|field| field_text(event, field));
+        let named = self
+            .rule
+            .subject_fields
+            .iter()
+            .map(|field| event.field(field));
         let party = named.flatten().collect::<Vec<_>>().join(" ");
         let is_silent = |last: &Timestamp| at < last.saturating_add(FINDING_COOLDOWN);
         if self.found.get(&party).is_some_and(is_silent) {
@@ -149,9 +154,9 @@ impl SeenEvents {
     }
 
     /// Takes note of an event; true if there are enough now.
-    fn reaches(&mut self, threshold: &Threshold, at: Timestamp, event: &Value) -> bool {
+    fn reaches(&mut self, threshold: &Threshold, at: Timestamp, event: &impl AuditEvent) -> bool {
         let value = match &threshold.distinct_field {
-            Some(field) => field_text(event, field).unwrap_or_default().into_owned(),
+            Some(field) => event.field(field).unwrap_or_default().into_owned(),
             None => String::new(),
         };
         if threshold.distinct_field.is_some() {

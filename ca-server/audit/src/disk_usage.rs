@@ -26,11 +26,11 @@ pub struct LogDiskUsage {
 impl LogDiskUsage {
     /// The log in a server's folder, with its leaves in another one.
     #[must_use]
-    pub fn new(disk: Arc<dyn Disk>, folder: &Path, leaves: &Path) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, folder: &Path, leaves_folder: &Path) -> Self {
         Self {
             disk,
             folder: folder.to_owned(),
-            leaves: leaves.join(LEAVES_FILE),
+            leaves: leaves_folder.join(LEAVES_FILE),
         }
     }
 
@@ -44,16 +44,16 @@ impl LogDiskUsage {
     }
 
     /// Its size now, and how much of it is of the last day.
-    pub async fn growth(&self, search: &SearchIndex, leaves: u64, now_ms: i64) -> LogGrowth {
+    pub async fn growth(&self, search: &SearchIndex, leaf_count: u64, now_ms: i64) -> LogGrowth {
         let day = i64::try_from(DAY.as_millis()).unwrap_or(i64::MAX);
         let before = search
-            .first_leaf_since(now_ms.saturating_sub(day), leaves)
+            .first_leaf_since(now_ms.saturating_sub(day), leaf_count)
             .await;
         LogGrowth {
-            leaves,
-            leaves_last_day: leaves.saturating_sub(before.unwrap_or(leaves)),
+            leaves: leaf_count,
+            leaves_last_day: leaf_count.saturating_sub(before.unwrap_or(leaf_count)),
             bytes: self.total_bytes(),
-            free_bytes: self.disk.space(&self.folder).unwrap_or_default().free,
+            free_bytes: self.disk.space(&self.folder).unwrap_or_default().free_bytes,
         }
     }
 }

@@ -16,7 +16,7 @@ use prost::Message as _;
 use serde::Serialize;
 use thiserror::Error;
 
-use super::sink::LastLeaf;
+use super::sink::LastDeliveredLeaf;
 
 /// A leaf that cannot be shown.
 #[derive(Debug, Error)]
@@ -29,11 +29,11 @@ pub enum DocumentError {
         source: prost::DecodeError,
     },
     /// It says that it stands somewhere else.
-    #[error("audit leaf {index} says that it is leaf {claimed}")]
+    #[error("audit leaf {index} says that it is leaf {claimed_index}")]
     WrongIndex {
         index: u64,
         /// Index that the leaf claims.
-        claimed: u64,
+        claimed_index: u64,
     },
     /// Its bytes mean a leaf, and are not the ones that a leaf of this meaning has in the log.
     #[error("audit leaf {index} is not in canonical form")]
@@ -50,7 +50,7 @@ pub fn decode_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, DocumentEr
     if leaf.index != index {
         return Err(DocumentError::WrongIndex {
             index,
-            claimed: leaf.index,
+            claimed_index: leaf.index,
         });
     }
     if leaf.encode_to_vec() != bytes {
@@ -215,7 +215,7 @@ impl LeafDocument {
 
     /// Whether this is the leaf that a sink has at the end.
     #[must_use]
-    pub fn matches_last_leaf(&self, last: &LastLeaf) -> bool {
+    pub fn matches_last_leaf(&self, last: &LastDeliveredLeaf) -> bool {
         // The sink may still have what is lost here.
         let is_lost = self.action == LOST_LEAF_ACTION && self.index == last.index;
         is_lost || self.to_last_leaf() == *last
@@ -223,8 +223,8 @@ impl LeafDocument {
 
     /// What tells it from the same place of another log.
     #[must_use]
-    pub fn to_last_leaf(&self) -> LastLeaf {
-        LastLeaf {
+    pub fn to_last_leaf(&self) -> LastDeliveredLeaf {
+        LastDeliveredLeaf {
             index: self.index,
             log_index: self.log_index,
             time: self.time.clone(),
@@ -260,7 +260,7 @@ impl LeafDocument {
     pub fn hide_spiffe_ids(
         &mut self,
         trust_domain: &str,
-        hide_digits: impl Fn(&str) -> String,
+        hide_hash_or_serial: impl Fn(&str) -> String,
         hide_name: impl Fn(&str) -> String,
     ) {
         // An operator's ID and that of a key are the end of a SPIFFE ID, which other leaves have as the actor.
@@ -303,7 +303,7 @@ impl LeafDocument {
             names.push(&mut part.subject);
         }
         for text in numbers.into_iter().filter(|text| !text.is_empty()) {
-            *text = hide_digits(text);
+            *text = hide_hash_or_serial(text);
         }
         for text in names.into_iter().filter(|text| !text.is_empty()) {
             *text = hide_name(text);
@@ -509,7 +509,7 @@ mod tests {
             LeafDocument::decode(8, &leaf),
             Err(DocumentError::WrongIndex {
                 index: 8,
-                claimed: 7
+                claimed_index: 7
             })
         ));
         assert!(matches!(

@@ -24,10 +24,10 @@ use mintmark_consensus::store::erased::stored_hash;
 use mintmark_consensus::store::record::RecordDamage;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_tlog::checked_tiles::{TileNodes, TileReadError, TileReader};
+use mintmark_tlog::checked_tiles::{TileHashReader, TileReadError, TileReader};
 use mintmark_tlog::proof::ProofError;
 use mintmark_tlog::tile::{TILE_HEIGHT, TILE_WIDTH, decode_hashes, encode_hashes};
-use mintmark_tlog::{Frontier, Hash, consistency_proof, inclusion_proof, root_at};
+use mintmark_tlog::{Frontier, Hash, consistency_proof, inclusion_proof, root_at_size};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -201,11 +201,11 @@ impl HashStore {
         }
         let database = Arc::clone(&self.0.database);
         let prove = move || {
-            let tiles = TileNodes(Tiles(database.read()?));
+            let tiles = TileHashReader(Tiles(database.read()?));
             let made = inclusion_proof(&tiles, index, size).and_then(|hashes| {
                 Ok(InclusionProof {
                     hashes,
-                    root: root_at(&tiles, size)?,
+                    root: root_at_size(&tiles, size)?,
                 })
             });
             Ok(made)
@@ -228,7 +228,7 @@ impl HashStore {
         let database = Arc::clone(&self.0.database);
         let prove = move || {
             Ok(consistency_proof(
-                &TileNodes(Tiles(database.read()?)),
+                &TileHashReader(Tiles(database.read()?)),
                 old_size,
                 size,
             ))

@@ -43,10 +43,10 @@ pub enum LogClient {
 #[derive(Debug, Error)]
 pub enum TileError {
     /// It holds what no checkpoint has signed.
-    #[error("the signed log has {signed} leaves, and none of them belong there")]
+    #[error("the signed log has {checkpoint_size} leaves, and none of them belong there")]
     NotCheckpointed {
         /// Leaves under the last checkpoint.
-        signed: u64,
+        checkpoint_size: u64,
     },
     /// This server does not have it yet.
     #[error("this server does not have that part of the log yet")]
@@ -83,13 +83,15 @@ impl PublishedLog {
     ///
     /// # Errors
     /// Why they cannot be had. A bundle in which leaves are erased is for readers that know what stands in their place.
-    pub async fn tile(&self, id: TileId, reader: LogClient) -> Result<Vec<u8>, TileError> {
+    pub async fn tile(&self, id: TileId, client: LogClient) -> Result<Vec<u8>, TileError> {
         let last = |state: &State| state.latest_checkpoint().map_or(0, |last| last.size);
         let signed = self.consensus.read(last);
         let (level, first, width) = id.node_range();
         let end = u128::from(first).saturating_add(width.into()) << level;
         let end = u64::try_from(end).ok().filter(|end| *end <= signed);
-        let end = end.ok_or(TileError::NotCheckpointed { signed })?;
+        let end = end.ok_or(TileError::NotCheckpointed {
+            checkpoint_size: signed,
+        })?;
         match id.level {
             TileLevel::Hashes(level) => {
                 let hashes = self.audit.hashes();
@@ -103,7 +105,7 @@ impl PublishedLog {
                     LeavesError::NotFetchedYet(_) => TileError::NotRecorded,
                     error => TileError::Unreadable(error.into()),
                 })?;
-                if reader == LogClient::ThirdParty && leaves.iter().any(|leaf| is_erased(leaf)) {
+                if client == LogClient::ThirdParty && leaves.iter().any(|leaf| is_erased(leaf)) {
                     return Err(TileError::Erased);
                 }
                 let encoded = encode_bundle(&leaves);
@@ -121,7 +123,9 @@ impl PublishedLog {
         // The last one, whether witnesses have seen it or not.
         let last = |state: &State| state.latest_checkpoint().cloned();
         let signed = self.consensus.read(last).filter(|last| index < last.size);
-        let signed = signed.ok_or(TileError::NotCheckpointed { signed: index })?;
+        let signed = signed.ok_or(TileError::NotCheckpointed {
+            checkpoint_size: index,
+        })?;
         let unreadable = |error: LeavesError| TileError::Unreadable(error.into());
         let leaf = self.leaves(index, index.saturating_add(1)).await;
         let leaf = leaf.map_err(unreadable)?.pop().unwrap_or_default();

@@ -42,7 +42,7 @@ const PROGRESS_FILE: &str = "erased.json";
 /// What a leaf is about, as far as its time is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum LeafClass {
+pub enum RetentionClass {
     /// An SVID was issued.
     Issuances,
     /// Something was refused.
@@ -51,7 +51,7 @@ pub enum LeafClass {
     Changes,
 }
 
-impl LeafClass {
+impl RetentionClass {
     /// All of them.
     pub const ALL: [Self; 3] = [Self::Issuances, Self::Denials, Self::Changes];
 
@@ -102,10 +102,10 @@ pub enum RetentionError {
 struct ErasureProgress {
     /// The first leaf of each class that was not looked at yet.
     #[serde(flatten)]
-    next: BTreeMap<LeafClass, u64>,
+    next: BTreeMap<RetentionClass, u64>,
     /// The first leaf of each class that was erased since its part of the search index was made.
     #[serde(default)]
-    still_indexed: BTreeMap<LeafClass, u64>,
+    still_indexed: BTreeMap<RetentionClass, u64>,
 }
 
 /// Result of one erasure run.
@@ -114,7 +114,7 @@ pub struct ErasureResult {
     /// Number of leaves erased.
     pub count: u64,
     /// More would have been, if no other server needed them.
-    pub is_waiting_for_readers: bool,
+    pub is_blocked_by_peers: bool,
 }
 
 /// Erases leaves of one server.
@@ -136,7 +136,7 @@ impl RetentionJob {
             let (needed, by) = needed.map_or((u64::MAX, None), |(leaf, by)| (leaf, Some(by)));
             let read = consensus.read(|state| {
                 let settings = state.settings().cloned();
-                settings.map(|settings| (settings, state.command_time().unix_millis()))
+                settings.map(|settings| (settings, state.last_command_time().unix_millis()))
             });
             let Some((settings, now)) = read else {
                 continue;
@@ -144,7 +144,7 @@ impl RetentionJob {
             match self.erase(&settings, now, needed).await {
                 Ok(ErasureResult {
                     count,
-                    is_waiting_for_readers: is_waiting,
+                    is_blocked_by_peers: is_waiting,
                 }) => {
                     if count > 0 {
                         tracing::info!(
@@ -184,7 +184,7 @@ impl RetentionJob {
         first_needed_index: u64,
     ) -> Result<ErasureResult, RetentionError> {
         let mut erased = ErasureResult::default();
-        for class in LeafClass::ALL {
+        for class in RetentionClass::ALL {
             let Some(kept_for) = class.retention_period(settings) else {
                 continue;
             };
@@ -192,7 +192,7 @@ impl RetentionJob {
             let over = now_ms.saturating_sub(kept_ms);
             let of_class = self.erase_class(class, over, first_needed_index).await?;
             erased.count = erased.count.saturating_add(of_class.count);
-            erased.is_waiting_for_readers |= of_class.is_waiting_for_readers;
+            erased.is_blocked_by_peers |= of_class.is_blocked_by_peers;
         }
         Ok(erased)
     }
@@ -200,7 +200,7 @@ impl RetentionJob {
     /// Erases the leaves of a class that are older than `over`.
     async fn erase_class(
         &self,
-        class: LeafClass,
+        class: RetentionClass,
         over: i64,
         needed: u64,
     ) -> Result<ErasureResult, RetentionError> {
@@ -219,7 +219,7 @@ impl RetentionJob {
             let read = read_when_stored(&*self.leaves, next, chunk_end, CHUNK_BYTES_MAX).await?;
             let left = (next..).zip(&read).filter_map(|(index, stored)| {
                 let leaf = Leaf::decode(&**stored).ok()?;
-                let is_over = LeafClass::from_leaf(&leaf) == class && leaf.time_ms < over;
+                let is_over = RetentionClass::from_leaf(&leaf) == class && leaf.time_ms < over;
                 is_over
                     .then(|| erase_leaf_content(stored))?
                     .map(|left| (index, Bytes::from(left)))
@@ -251,7 +251,7 @@ impl RetentionJob {
         }
         Ok(ErasureResult {
             count: erased,
-            is_waiting_for_readers: is_waiting,
+            is_blocked_by_peers: is_waiting,
         })
     }
 

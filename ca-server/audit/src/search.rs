@@ -235,7 +235,7 @@ impl SearchIndex {
             // A segment without any time says nothing: it counts as older.
             let older = indexed
                 .summaries
-                .partition_point(|one| one.last_ms < time_ms);
+                .partition_point(|one| one.last_leaf_time_ms < time_ms);
             let start = leaves_per_segment.saturating_mul(older as u64);
             (start, start.saturating_add(leaves_per_segment).min(size))
         };
@@ -534,7 +534,7 @@ impl IndexUpdater {
                 let read =
                     read_when_stored(&*self.index.leaves, last, known, CHUNK_BYTES_MAX).await?;
                 read.first()
-                    .is_some_and(|leaf| stored_hash(leaf) == last_indexed_leaf.leaf)
+                    .is_some_and(|leaf| stored_hash(leaf) == last_indexed_leaf.leaf_hash)
             };
         if is_ours {
             self.index.size.send_replace(known);
@@ -571,7 +571,7 @@ impl IndexUpdater {
         let summary = segment.summary();
         let mark = LastIndexedLeaf {
             leaves_per_segment: self.index.leaves_per_segment,
-            leaf: leaves
+            leaf_hash: leaves
                 .last()
                 .map(|leaf| stored_hash(leaf))
                 .unwrap_or_default(),

@@ -100,10 +100,10 @@ pub enum SinkError {
     #[error("{resource} is in use by another process")]
     InUse { resource: String },
     /// It asks to be left alone for a while.
-    #[error("{resource} asks for a pause of {} s", pause.as_secs())]
+    #[error("{resource} asks for a pause of {} s", retry_after.as_secs())]
     Busy {
         resource: String,
-        pause: Duration,
+        retry_after: Duration,
         source: Box<dyn Error + Send + Sync>,
     },
     #[error("{resource} cannot be used")]
@@ -136,14 +136,14 @@ pub struct SinkPosition {
     /// The first leaf that it does not have.
     pub next: u64,
     /// The last one that it has, as far as it can tell.
-    pub last: Option<LastLeaf>,
+    pub last: Option<LastDeliveredLeaf>,
     /// True if that is of the log that this one began as, before a restore: they may have parted before it.
-    pub is_from_earlier_log: bool,
+    pub is_from_pre_restore_log: bool,
 }
 
 /// What tells a leaf from the same place of another log.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct LastLeaf {
+pub struct LastDeliveredLeaf {
     pub index: u64,
     /// Its place in the replicated log.
     pub log_index: u64,
@@ -165,12 +165,12 @@ pub trait AuditSink: Send + Sync + Debug {
     async fn deliver(&mut self, leaves: Vec<SinkLeaf>) -> Result<(), SinkError>;
 
     /// Leaves that it was given and could not pass on yet, in order. After a restart it asks for them again.
-    fn undelivered(&self) -> Vec<u64> {
+    fn undelivered_indexes(&self) -> Vec<u64> {
         Vec::new()
     }
 
     /// Notes that another server has delivered everything up to and including this leaf.
-    async fn skip(&mut self, last: LastLeaf) -> Result<(), SinkError> {
+    async fn skip(&mut self, last: LastDeliveredLeaf) -> Result<(), SinkError> {
         let _ = last;
         Ok(())
     }
@@ -353,7 +353,10 @@ impl SinkTask {
             self.show_lag().await;
             let pause = backoff.next_delay(draw_u64(self.entropy.as_ref()));
             let pause = match error {
-                SinkError::Busy { pause: wanted, .. } => pause.max(wanted),
+                SinkError::Busy {
+                    retry_after: wanted,
+                    ..
+                } => pause.max(wanted),
                 _ => pause,
             };
             let name = self.sink.name();
@@ -391,7 +394,7 @@ impl SinkTask {
         let mut next = resumption.next;
         self.reached(next);
         // The cluster was restored since. A sink that has leaves which this log lacks gets the whole log.
-        if resumption.is_from_earlier_log {
+        if resumption.is_from_pre_restore_log {
             if !self.has_last(&resumption).await? {
                 next = 0;
                 self.reached(next);
@@ -430,7 +433,7 @@ impl SinkTask {
                 backoff.reset();
                 self.problems.lock().remove(self.sink.name());
             } else if !is_last {
-                if self.sink.undelivered().is_empty() {
+                if self.sink.undelivered_indexes().is_empty() {
                     self.problems.lock().remove(self.sink.name());
                 }
                 let gathering = tokio::time::timeout(RETRY_PERIOD, self.gathered(next));
@@ -459,7 +462,7 @@ impl SinkTask {
 
     /// Notes that the sink was given everything before `next`. Returns the first leaf that it does not have.
     fn reached(&mut self, next: u64) -> u64 {
-        let mut waiting = self.sink.undelivered();
+        let mut waiting = self.sink.undelivered_indexes();
         waiting.retain(|index| *index < next);
         let missing = waiting.first().copied().unwrap_or(next);
         let after = next.saturating_sub(missing);

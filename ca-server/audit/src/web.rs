@@ -33,7 +33,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 /// The value of `listen.audit_tiles`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum AuditTiles {
+pub enum ServedTiles {
     /// Serve no part of the audit log.
     Off,
     /// Checkpoints and hashes.
@@ -46,31 +46,31 @@ pub enum AuditTiles {
 /// A value that `listen.audit_tiles` does not have.
 #[derive(Debug, Error)]
 #[error("is {0:?}, but is one of off, hashes, everything")]
-pub struct UnknownAuditTiles(String);
+pub struct ParseServedTilesError(String);
 
-impl FromStr for AuditTiles {
-    type Err = UnknownAuditTiles;
+impl FromStr for ServedTiles {
+    type Err = ParseServedTilesError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownAuditTiles> {
+    fn from_str(text: &str) -> Result<Self, ParseServedTilesError> {
         match text {
             "off" => Ok(Self::Off),
             "hashes" => Ok(Self::Hashes),
             "everything" => Ok(Self::Everything),
-            _ => Err(UnknownAuditTiles(text.to_owned())),
+            _ => Err(ParseServedTilesError(text.to_owned())),
         }
     }
 }
 
 struct WebLog {
     log: PublishedLog,
-    served_tiles: AuditTiles,
+    served_tiles: ServedTiles,
     reads: Semaphore,
     lines: CallerLogLimiter,
 }
 
 /// The routes, if anything is shown.
-pub fn audit_log_router(log: PublishedLog, served_tiles: AuditTiles) -> Router {
-    if served_tiles == AuditTiles::Off {
+pub fn audit_log_router(log: PublishedLog, served_tiles: ServedTiles) -> Router {
+    if served_tiles == ServedTiles::Off {
         return Router::new();
     }
     let web = WebLog {
@@ -121,7 +121,7 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
             Ok(answer(StatusCode::OK, TEXT, CACHE_BRIEFLY, last.note))
         }
         LogResource::Tile(id) => {
-            if id.level == TileLevel::Entries && web.served_tiles != AuditTiles::Everything {
+            if id.level == TileLevel::Entries && web.served_tiles != ServedTiles::Everything {
                 return Err(WebLogError::Leaves);
             }
             // Never closed.

@@ -51,7 +51,7 @@ impl AgentPresenceCollector {
 
     /// What this member has seen.
     #[must_use]
-    pub fn own(&self, agents: &[String]) -> Vec<AgentSight> {
+    pub fn local_presence(&self, agents: &[String]) -> Vec<AgentSight> {
         let asked = agents.get(..AGENTS_PER_QUERY_MAX).unwrap_or(agents);
         self.local_source
             .get()
@@ -63,14 +63,17 @@ impl AgentPresenceCollector {
         &self,
         agents: &[String],
     ) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
-        let (own, status) = (self.peers.sessions().own().node_id, self.status.get());
+        let (own, status) = (
+            self.peers.sessions().own_instance().node_id,
+            self.status.get(),
+        );
         let others = status.members.keys().filter(|node| **node != own);
         let asked = others.filter_map(|node| status.remote_member(*node));
         let asked = asked.map(|member| async move {
             let answer = self.ask(&member, agents).await;
             (member.node, answer)
         });
-        let (mut sights, mut silent) = (self.own(agents), BTreeSet::new());
+        let (mut sights, mut silent) = (self.local_presence(agents), BTreeSet::new());
         for (node, answer) in join_all(asked).await {
             match answer {
                 Some(seen) => sights.extend(seen.into_iter().take(AGENTS_PER_QUERY_MAX)),

@@ -18,7 +18,7 @@ pub trait PeerAuth: Send + Sync + fmt::Debug {
     fn authorize(&self, node: NodeId, certificates: &[CertificateDer<'static>]) -> bool;
 
     /// True if the list of members has this one already. Who keeps no list knows everybody.
-    fn is_listed(&self, _node: NodeId) -> bool {
+    fn is_known_member(&self, _node: NodeId) -> bool {
         true
     }
 

@@ -25,7 +25,7 @@ use super::replicated_state::ReplicatedState;
 use super::state_machine::StateMachine;
 use super::status::StatusWatch;
 use crate::store::StoreError;
-use crate::store::erased::{is_lost, stored_hash};
+use crate::store::erased::{is_lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
 
 /// Leaves of one call.
@@ -119,9 +119,9 @@ impl<S: ReplicatedState> LeafBackfill<S> {
 
     /// Asks one member after the other, until nothing is missing. Returns what still is.
     async fn fill(&self, turn: usize) -> Option<MissingLeaves> {
-        let is_overdue = self.lost.is_overdue();
+        let is_overdue = self.lost.is_gap_overdue();
         let members = self.members(turn);
-        let first_missing = || self.leaves().first_missing().map(|(start, _)| start);
+        let first_missing = || self.leaves().first_missing_range().map(|(start, _)| start);
         let mut lacking = Vec::new();
         // What was fetched in an earlier life needs nobody but is still to be verified.
         let asked = std::iter::once(None).chain(members.iter().map(Some));
@@ -139,7 +139,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
                 ),
             }
         }
-        let (start, end) = self.leaves().first_missing()?;
+        let (start, end) = self.leaves().first_missing_range()?;
         let has_answered =
             |member: &&RemoteMember| lacking.iter().any(|(node, _)| *node == member.node);
         let unreachable_members = members.iter().filter(|member| !has_answered(member));
@@ -164,7 +164,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
 
     async fn fill_from(&self, member: Option<&RemoteMember>) -> Result<(), BackfillError> {
         let mut limit = FETCH_LEAVES_MAX;
-        while let Some((start, end)) = self.leaves().first_missing() {
+        while let Some((start, end)) = self.leaves().first_missing_range() {
             let member = member.ok_or(BackfillError::NoMember)?;
             let wanted = end.saturating_sub(start).min(limit);
             match self.fetch(member, start, wanted).await {
@@ -184,7 +184,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
     /// The others. Each is the first in its turn, so that a broken one does not hold us up.
     fn members(&self, turn: usize) -> Vec<RemoteMember> {
         let status = self.status.get();
-        let own = self.peers.sessions().own().node_id;
+        let own = self.peers.sessions().own_instance().node_id;
         let others = status.members.keys().filter(|node| **node != own);
         let mut members: Vec<RemoteMember> = others
             .filter_map(|node| status.remote_member(*node))
@@ -205,7 +205,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             start,
             limit,
             // Two members may each lack what the other one could not verify without it.
-            unverified: self.lost.is_overdue(),
+            unverified: self.lost.is_gap_overdue(),
         };
         let mut answer = self
             .peers
@@ -258,7 +258,9 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             for leaf in leaves {
                 let index = frontier.size();
                 while fetched.next_if(|(_, end)| *end <= index).is_some() {}
-                if fetched.peek().is_some_and(|(start, _)| *start <= index) && is_lost(&leaf) {
+                if fetched.peek().is_some_and(|(start, _)| *start <= index)
+                    && is_lost_leaf_placeholder(&leaf)
+                {
                     let first = lost.map_or(index, |lost| lost.start);
                     lost = Some(first..index.saturating_add(1));
                 }
@@ -284,7 +286,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             match self.leaves().read_raw(next, size, HASH_BYTES).await {
                 Ok(leaves) => next = next.saturating_add(leaves.len() as u64),
                 Err(_) => {
-                    let Some(damaged) = self.leaves().first_missing_from(next) else {
+                    let Some(damaged) = self.leaves().first_missing_index_from(next) else {
                         return;
                     };
                     next = damaged.saturating_add(1);

@@ -102,7 +102,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct Inner {
-    own: NodeId,
+    own_node_id: NodeId,
     voters: BTreeSet<NodeId>,
     readings: BTreeMap<NodeId, ClockReading>,
     /// Whether every member was asked once. Before that, the first answer of two could be the wrong one.
@@ -131,11 +131,11 @@ struct ClockMedian {
 impl MemberClocks {
     /// Nothing is known yet.
     #[must_use]
-    pub fn new(own: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
+    pub fn new(own_node_id: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
         Self(Arc::new(Shared {
             wall_clock,
             inner: Mutex::new(Inner {
-                own,
+                own_node_id,
                 voters: BTreeSet::new(),
                 readings: BTreeMap::new(),
                 asked_all: false,
@@ -267,7 +267,7 @@ impl ClockMedian {
 
 impl Inner {
     fn shows(&self, node: NodeId, now: BootInstant, own_ms: i64) -> Option<ClockMedian> {
-        if node == self.own {
+        if node == self.own_node_id {
             return Some(ClockMedian {
                 wall_ms: own_ms,
                 error: Duration::ZERO,

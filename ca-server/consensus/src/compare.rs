@@ -16,12 +16,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::clocks::{ClockState, MemberClocks};
-use super::formats::MemberFormats;
+use super::formats::MemberFormatVersions;
 use super::leaf_retention::LeafRetentionTracker;
 use super::member_addresses::RemoteMember;
 use super::member_health::MemberHealth;
 use super::peers::PeerClients;
-use super::presence::MemberPresence;
+use super::presence::MemberReachability;
 use super::service::PeerService;
 use super::sink_progress::SharedSinkProgress;
 use super::state_digests::{StateDigest, StateDigests};
@@ -36,20 +36,20 @@ const UNKNOWN_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the other members.
-pub struct MemberComparison {
+pub struct MemberPoller {
     pub peers: PeerClients,
     pub status: StatusWatch,
     pub clocks: MemberClocks,
     pub digests: StateDigests,
-    pub formats: MemberFormats,
-    pub presence: MemberPresence,
+    pub formats: MemberFormatVersions,
+    pub presence: MemberReachability,
     pub sinks: SharedSinkProgress,
-    pub needed_leaves: LeafRetentionTracker,
+    pub leaf_retention: LeafRetentionTracker,
     pub member_health: MemberHealth,
     pub stop: CancellationToken,
 }
 
-impl MemberComparison {
+impl MemberPoller {
     /// Compares until the process or consensus ends.
     pub async fn run(self) {
         let mut status = self.status.subscribe();
@@ -87,9 +87,9 @@ impl MemberComparison {
         self.clocks.retain(|node| members.contains(&node));
         self.digests.retain(|node| members.contains(&node));
         self.presence.retain(|node| members.contains(&node));
-        self.needed_leaves.retain(|node| members.contains(&node));
+        self.leaf_retention.retain(|node| members.contains(&node));
         self.member_health.retain(|node| members.contains(&node));
-        let own = self.peers.sessions().own().node_id;
+        let own = self.peers.sessions().own_instance().node_id;
         let others = members.into_iter().filter(|node| *node != own);
         let asked = others.filter_map(|node| now.remote_member(node));
         join_all(asked.map(|member| self.ask(member, now.leader))).await;
@@ -102,7 +102,12 @@ impl MemberComparison {
                 &member,
                 ANSWER_TIMEOUT,
                 || pb::CompareRequest {
-                    marks: self.digests.own().iter().map(StateDigest::to_pb).collect(),
+                    marks: self
+                        .digests
+                        .latest_own_digests()
+                        .iter()
+                        .map(StateDigest::to_pb)
+                        .collect(),
                 },
                 |mut client, request| async move {
                     let sent = self.clocks.now();
@@ -122,9 +127,10 @@ impl MemberComparison {
                     .filter_map(StateDigest::from_pb)
                     .collect();
                 self.digests.record_member_digests(member.node, &marks);
-                self.formats.record_format(member.node, answer.format);
-                self.needed_leaves
-                    .record_first_needed(member.node, answer.needs_leaves_from);
+                self.formats
+                    .record_format_version(member.node, answer.format);
+                self.leaf_retention
+                    .record_first_needed_leaf(member.node, answer.needs_leaves_from);
                 self.member_health.record_health(member.node, answer.health);
                 // Only the leader sends to shared sinks, so only it knows how far they are.
                 if leader == Some(member.node) {
@@ -152,7 +158,7 @@ impl PeerService {
             .take(super::state_digests::DIGESTS_PER_MESSAGE_MAX);
         let theirs: Vec<_> = theirs.filter_map(StateDigest::from_pb).collect();
         self.digests.record_member_digests(node, &theirs);
-        let mut told = self.digests.own();
+        let mut told = self.digests.latest_own_digests();
         told.extend(self.digests.own_digests_for(&theirs));
         pb::CompareResponse {
             clock_ms: self.clocks.read_time().0.unix_millis(),
@@ -160,8 +166,8 @@ impl PeerService {
             lacks_leaves: !self.leaves.is_complete(),
             format: FORMAT_NEWEST,
             sinks: self.sinks.to_pb(),
-            needs_leaves_from: Some(self.needed_leaves.own_first_needed(&self.leaves)),
-            health: Some(self.member_health.own()),
+            needs_leaves_from: Some(self.leaf_retention.own_first_needed_leaf(&self.leaves)),
+            health: Some(self.member_health.own_health()),
         }
     }
 }

@@ -42,9 +42,9 @@ impl fmt::Display for ClusterId {
 
 /// Heartbeats and elections.
 ///
-/// openraft lets a leader's lease of `election_max` run out before the drawn election
+/// openraft lets a leader's lease of `election_timeout_max` run out before the drawn election
 /// timeout begins, and looks at its timers one and a half heartbeats apart. So a lost
-/// leader is replaced after `election_max` plus a draw of `election_min..election_max`,
+/// leader is replaced after `election_timeout_max` plus a draw of `election_timeout_min..election_timeout_max`,
 /// rounded up: with the defaults in 0.55 to 0.85 s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTiming {
@@ -52,17 +52,17 @@ pub struct RaftTiming {
     /// follower may take, its sync included, so slow disks want more.
     pub heartbeat: Duration,
     /// Least election timeout.
-    pub election_min: Duration,
+    pub election_timeout_min: Duration,
     /// Greatest election timeout, and the lease of a leader.
-    pub election_max: Duration,
+    pub election_timeout_max: Duration,
 }
 
 impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(200),
-            election_max: Duration::from_millis(350),
+            election_timeout_min: Duration::from_millis(200),
+            election_timeout_max: Duration::from_millis(350),
         }
     }
 }
@@ -81,7 +81,7 @@ pub struct RaftConfig {
     /// Heartbeats and elections.
     pub timing: RaftTiming,
     /// Log entries between two snapshots.
-    pub snapshot_every: u64,
+    pub entries_per_snapshot: u64,
     /// Entries that stay in the log although a snapshot holds them, so that a member
     /// that was away for a moment needs no snapshot.
     pub entries_kept_after_snapshot: u64,
@@ -107,7 +107,7 @@ impl RaftConfig {
             fallback_member_host: None,
             folder: folder.into(),
             timing: RaftTiming::default(),
-            snapshot_every: 10_000,
+            entries_per_snapshot: 10_000,
             entries_kept_after_snapshot: 1_000,
             propose_timeout: Duration::from_secs(5),
             read_timeout: Duration::from_secs(2),
@@ -118,7 +118,7 @@ impl RaftConfig {
     #[must_use]
     pub fn with_snapshots_every(self, entries: u64) -> Self {
         Self {
-            snapshot_every: entries,
+            entries_per_snapshot: entries,
             entries_kept_after_snapshot: entries / RETAINED_ENTRIES_DIVISOR,
             ..self
         }
@@ -136,13 +136,13 @@ impl RaftConfig {
         let config = openraft::Config {
             cluster_name: self.cluster_id.to_string(),
             heartbeat_interval: millis(self.timing.heartbeat),
-            election_timeout_min: millis(self.timing.election_min),
-            election_timeout_max: millis(self.timing.election_max),
+            election_timeout_min: millis(self.timing.election_timeout_min),
+            election_timeout_max: millis(self.timing.election_timeout_max),
             // The sender bounds a snapshot by its length; this bounds nothing of ours.
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT_MAX),
             max_payload_entries: ENTRIES_PER_MESSAGE,
-            replication_lag_threshold: self.snapshot_every.saturating_mul(2),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
+            replication_lag_threshold: self.entries_per_snapshot.saturating_mul(2),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.entries_per_snapshot),
             max_in_snapshot_log_to_keep: self.entries_kept_after_snapshot,
             purge_batch_size: 1,
             // Not before the clock was compared; see `super::compare`.

@@ -37,14 +37,14 @@ use super::agent_presence::{AgentPresenceCollector, AgentPresenceSource};
 use super::auth::PeerAuth;
 use super::clocks::{ClockState, MemberClocks};
 use super::config::RaftConfig;
-use super::formats::MemberFormats;
+use super::formats::MemberFormatVersions;
 use super::leaf_retention::LeafRetentionTracker;
 use super::log_store::LogStore;
 use super::lost_leaves::LeafHashes;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError};
 use super::peers::{MESSAGE_LEN_MAX, PeerClients};
-use super::presence::MemberPresence;
+use super::presence::MemberReachability;
 use super::propose::{AppliedProposal, ProposeError, Proposer};
 use super::quorum::QuorumTracker;
 use super::read_index::ReadIndex;
@@ -83,10 +83,10 @@ struct Inner<S> {
     quorum: QuorumTracker,
     clocks: MemberClocks,
     digests: StateDigests,
-    formats: MemberFormats,
-    presence: MemberPresence,
+    formats: MemberFormatVersions,
+    presence: MemberReachability,
     sinks: SharedSinkProgress,
-    needed_leaves: LeafRetentionTracker,
+    leaf_retention: LeafRetentionTracker,
     member_health: MemberHealth,
     agent_presence: AgentPresenceCollector,
     lost_leaves: watch::Sender<Range<u64>>,
@@ -147,10 +147,10 @@ impl<S: ReplicatedState> Consensus<S> {
         &self,
         body: pb::command::Body,
         actor: pb::Actor,
-        idempotency: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> BoxFuture<'_, Result<AppliedProposal, ProposeError>> {
         // The future is large, and would be a part of that of nearly every request.
-        Box::pin(self.0.proposer.propose(body, actor, idempotency))
+        Box::pin(self.0.proposer.propose(body, actor, idempotency_key))
     }
 
     /// Looks at the state between two commands. Keep it short: commands wait meanwhile.
@@ -178,9 +178,9 @@ impl<S: ReplicatedState> Consensus<S> {
     pub async fn read_index(&self) -> Result<(), ReadIndexError> {
         let reading = async {
             loop {
-                if let Some(index) = self.read_index_once().await {
+                if let Some(index) = self.try_read_index().await {
                     let mut progress = self.0.machine.watch_progress();
-                    let reached = progress.wait_for(|now| now.includes(index));
+                    let reached = progress.wait_for(|now| now.has_applied(index));
                     // The sender lives as long as the machine.
                     let _ = reached.await;
                     return;
@@ -192,7 +192,7 @@ impl<S: ReplicatedState> Consensus<S> {
         read.map_err(|_| ReadIndexError::NoQuorum)
     }
 
-    pub(super) async fn read_index_once(&self) -> Option<u64> {
+    pub(super) async fn try_read_index(&self) -> Option<u64> {
         let inner = &self.0;
         let (leader, _term) = inner.status.wait_for_leader().await;
         if leader.node == inner.config.node_id {
@@ -220,11 +220,11 @@ impl<S: ReplicatedState> Consensus<S> {
     /// An upper bound of the time since a quorum last stood behind the leader; `None`
     /// if this member does not know that it ever did, or if its state is wrong.
     #[must_use]
-    pub fn quorum_age(&self) -> Option<Duration> {
+    pub fn time_since_quorum(&self) -> Option<Duration> {
         if self.0.digests.watch_divergence().borrow().is_some() {
             return None;
         }
-        self.0.quorum.age()
+        self.0.quorum.time_since_quorum()
     }
 
     /// The present, for ages that also grow while the machine sleeps.
@@ -259,20 +259,20 @@ impl<S: ReplicatedState> Consensus<S> {
     /// The newest format that every member and each of these servers understand; `None` while one of them
     /// does not say.
     #[must_use]
-    pub fn common_format(&self, servers: BTreeSet<NodeId>) -> Option<u32> {
+    pub fn common_format_version(&self, servers: BTreeSet<NodeId>) -> Option<u32> {
         let status = self.0.status.get();
         let own = self.node_id();
         let all = status.members.into_keys().chain(servers);
         self.0
             .formats
-            .common_format(all.filter(|node| *node != own))
+            .common_format_version(all.filter(|node| *node != own))
     }
 
     /// The newest format that a server understands, if it has said so lately.
     #[must_use]
-    pub fn format_of(&self, server: NodeId) -> Option<u32> {
+    pub fn format_version_of(&self, server: NodeId) -> Option<u32> {
         let other = (server != self.node_id()).then_some(server);
-        self.0.formats.common_format(other.into_iter())
+        self.0.formats.common_format_version(other.into_iter())
     }
 
     /// How far the audit sinks have come that the members share.
@@ -383,10 +383,12 @@ impl<S: ReplicatedState> Consensus<S> {
     /// server have received everything before `first_undelivered`.
     #[must_use]
     pub fn first_needed_leaf(&self, first_undelivered: u64) -> Option<(u64, NodeId)> {
-        self.0.needed_leaves.set_delivered(first_undelivered);
+        self.0
+            .leaf_retention
+            .set_first_undelivered(first_undelivered);
         let (own, members) = (self.0.config.node_id, self.0.status.get().members);
         let others = members.into_keys().filter(|node| *node != own);
-        self.0.needed_leaves.first_needed_by(others)
+        self.0.leaf_retention.first_leaf_needed_by(others)
     }
 
     /// Sets the recorded hashes, which take the place of audit leaves that no member has any more. Only the first
@@ -423,7 +425,7 @@ impl<S: ReplicatedState> Consensus<S> {
 
     /// Last entry of the log here.
     #[cfg(test)]
-    pub(super) fn log_end(&self) -> Option<u64> {
+    pub(super) fn last_log_index(&self) -> Option<u64> {
         self.0.log.last_log_id().map(|id| id.index)
     }
 
@@ -454,7 +456,7 @@ impl<S: ReplicatedState> Consensus<S> {
             quorum: inner.quorum.clone(),
             leaves: inner.machine.leaves().clone(),
             sinks: inner.sinks.clone(),
-            needed_leaves: inner.needed_leaves.clone(),
+            leaf_retention: inner.leaf_retention.clone(),
             member_health: inner.member_health.clone(),
             agent_presence: inner.agent_presence.clone(),
             proposer: inner.proposer.clone(),

@@ -23,18 +23,18 @@ struct FirstNeededLeaves {
 
 impl LeafRetentionTracker {
     /// The sinks of this member have all leaves before `first_undelivered`.
-    pub fn set_delivered(&self, first_undelivered: u64) {
+    pub fn set_first_undelivered(&self, first_undelivered: u64) {
         self.lock().own_sinks = first_undelivered;
     }
 
     /// The first leaf that this member needs.
     #[must_use]
-    pub fn own_first_needed(&self, leaves: &LeafStore) -> u64 {
-        self.lock().own_sinks.min(leaves.first_absent())
+    pub fn own_first_needed_leaf(&self, leaves: &LeafStore) -> u64 {
+        self.lock().own_sinks.min(leaves.first_unreadable())
     }
 
     /// Notes which leaf a member needs first. Earlier releases do not say.
-    pub fn record_first_needed(&self, member: NodeId, reported: Option<u64>) {
+    pub fn record_first_needed_leaf(&self, member: NodeId, reported: Option<u64>) {
         self.lock()
             .others
             .insert(member, reported.unwrap_or(u64::MAX));
@@ -47,7 +47,10 @@ impl LeafRetentionTracker {
 
     /// The first leaf that one of these other members needs, and which.
     #[must_use]
-    pub fn first_needed_by(&self, members: impl Iterator<Item = NodeId>) -> Option<(u64, NodeId)> {
+    pub fn first_leaf_needed_by(
+        &self,
+        members: impl Iterator<Item = NodeId>,
+    ) -> Option<(u64, NodeId)> {
         let known = self.lock();
         let needed = members.map(|node| (known.others.get(&node).copied().unwrap_or(0), node));
         needed.min()
@@ -66,11 +69,11 @@ mod tests {
     #[test]
     fn a_member_needs_what_it_last_said_and_everything_before_it_spoke() {
         let needs = LeafRetentionTracker::default();
-        let first = |members: &[NodeId]| needs.first_needed_by(members.iter().copied());
+        let first = |members: &[NodeId]| needs.first_leaf_needed_by(members.iter().copied());
         assert_eq!(first(&[]), None, "a single server");
         assert_eq!(first(&[2]), Some((0, 2)));
-        needs.record_first_needed(2, Some(7));
-        needs.record_first_needed(3, None);
+        needs.record_first_needed_leaf(2, Some(7));
+        needs.record_first_needed_leaf(3, None);
         assert_eq!(first(&[3, 2]), Some((7, 2)));
         assert_eq!(first(&[3]), Some((u64::MAX, 3)), "an older release");
         needs.retain(|node| node != 2);

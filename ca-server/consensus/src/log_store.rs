@@ -100,14 +100,14 @@ impl LogStore {
     #[must_use]
     pub fn is_pristine(&self) -> bool {
         let view = self.shared.view();
-        view.vote().is_none() && view.last().is_none()
+        view.vote().is_none() && view.last_log_id().is_none()
     }
 
     /// The last entry that stands in the log, durable or not.
     #[must_use]
     #[cfg(test)]
     pub fn last_log_id(&self) -> Option<LogId> {
-        self.shared.view().last()
+        self.shared.view().last_log_id()
     }
 
     /// The vote that stands here, durable or not.
@@ -120,7 +120,7 @@ impl LogStore {
     #[must_use]
     pub fn last_log_id_and_vote(&self) -> (Option<LogId>, Option<Vote>) {
         let view = self.shared.view();
-        (view.last(), view.vote())
+        (view.last_log_id(), view.vote())
     }
 
     /// The last entry that is known to be committed.
@@ -243,7 +243,7 @@ impl Shared {
 
     async fn write_and_wait(&self, mutation: LogMutation) -> Result<(), StoreError> {
         let (done, wait) = oneshot::channel();
-        self.submit(WriteJob::with_caller(mutation, done)).await?;
+        self.submit(WriteJob::with_waiter(mutation, done)).await?;
         wait.await
             .unwrap_or_else(|_| Err(self.view().closed_error(LOG_FILE)))
     }
@@ -286,12 +286,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        let generation = self.shared.view().generation();
+        let truncation_count = self.shared.view().truncation_count();
         let read = self.read(start, end, READ_BYTES_MAX).await;
         // A leader cuts nothing off, and purges nothing that a follower still gets. So this reads for one
         // that leads no more: a later leader's entries, or its snapshot, take the place of the log at any
         // moment. It gets nothing.
-        let is_cut = self.shared.view().generation() != generation;
+        let is_cut = self.shared.view().truncation_count() != truncation_count;
         let purged = self.last_purged().map(|purged| purged.index);
         if (is_cut || purged >= Some(start)) && self.fault().is_none() {
             return Ok(Vec::new());
@@ -307,7 +307,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let view = self.shared.view();
         Ok(LogState {
             last_purged_log_id: view.purged(),
-            last_log_id: view.last(),
+            last_log_id: view.last_log_id(),
         })
     }
 
@@ -354,8 +354,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         for entry in &entries {
             log_view::set_write_stage(entry, WriteStage::Appended);
         }
-        let (generation, removed) = self.shared.view().append(&entries);
-        let job = WriteJob::append(removed, entries, generation, callback);
+        let (truncation_count, removed) = self.shared.view().append(&entries);
+        let job = WriteJob::append(removed, entries, truncation_count, callback);
         self.shared.submit(job).await.map_err(writing)
     }
 

@@ -68,12 +68,12 @@ pub struct LostLeaves {
     /// The leaves that were found lost last.
     pub last_lost_range: watch::Sender<Range<u64>>,
     /// Since when something is missing, and what became of it.
-    pub missing_period: Option<MissingPeriod>,
+    pub missing_period: Option<LeafGapTimer>,
 }
 
 /// The time since something is missing.
 #[derive(Debug)]
-pub struct MissingPeriod {
+pub struct LeafGapTimer {
     since: Instant,
     /// What was said of it last.
     told: Option<String>,
@@ -83,7 +83,7 @@ pub struct MissingPeriod {
 
 impl LostLeaves {
     /// Whether something is missing for so long that any copy of it will do.
-    pub fn is_overdue(&self) -> bool {
+    pub fn is_gap_overdue(&self) -> bool {
         let trouble = self.missing_period.as_ref();
         trouble.is_some_and(|trouble| trouble.since.elapsed() >= LOST_AFTER)
     }
@@ -94,7 +94,7 @@ impl LostLeaves {
             self.missing_period = None;
             return false;
         };
-        let trouble = self.missing_period.get_or_insert_with(|| MissingPeriod {
+        let trouble = self.missing_period.get_or_insert_with(|| LeafGapTimer {
             since: Instant::now(),
             told: None,
             replaced: 0,

@@ -40,20 +40,20 @@ pub struct MemberAddresses(Arc<Inner>);
 struct Inner {
     own: Place,
     /// A host from the configuration, where a member may be found at its former port.
-    host: Option<String>,
+    fallback_member_host: Option<String>,
     known: Mutex<BTreeMap<NodeId, KnownAddresses>>,
 }
 
 impl MemberAddresses {
     /// Nothing is known but our own address, and perhaps the host of one member.
     #[must_use]
-    pub fn new(node_id: NodeId, address: &str, host: Option<String>) -> Self {
+    pub fn new(node_id: NodeId, address: &str, fallback_member_host: Option<String>) -> Self {
         Self(Arc::new(Inner {
             own: Place {
                 node_id,
                 address: address.to_owned(),
             },
-            host,
+            fallback_member_host,
             known: Mutex::default(),
         }))
     }
@@ -111,7 +111,7 @@ impl MemberAddresses {
 
     /// Everywhere that a member may be, the likeliest first.
     #[must_use]
-    pub fn candidates(&self, member: &RemoteMember) -> Vec<RemoteMember> {
+    pub fn candidate_addresses(&self, member: &RemoteMember) -> Vec<RemoteMember> {
         let all = self.known();
         let known = all.get(&member.node);
         let is_taken = |address: &String| {
@@ -141,7 +141,7 @@ impl MemberAddresses {
     /// The host that the configuration names, with the port of this address.
     fn at_configured_host(&self, address: &str) -> Option<String> {
         let port = Address::parse(address).ok()?.port();
-        let moved = Address::new(self.0.host.as_ref()?, port).ok()?;
+        let moved = Address::new(self.0.fallback_member_host.as_ref()?, port).ok()?;
         Some(moved.to_string())
     }
 }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     fn addresses(addresses: &MemberAddresses, to: &RemoteMember) -> Vec<String> {
-        let candidates = addresses.candidates(to).into_iter();
+        let candidates = addresses.candidate_addresses(to).into_iter();
         candidates.map(|remote| remote.address).collect()
     }
 

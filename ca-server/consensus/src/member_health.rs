@@ -28,13 +28,13 @@ struct KnownHealth {
 
 impl MemberHealth {
     /// Sets the health of this member.
-    pub fn set_own(&self, health: Health) {
+    pub fn set_own_health(&self, health: Health) {
         self.lock().own = bounded(health);
     }
 
     /// This member's own.
     #[must_use]
-    pub fn own(&self) -> Health {
+    pub fn own_health(&self) -> Health {
         self.lock().own.clone()
     }
 

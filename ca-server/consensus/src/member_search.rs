@@ -19,10 +19,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Looks again and again, for ever.
 pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, status: StatusWatch) {
-    let own = peers.sessions().own().node_id;
+    let own = peers.sessions().own_instance().node_id;
     loop {
         tokio::time::sleep(SEARCH_INTERVAL).await;
-        if quorum.age().is_some_and(|age| age < SEARCH_INTERVAL) {
+        if quorum
+            .time_since_quorum()
+            .is_some_and(|age| age < SEARCH_INTERVAL)
+        {
             continue;
         }
         let now = status.get();

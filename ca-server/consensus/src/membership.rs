@@ -79,7 +79,7 @@ pub enum MembershipError {
 /// Changes the membership. A clone shares the turn.
 #[derive(Clone)]
 pub struct MembershipChanges {
-    own: NodeId,
+    own_node_id: NodeId,
     raft: Raft,
     peers: PeerClients,
     status: StatusWatch,
@@ -92,7 +92,7 @@ impl MembershipChanges {
     /// Nothing is under way.
     #[must_use]
     pub fn new(
-        own: NodeId,
+        own_node_id: NodeId,
         raft: Raft,
         peers: PeerClients,
         status: StatusWatch,
@@ -100,7 +100,7 @@ impl MembershipChanges {
         leaves: LeafStore,
     ) -> Self {
         Self {
-            own,
+            own_node_id,
             raft,
             peers,
             status,
@@ -117,7 +117,7 @@ impl MembershipChanges {
     pub async fn change(&self, change: MembershipChange) -> Result<(), MembershipError> {
         let leader = tokio::time::timeout(CHANGE_TIMEOUT, self.status.wait_for_leader()).await;
         let (leader, _term) = leader.map_err(|_| MembershipError::NoLeader)?;
-        if leader.node == self.own {
+        if leader.node == self.own_node_id {
             self.change_as_leader(change).await
         } else {
             self.forward(&leader, &change).await
@@ -164,7 +164,7 @@ impl MembershipChanges {
 
     /// Whether a member holds every audit leaf, as it says.
     async fn holds_leaves(&self, node: NodeId) -> bool {
-        if node == self.own {
+        if node == self.own_node_id {
             return self.leaves.is_complete();
         }
         let answer = self.ask(node).await;
@@ -185,7 +185,8 @@ impl MembershipChanges {
         let staying = status.voters.iter().filter(|voter| **voter != node);
         let staying: Vec<NodeId> = staying.copied().collect();
         let is_there = |voter| async move {
-            voter == self.own || status.has_caught_up(voter) && self.ask(voter).await.is_some()
+            voter == self.own_node_id
+                || status.has_caught_up(voter) && self.ask(voter).await.is_some()
         };
         let there = join_all(staying.iter().copied().map(is_there)).await;
         let answered = there.iter().filter(|is_there| **is_there).count();
@@ -202,7 +203,10 @@ impl MembershipChanges {
 
     /// Those of these members that do not answer now.
     pub async fn unreachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let others = members.iter().copied().filter(|node| *node != self.own);
+        let others = members
+            .iter()
+            .copied()
+            .filter(|node| *node != self.own_node_id);
         let asked = others.map(|node| async move { (node, self.ask(node).await.is_some()) });
         let answers = join_all(asked).await.into_iter();
         let silent = answers.filter(|(_, is_there)| !is_there);

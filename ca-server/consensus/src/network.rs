@@ -99,7 +99,7 @@ impl PeerLink {
         time: Duration,
     ) -> Result<AppendEntriesResponse<NodeId>, CallError> {
         let sessions = self.peers.sessions();
-        let age = self.quorum.age().map_or(u64::MAX, |age| {
+        let age = self.quorum.time_since_quorum().map_or(u64::MAX, |age| {
             u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
         });
         let sent = self.quorum.now();
@@ -108,11 +108,17 @@ impl PeerLink {
             .call(
                 &self.to,
                 time,
-                || convert::append_request_to_pb(request, age, sessions.latest_clock(self.to.node)),
+                || {
+                    convert::append_request_to_pb(
+                        request,
+                        age,
+                        sessions.latest_peer_clock_ms(self.to.node),
+                    )
+                },
                 |mut client, request| async move { client.append_entries(request).await },
             )
             .await?;
-        sessions.record_clock(self.to.node, answer.clock_ms);
+        sessions.record_peer_clock(self.to.node, answer.clock_ms);
         let answer = self.understood(convert::append_response_from_pb(answer))?;
         self.note(request, sent, &answer).await?;
         Ok(answer)

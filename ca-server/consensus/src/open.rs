@@ -113,12 +113,14 @@ fn open(host: &Host, config: &RaftConfig) -> Result<MemberStores, OpenError> {
     let noted = read_owner(&*host.disk, &paths)?;
     if let Some(owner) = &noted {
         check_owner(owner, config)?;
-        let log = paths.log();
-        let unmade = database::is_half_created(&*host.disk, &log);
+        let log = paths.log_file();
+        let unmade = database::is_partially_created(&*host.disk, &log);
         let unmade = unmade.map_err(|source| folder_error(&paths, source))?;
         // With a new, empty log this member could vote a second time in the same term.
         if unmade || !exists(&*host.disk, &paths, log)? {
-            return Err(OpenError::LogMissing { path: paths.log() });
+            return Err(OpenError::LogMissing {
+                path: paths.log_file(),
+            });
         }
     }
     let owner = LogOwner {
@@ -126,38 +128,42 @@ fn open(host: &Host, config: &RaftConfig) -> Result<MemberStores, OpenError> {
         node_id: config.node_id,
         incarnation: draw_bytes(&*host.entropy),
     };
-    let (log, writer) = LogStore::open(Arc::clone(&host.disk), &paths.log(), &owner)?;
+    let (log, writer) = LogStore::open(Arc::clone(&host.disk), &paths.log_file(), &owner)?;
     check_owner(log.owner(), config)?;
     if noted.is_none() {
         let sealed = record::encode(OWNER, &[], &log.owner().encode());
-        let written = host.disk.write_atomic(&paths.owner(), &sealed, MODE_SECRET);
+        let written = host
+            .disk
+            .write_atomic(&paths.owner_file(), &sealed, MODE_SECRET);
         written.map_err(|source| folder_error(&paths, source))?;
     }
     Ok(MemberStores {
         lock,
         log,
         writer,
-        checkpoints: CheckpointStore::open(Arc::clone(&host.disk), &paths.state())?,
-        leaves: LeafStore::open(Arc::clone(&host.disk), &paths.leaves())?,
+        checkpoints: CheckpointStore::open(Arc::clone(&host.disk), &paths.state_file())?,
+        leaves: LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?,
     })
 }
 
 fn lock(host: &Host, paths: &StorePaths) -> Result<Box<dyn DiskLock>, OpenError> {
     let made = host.disk.create_dir_all(paths.folder(), MODE_DIRECTORY);
     made.map_err(|source| folder_error(paths, source))?;
-    host.disk.lock_exclusive(&paths.lock()).map_err(|source| {
-        if source.kind() == io::ErrorKind::WouldBlock {
-            OpenError::Locked {
-                folder: paths.folder().to_owned(),
+    host.disk
+        .lock_exclusive(&paths.lock_file())
+        .map_err(|source| {
+            if source.kind() == io::ErrorKind::WouldBlock {
+                OpenError::Locked {
+                    folder: paths.folder().to_owned(),
+                }
+            } else {
+                folder_error(paths, source)
             }
-        } else {
-            folder_error(paths, source)
-        }
-    })
+        })
 }
 
 fn read_owner(disk: &dyn Disk, paths: &StorePaths) -> Result<Option<LogOwner>, OpenError> {
-    let path = paths.owner();
+    let path = paths.owner_file();
     let sealed = match disk.read(&path) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -136,11 +136,11 @@ impl PeerClients {
     /// turns out to have restarted.
     ///
     /// # Errors
-    /// When there is no acceptable answer in `time`.
+    /// When there is no acceptable answer in `timeout`.
     pub async fn call<M, A, F>(
         &self,
         target: &RemoteMember,
-        time: Duration,
+        timeout: Duration,
         message: impl Fn() -> M,
         rpc: impl Fn(Client, Request<M>) -> F,
     ) -> Result<A, CallError>
@@ -152,20 +152,20 @@ impl PeerClients {
             loop {
                 let session = match self.sessions().peer_instance(target.node) {
                     Some(session) => session,
-                    None => self.say_hello(target, time).await?,
+                    None => self.say_hello(target, timeout).await?,
                 };
-                let request = self.request(message(), time, Some(session));
+                let request = self.request(message(), timeout, Some(session));
                 match rpc(self.client(target)?, request).await {
                     Ok(answer) => return self.check(target, answer, false),
                     Err(status) if asks_for_hello(&status) && !greeted => {
                         greeted = true;
-                        self.say_hello(target, time).await?;
+                        self.say_hello(target, timeout).await?;
                     }
                     Err(status) => return Err(self.refused(target, status)),
                 }
             }
         };
-        tokio::time::timeout(time, calling)
+        tokio::time::timeout(timeout, calling)
             .await
             .unwrap_or(Err(CallError::Timeout { node: target.node }))
     }
@@ -184,7 +184,7 @@ impl PeerClients {
 
     /// Says Hello at each address where a member may be, until it answers.
     pub async fn find_member(&self, member: &RemoteMember, timeout: Duration) {
-        for at in self.addresses().candidates(member) {
+        for at in self.addresses().candidate_addresses(member) {
             let found = match self.dial(&at) {
                 Ok(channel) => self.greet_over(limited(channel), &at, timeout).await,
                 Err(error) => Err(error),
@@ -278,7 +278,7 @@ impl PeerClients {
     }
 
     fn refused(&self, to: &RemoteMember, status: Status) -> CallError {
-        self.sessions().record_status(&status);
+        self.sessions().record_if_expelled(&status);
         CallError::Status {
             node: to.node,
             source: Box::new(status),
@@ -324,7 +324,7 @@ impl PeerClients {
         let options = ChannelOptions {
             connect_timeout: CONNECT_TIMEOUT,
             // Each call brings its own, shorter one.
-            deadline: SNAPSHOT_TIMEOUT_MAX,
+            response_timeout: SNAPSHOT_TIMEOUT_MAX,
             keep_alive_interval: KEEP_ALIVE_INTERVAL,
             keep_alive_timeout: KEEP_ALIVE_TIMEOUT,
             keep_alive_while_idle: true,

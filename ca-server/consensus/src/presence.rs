@@ -24,10 +24,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// What the members answered. A clone shares it.
 #[derive(Clone)]
-pub struct MemberPresence(Arc<Shared>);
+pub struct MemberReachability(Arc<Shared>);
 
 struct Shared {
-    own: NodeId,
+    own_node_id: NodeId,
     wall_clock: Arc<dyn Clock>,
     seen: Mutex<BTreeMap<NodeId, LastContact>>,
 }
@@ -42,13 +42,13 @@ struct LastContact {
     is_missed: bool,
 }
 
-impl MemberPresence {
+impl MemberReachability {
     /// Nobody was asked yet.
     #[must_use]
-    pub fn new(own: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
+    pub fn new(own_node_id: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
         let seen = Mutex::default();
         Self(Arc::new(Shared {
-            own,
+            own_node_id,
             wall_clock,
             seen,
         }))
@@ -63,7 +63,7 @@ impl MemberPresence {
             member.is_there && age <= SILENCE_MAX
         });
         let there = there.map(|(node, _)| *node);
-        there.chain([self.0.own]).collect()
+        there.chain([self.0.own_node_id]).collect()
     }
 
     /// Forgets former members.
@@ -140,14 +140,14 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn two() -> (MemberPresence, RemoteMember, Arc<ManualClock>) {
+    fn two() -> (MemberReachability, RemoteMember, Arc<ManualClock>) {
         let wall_clock = Arc::new(ManualClock::default());
         let member = RemoteMember {
             node: 2,
             address: "two:8082".to_owned(),
         };
         (
-            MemberPresence::new(1, wall_clock.clone()),
+            MemberReachability::new(1, wall_clock.clone()),
             member,
             wall_clock,
         )

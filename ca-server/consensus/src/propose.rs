@@ -161,7 +161,7 @@ impl Proposer {
         &self,
         body: pb::command::Body,
         actor: pb::Actor,
-        idempotency: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<AppliedProposal, ProposeError> {
         // A clock that was not compared yet is no reason to refuse: the leader stamps the command by its own.
         if let Some(skew) = self.clocks.check().skew() {
@@ -175,7 +175,7 @@ impl Proposer {
             version: COMMAND_VERSION,
             time_ms: 0,
             actor: Some(actor),
-            idempotency_key: idempotency.map(Vec::from).unwrap_or_default(),
+            idempotency_key: idempotency_key.map(Vec::from).unwrap_or_default(),
             proposer: self.own,
             ticket: waiting.command_id().to_vec(),
             term: 0,
@@ -278,7 +278,7 @@ impl ProposeAttempt<'_> {
         loop {
             let next = tokio::select! {
                 biased;
-                applied = waiting.applied() => return Ok(applied.into()),
+                applied = waiting.wait_until_applied() => return Ok(applied.into()),
                 next = self.attempt() => next,
             };
             match next {
@@ -365,9 +365,9 @@ impl ProposeAttempt<'_> {
         let mut progress = self.proposer.progress.clone();
         tokio::select! {
             biased;
-            applied = waiting.applied() => return applied.into(),
+            applied = waiting.wait_until_applied() => return applied.into(),
             // The sender is the state machine, which lives as long as this server.
-            _ = progress.wait_for(|now| now.includes(log_index)) => {}
+            _ = progress.wait_for(|now| now.has_applied(log_index)) => {}
         }
         let position = self.proposer.status.position();
         let applied = waiting.try_result();

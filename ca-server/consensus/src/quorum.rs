@@ -85,7 +85,7 @@ impl QuorumTracker {
     }
 
     /// Notes the age that the leader sent. It had then seen this member's answer of `echoed_clock_ms`; 0 if none.
-    pub fn record_quorum_age_from_leader(&self, age: Duration, echoed_clock_ms: u64) {
+    pub fn record_leader_report(&self, time_since_quorum: Duration, echoed_clock_ms: u64) {
         let mut inner = self.lock();
         let Some(as_of) = inner
             .start
@@ -97,7 +97,7 @@ impl QuorumTracker {
         if echoed_clock_ms == 0 || as_of > inner.now() {
             return;
         }
-        inner.told = Some((as_of, age));
+        inner.told = Some((as_of, time_since_quorum));
     }
 
     /// Our clock, for an answer. Never zero.
@@ -113,7 +113,7 @@ impl QuorumTracker {
     /// An upper bound of the time since a quorum stood behind the leader; `None` if
     /// that is not known to have happened.
     #[must_use]
-    pub fn age(&self) -> Option<Duration> {
+    pub fn time_since_quorum(&self) -> Option<Duration> {
         let inner = self.lock();
         let now = inner.now();
         if !inner.leading {
@@ -178,28 +178,36 @@ mod tests {
         let (clock, _) = of(1);
         let vote = Vote::new_committed(3, 1);
         clock.update_leadership(vote, true, &[voters(&[1, 2, 3, 4, 5])]);
-        assert_eq!(clock.age(), None);
+        assert_eq!(clock.time_since_quorum(), None);
         clock.record_answer(2, &vote, clock.now());
         tokio::time::advance(SECOND).await;
-        assert_eq!(clock.age(), None, "two of five are no majority");
+        assert_eq!(
+            clock.time_since_quorum(),
+            None,
+            "two of five are no majority"
+        );
         clock.record_answer(3, &vote, clock.now());
-        assert_eq!(clock.age(), Some(SECOND));
+        assert_eq!(clock.time_since_quorum(), Some(SECOND));
         clock.record_answer(4, &Vote::new_committed(2, 1), clock.now());
         assert_eq!(
-            clock.age(),
+            clock.time_since_quorum(),
             Some(SECOND),
             "an answer to an earlier leadership"
         );
         clock.record_answer(4, &vote, clock.now());
-        assert_eq!(clock.age(), Some(Duration::ZERO));
+        assert_eq!(clock.time_since_quorum(), Some(Duration::ZERO));
         clock.update_leadership(vote, true, &[voters(&[1, 2, 3, 4, 5]), voters(&[1, 6])]);
         assert_eq!(
-            clock.age(),
+            clock.time_since_quorum(),
             None,
             "a joint membership needs both majorities"
         );
         clock.update_leadership(Vote::new_committed(4, 1), true, &[voters(&[1, 2])]);
-        assert_eq!(clock.age(), None, "answers do not outlive a leadership");
+        assert_eq!(
+            clock.time_since_quorum(),
+            None,
+            "answers do not outlive a leadership"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -207,7 +215,7 @@ mod tests {
         let (clock, _) = of(1);
         clock.update_leadership(Vote::new_committed(1, 1), true, &[voters(&[1])]);
         tokio::time::advance(SECOND).await;
-        assert_eq!(clock.age(), Some(Duration::ZERO));
+        assert_eq!(clock.time_since_quorum(), Some(Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
@@ -217,11 +225,11 @@ mod tests {
         clock.update_leadership(vote, true, &[voters(&[1, 2, 3])]);
         clock.record_answer(2, &vote, clock.now());
         wall.sleep(SECOND * 60);
-        assert_eq!(clock.age(), Some(SECOND * 60), "a leader");
+        assert_eq!(clock.time_since_quorum(), Some(SECOND * 60), "a leader");
         clock.update_leadership(Vote::new_committed(4, 2), false, &[voters(&[1, 2, 3])]);
-        clock.record_quorum_age_from_leader(SECOND, clock.clock_ms());
+        clock.record_leader_report(SECOND, clock.clock_ms());
         wall.sleep(SECOND * 60);
-        assert_eq!(clock.age(), Some(SECOND * 61), "a follower");
+        assert_eq!(clock.time_since_quorum(), Some(SECOND * 61), "a follower");
     }
 
     #[tokio::test(start_paused = true)]
@@ -230,14 +238,18 @@ mod tests {
         clock.update_leadership(Vote::new_committed(1, 1), false, &[voters(&[1, 2])]);
         tokio::time::advance(SECOND).await;
         let echo = clock.clock_ms();
-        clock.record_quorum_age_from_leader(SECOND / 10, 0);
-        assert_eq!(clock.age(), None, "nothing bounds the way of this one");
-        tokio::time::advance(SECOND * 5).await;
-        clock.record_quorum_age_from_leader(SECOND / 10, echo);
-        assert_eq!(clock.age(), Some(SECOND * 5 + SECOND / 10));
-        clock.record_quorum_age_from_leader(SECOND, u64::MAX);
+        clock.record_leader_report(SECOND / 10, 0);
         assert_eq!(
-            clock.age(),
+            clock.time_since_quorum(),
+            None,
+            "nothing bounds the way of this one"
+        );
+        tokio::time::advance(SECOND * 5).await;
+        clock.record_leader_report(SECOND / 10, echo);
+        assert_eq!(clock.time_since_quorum(), Some(SECOND * 5 + SECOND / 10));
+        clock.record_leader_report(SECOND, u64::MAX);
+        assert_eq!(
+            clock.time_since_quorum(),
             Some(SECOND * 5 + SECOND / 10),
             "a clock of the future"
         );

@@ -61,7 +61,7 @@ pub struct PeerService {
     /// How far the shared audit sinks are.
     pub sinks: SharedSinkProgress,
     /// Audit leaves that members still need.
-    pub needed_leaves: LeafRetentionTracker,
+    pub leaf_retention: LeafRetentionTracker,
     /// What this member says of itself.
     pub member_health: MemberHealth,
     /// Agents that were seen.
@@ -232,7 +232,7 @@ impl Peer for PeerService {
         // A leader that was replaced knows nothing of today's quorum.
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) && age_ms != u64::MAX {
             self.quorum
-                .record_quorum_age_from_leader(Duration::from_millis(age_ms), echo_ms);
+                .record_leader_report(Duration::from_millis(age_ms), echo_ms);
         }
         let mut answer = convert::append_response_to_pb(&answer);
         answer.clock_ms = self.quorum.clock_ms();
@@ -280,7 +280,7 @@ impl Peer for PeerService {
                 "the command names another proposer",
             ));
         }
-        if !self.auth.is_listed(node) {
+        if !self.auth.is_known_member(node) {
             // It may have been removed, or the list here is behind. Not accepted: it tries again.
             let unheard = super::propose::ProposeOutcome::NotAccepted { leader: None };
             return Ok(self.answer(unheard.into_pb()));
@@ -298,7 +298,7 @@ impl Peer for PeerService {
         let node = self.caller(&request, false)?;
         let change = MembershipChange::from_pb(request.into_inner())
             .ok_or_else(|| Status::invalid_argument("the change is missing"))?;
-        if !self.auth.is_listed(node) {
+        if !self.auth.is_known_member(node) {
             return Ok(self.answer(outcome_to_pb(Err(MembershipError::NoLeader))));
         }
         let outcome = self.membership.change_as_leader(change).await;
@@ -340,7 +340,9 @@ impl Peer for PeerService {
         request: Request<pb::SeeAgentsRequest>,
     ) -> Result<Response<pb::SeeAgentsResponse>, Status> {
         self.caller(&request, false)?;
-        let agents = self.agent_presence.own(&request.get_ref().agent_ids);
+        let agents = self
+            .agent_presence
+            .local_presence(&request.get_ref().agent_ids);
         Ok(self.answer(pb::SeeAgentsResponse { agents }))
     }
 

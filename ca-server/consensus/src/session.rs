@@ -202,7 +202,7 @@ impl PeerSessions {
 
     /// The one who speaks.
     #[must_use]
-    pub fn own(&self) -> &OwnInstance {
+    pub fn own_instance(&self) -> &OwnInstance {
         &self.0.instance
     }
 
@@ -213,7 +213,7 @@ impl PeerSessions {
     }
 
     /// Notes what a peer says about us.
-    pub fn record_status(&self, status: &Status) {
+    pub fn record_if_expelled(&self, status: &Status) {
         if let Some(why) = parse_expulsion(status) {
             self.0.expelled.send_if_modified(|now| {
                 let first = now.is_none();
@@ -333,7 +333,7 @@ impl PeerSessions {
     }
 
     /// Notes and returns clocks of answers, see `AppendEntriesRequest.echo_ms`.
-    pub fn record_clock(&self, node: NodeId, clock_ms: u64) {
+    pub fn record_peer_clock(&self, node: NodeId, clock_ms: u64) {
         if let Some(peer) = self.peers().get_mut(&node) {
             peer.echo_ms = peer.echo_ms.max(clock_ms);
         }
@@ -341,7 +341,7 @@ impl PeerSessions {
 
     /// The greatest clock that `node` told us.
     #[must_use]
-    pub fn latest_clock(&self, node: NodeId) -> u64 {
+    pub fn latest_peer_clock_ms(&self, node: NodeId) -> u64 {
         self.peers().get(&node).map_or(0, |peer| peer.echo_ms)
     }
 

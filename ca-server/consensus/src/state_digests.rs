@@ -131,7 +131,7 @@ struct Shared {
 }
 
 struct Inner {
-    own: NodeId,
+    own_node_id: NodeId,
     voters: BTreeSet<NodeId>,
     recent: VecDeque<StateDigest>,
     whole: VecDeque<StateDigest>,
@@ -141,11 +141,11 @@ struct Inner {
 impl StateDigests {
     /// Nothing is applied yet. `full_digest_interval` entries lie between two digests of the whole state.
     #[must_use]
-    pub fn new(own: NodeId, full_digest_interval: u64) -> Self {
+    pub fn new(own_node_id: NodeId, full_digest_interval: u64) -> Self {
         Self(Arc::new(Shared {
             full_digest_interval,
             inner: Mutex::new(Inner {
-                own,
+                own_node_id,
                 voters: BTreeSet::new(),
                 recent: VecDeque::new(),
                 whole: VecDeque::new(),
@@ -202,7 +202,7 @@ impl StateDigests {
 
     /// What to tell others: the last mark, and the last with a digest of the whole state.
     #[must_use]
-    pub fn own(&self) -> Vec<StateDigest> {
+    pub fn latest_own_digests(&self) -> Vec<StateDigest> {
         let inner = self.lock();
         let marks = [inner.recent.back(), inner.whole.back()];
         marks.into_iter().flatten().copied().collect()
@@ -338,10 +338,9 @@ impl Inner {
     /// How many voters, this member included, satisfy `holds`; `None` if they are not a majority.
     fn count(&self, holds: impl Fn(&MemberDigests) -> bool) -> Option<usize> {
         let unseen = MemberDigests::default();
-        let counted = self
-            .voters
-            .iter()
-            .filter(|voter| **voter == self.own || holds(self.seen.get(voter).unwrap_or(&unseen)));
+        let counted = self.voters.iter().filter(|voter| {
+            **voter == self.own_node_id || holds(self.seen.get(voter).unwrap_or(&unseen))
+        });
         let count = counted.count();
         (count > self.voters.len() / 2).then_some(count)
     }

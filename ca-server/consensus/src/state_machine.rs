@@ -102,7 +102,7 @@ pub struct ApplyProgress {
 impl ApplyProgress {
     /// True when the entry was applied.
     #[must_use]
-    pub fn includes(&self, index: u64) -> bool {
+    pub fn has_applied(&self, index: u64) -> bool {
         self.applied.is_some_and(|applied| applied.index >= index)
     }
 }

@@ -132,7 +132,7 @@ impl VoterTrackers {
         Self {
             quorum: QuorumTracker::new(config.node_id, Arc::clone(wall_clock)),
             clocks: MemberClocks::new(config.node_id, Arc::clone(wall_clock)),
-            digests: StateDigests::new(config.node_id, config.snapshot_every),
+            digests: StateDigests::new(config.node_id, config.entries_per_snapshot),
         }
     }
 

@@ -113,30 +113,30 @@ impl StorePaths {
 
     /// Locked while a process uses the folder.
     #[must_use]
-    pub fn lock(&self) -> PathBuf {
+    pub fn lock_file(&self) -> PathBuf {
         self.folder.join("lock")
     }
 
     /// Whose folder it is; read before anything is opened.
     #[must_use]
-    pub fn owner(&self) -> PathBuf {
+    pub fn owner_file(&self) -> PathBuf {
         self.folder.join("owner")
     }
 
     /// Log, vote and what must be in step with them.
     #[must_use]
-    pub fn log(&self) -> PathBuf {
+    pub fn log_file(&self) -> PathBuf {
         self.folder.join("log.redb")
     }
 
     /// The last checkpoint of the state.
     #[must_use]
-    pub fn state(&self) -> PathBuf {
+    pub fn state_file(&self) -> PathBuf {
         self.folder.join("state.redb")
     }
 
     #[must_use]
-    pub fn leaves(&self) -> PathBuf {
+    pub fn leaves_file(&self) -> PathBuf {
         self.folder.join("leaves.redb")
     }
 }

@@ -101,7 +101,7 @@ impl CommandWaiter {
     }
 
     /// Waits until the command was applied here. Cancel safe.
-    pub async fn applied(&mut self) -> LocallyApplied {
+    pub async fn wait_until_applied(&mut self) -> LocallyApplied {
         match (&mut self.wait_until_applied).await {
             Ok(applied) => applied,
             // The sender goes only with an answer or with this value.

@@ -125,7 +125,7 @@ impl wire::agent_server::Agent for AgentService {
             agent.map(|node| agent_to_spire(node, mask))
         });
         let found = found.ok_or_else(|| ApiError::NotFound {
-            what: format!("agent {id}"),
+            item_name: format!("agent {id}"),
         })?;
         Ok(Response::new(found.map_err(ApiError::Convert)?))
     }
@@ -171,7 +171,8 @@ impl wire::agent_server::Agent for AgentService {
         let params = request.into_inner().params;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         // SPIRE's agents attest again by themselves, and take this for their mistake.
-        self.guard.check_renewal_by_key(&agent.id, Duration::ZERO)?;
+        self.guard
+            .check_may_renew_without_attesting(&agent.id, Duration::ZERO)?;
         let params = params.ok_or_else(|| ApiError::invalid("params", "is missing"))?;
         let asked = self.svid_requests.renew_agent_svid(permit, &params.csr);
         let svid = Some(x509_to_wire(
@@ -293,8 +294,8 @@ impl AgentService {
             read.map_err(|_| ApiError::StaleState)?;
             let now = self.guard.host.clock.now();
             if consensus.read(|state| state.has_unused_token_in_path(&id, now)) {
-                let what = format!("agent {id}");
-                return Err(ApiError::NotFound { what });
+                let item_name = format!("agent {id}");
+                return Err(ApiError::NotFound { item_name });
             }
         }
         Ok(id.to_string())
@@ -302,8 +303,8 @@ impl AgentService {
 
     fn agent_id(&self, wire: Option<&types::Spiffeid>) -> Result<SpiffeId, ApiError> {
         let wire = wire.ok_or_else(|| ApiError::invalid("id", "is missing"))?;
-        let id =
-            SpiffeId::try_from(wire).map_err(|error| ApiError::Convert(error.in_field("id")))?;
+        let id = SpiffeId::try_from(wire)
+            .map_err(|error| ApiError::Convert(error.with_parent_field("id")))?;
         self.guard.check_agent_in_trust_domain("id", id)
     }
 }

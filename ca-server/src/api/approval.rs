@@ -64,7 +64,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             wire::GetRuleResponse {
                 rule: state.approval_rule().copied(),
                 open_requests: count(state.action_requests().filter(open).count()),
-                unconfirmed: count(state.unconfirmed_emergencies().0),
+                unconfirmed: count(state.unconfirmed_and_overdue_emergencies().0),
                 possible_approvers: count(state.possible_approver_count(now)),
                 page: page_address(state),
             }
@@ -193,7 +193,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
         });
         let key = draw_bytes::<16>(entropy);
         let terms = ApprovalHeaders {
-            key: Some(key),
+            idempotency_key: Some(key),
             reason: asked.reason,
             emergency: false,
         };
@@ -356,7 +356,7 @@ fn parse_id(text: &str) -> Result<RequestId, ApiError> {
 
 fn unknown(id: &RequestId) -> ApiError {
     ApiError::NotFound {
-        what: format!("request {id}"),
+        item_name: format!("request {id}"),
     }
 }
 

@@ -28,8 +28,8 @@ use super::svid::x509_to_wire;
 use crate::code;
 use crate::issuance::release::SignedX509;
 use crate::policy::{Action, Caller, Permit};
+use crate::request::audit_subject_if_agent_known;
 use crate::request::error::ApiError;
-use crate::request::known_agent_subject;
 
 /// Evidence is small; a larger message is refused before it is looked at.
 const PAYLOAD_MAX: usize = 64 * 1024;
@@ -97,7 +97,7 @@ impl AgentService {
             .csr;
         if data.payload.len() > PAYLOAD_MAX {
             return Err(ApiError::TooLarge {
-                what: "the attestation payload",
+                item_name: "the attestation payload",
                 limit: PAYLOAD_MAX,
             });
         }
@@ -175,7 +175,7 @@ impl AgentService {
             can_reattest: evidence.can_reattest,
             evidence_sha256: evidence.evidence_sha256.to_vec(),
         });
-        let subject = known_agent_subject(&evidence.agent_id);
+        let subject = audit_subject_if_agent_known(&evidence.agent_id);
         self.guard
             .propose_for_anonymous(caller, body, subject)
             .await?;

@@ -25,7 +25,7 @@ use mintmark_runtime::task::Tasks;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use crate::policy::{Action, StateView};
+use crate::policy::{Action, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::query_limiter::QuerySlot;
@@ -40,7 +40,7 @@ pub struct AuditService {
     pub guard: RequestGuard,
     pub audit: AuditLog,
     /// What checkpoints have signed of it.
-    pub published: PublishedLog,
+    pub published_log: PublishedLog,
     /// Streams end with it.
     pub tasks: Tasks,
 }
@@ -50,7 +50,7 @@ impl From<&ServerContext> for AuditService {
         Self {
             guard: context.guard.clone(),
             audit: context.audit.clone(),
-            published: context.into(),
+            published_log: context.into(),
             tasks: context.tasks.clone(),
         }
     }
@@ -185,7 +185,7 @@ impl wire::audit_server::Audit for AuditService {
         let id = path
             .parse()
             .map_err(|error| ApiError::invalid("path", format!("is {path:?}: {error}")))?;
-        let content = self.published.tile(id, LogClient::Mintmark).await;
+        let content = self.published_log.tile(id, LogClient::Mintmark).await;
         let content = content.map_err(|error| tile_error(&path, error))?;
         Ok(Response::new(wire::GetTileResponse { content }))
     }
@@ -226,15 +226,15 @@ impl AuditService {
             let read = read_when_stored(&*leaves, start, end, usize::MAX).await?;
             let decoded = read.iter().map(|bytes| wire::Leaf::decode(&**bytes));
             let decoded: Vec<_> = (start..).zip(decoded).collect();
-            let in_sight = |view: &StateView<'_>| {
+            let in_sight = |view: &ScopedState<'_>| {
                 let is_shown = |leaf: &wire::Leaf| view.can_see_leaf(leaf);
                 let shown = decoded
                     .iter()
                     .filter(|(_, leaf)| leaf.as_ref().is_ok_and(is_shown));
                 shown.map(|(index, _)| *index).collect::<Vec<u64>>()
             };
-            let looked = |view: &StateView<'_>| caller_turn.run_timed(|| in_sight(view));
-            let in_sight = stream_caller.read_view(&self.guard, looked).await?;
+            let looked = |view: &ScopedState<'_>| caller_turn.run_timed(|| in_sight(view));
+            let in_sight = stream_caller.read_as_caller(&self.guard, looked).await?;
             let missing = usize::try_from(wanted.saturating_sub(seen)).unwrap_or(usize::MAX);
             let before = in_sight.len().saturating_sub(missing);
             first = in_sight.get(before).copied().unwrap_or(first);
@@ -258,11 +258,11 @@ fn watched_search(
         while left > 0 && let Some(found) = found.next().await {
             let found: Result<Vec<FoundLeaf>, SearchError> = found.into_iter().collect();
             let found = found.map_err(ApiError::from)?;
-            let seen = |view: &StateView<'_>| {
+            let seen = |view: &ScopedState<'_>| {
                 let seen = found.iter().filter(|found| view.can_see_leaf(&found.leaf));
                 seen.take(left).map(|found| found.bytes.to_vec()).collect::<Vec<_>>()
             };
-            let leaves = stream_caller.read_view(&guard, seen).await?;
+            let leaves = stream_caller.read_as_caller(&guard, seen).await?;
             left = left.saturating_sub(leaves.len());
             if !leaves.is_empty() {
                 yield wire::SearchResponse { leaves };
@@ -273,9 +273,9 @@ fn watched_search(
 
 fn tile_error(path: &str, error: TileError) -> ApiError {
     match error {
-        TileError::NotCheckpointed { signed } => ApiError::OutsideAuditLog {
-            what: path.to_owned(),
-            size: signed,
+        TileError::NotCheckpointed { checkpoint_size } => ApiError::OutsideAuditLog {
+            item_name: path.to_owned(),
+            size: checkpoint_size,
         },
         TileError::NotRecorded => ApiError::NotReady("that part of the audit log is on its way"),
         error @ TileError::Erased => ApiError::Internal(error.to_string()),
@@ -307,13 +307,13 @@ fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiE
     };
     if chosen > size {
         return Err(ApiError::OutsideAuditLog {
-            what: format!("a tree of {chosen} leaves"),
+            item_name: format!("a tree of {chosen} leaves"),
             size,
         });
     }
     if leaf >= chosen {
         return Err(ApiError::OutsideAuditLog {
-            what: format!("leaf {leaf}"),
+            item_name: format!("leaf {leaf}"),
             size: chosen,
         });
     }
@@ -339,7 +339,7 @@ fn watched(
             };
             let Some(chunk) = next else { break };
             let chunk = chunk.map_err(ApiError::from)?;
-            let seen = stream_caller.read_view(&guard, |view| runs_in_sight(view, &chunk)).await?;
+            let seen = stream_caller.read_as_caller(&guard, |view| runs_in_sight(view, &chunk)).await?;
             for run in seen {
                 let length = usize::try_from(left).unwrap_or(usize::MAX).min(run.len());
                 left = left.saturating_sub(length as u64);
@@ -353,7 +353,7 @@ fn watched(
 }
 
 /// The leaves of a chunk that a caller sees, each run of neighbours as their places in the chunk.
-fn runs_in_sight(view: &StateView<'_>, chunk: &LeafChunk) -> Vec<Range<usize>> {
+fn runs_in_sight(view: &ScopedState<'_>, chunk: &LeafChunk) -> Vec<Range<usize>> {
     if view.is_unrestricted() {
         return iter::once(0..chunk.leaves.len()).collect();
     }
@@ -386,7 +386,7 @@ impl From<LeavesError> for ApiError {
         match error {
             LeavesError::NotFetchedYet(leaf) => Self::LeavesMissing(leaf),
             LeavesError::BeyondEnd { size } => Self::OutsideAuditLog {
-                what: "the end".to_owned(),
+                item_name: "the end".to_owned(),
                 size,
             },
             LeavesError::Store(error) => Self::Internal(error.to_string()),
@@ -410,7 +410,7 @@ impl From<TailError> for ApiError {
     fn from(error: TailError) -> Self {
         match error {
             TailError::OutOfRange { start, size } => Self::OutsideAuditLog {
-                what: format!("leaf {start}"),
+                item_name: format!("leaf {start}"),
                 size,
             },
             TailError::Leaves(error) => error.into(),

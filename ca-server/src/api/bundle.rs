@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use self::federated::{BundleChange, BundleOutcome, delete_bundle, put_bundles};
 use super::federated_domains::{
-    bundle_not_found_error, check_batch_size, ok_status, parse_other_domain,
+    bundle_not_found_error, check_batch_size, ok_status, parse_foreign_domain,
 };
 use super::filter::PageRequest;
 use crate::policy::{Action, CallerIdentity};
@@ -37,8 +37,12 @@ impl From<&ServerContext> for BundleService {
     }
 }
 
-fn not_offered(what: &'static str, alternative: &'static str) -> Status {
-    ApiError::NotOffered { what, alternative }.into()
+fn not_offered(method: &'static str, alternative: &'static str) -> Status {
+    ApiError::NotOffered {
+        method,
+        alternative,
+    }
+    .into()
 }
 
 impl wire::bundle_server::Bundle for BundleService {
@@ -157,7 +161,7 @@ impl wire::bundle_server::Bundle for BundleService {
             self.0.check_fresh()?;
         }
         let request = request.get_ref();
-        let domain = parse_other_domain(&self.0, &request.trust_domain)?;
+        let domain = parse_foreign_domain(&self.0, &request.trust_domain)?;
         let bundle = |state: &State| state.federated_bundle(&domain).cloned();
         let bundle = self.0.consensus.read(bundle);
         let bundle = bundle.ok_or_else(|| bundle_not_found_error(&domain))?;

@@ -147,7 +147,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         self.rotation.run_now();
         let staying = removal::remaining_voters(&self.guard, asked.node_id).len();
         let pinned = |state: &State| -> Vec<String> {
-            let agents = state.agents_with_pin().filter(|_| asked.compromised);
+            let agents = state.agents_pinning_a_key().filter(|_| asked.compromised);
             agents.map(|node| node.agent_id.clone()).collect()
         };
         Ok(Response::new(wire::RemoveServerResponse {
@@ -352,7 +352,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::FinishUpgrade)
             .await?;
-        let format = format::raise_format_now(&self.guard, permit.actor().clone()).await?;
+        let format = format::upgrade_format_now(&self.guard, permit.actor().clone()).await?;
         Ok(Response::new(wire::FinishUpgradeResponse { format }))
     }
 
@@ -416,15 +416,15 @@ impl ClusterService {
             node_id: consensus.node_id(),
             sealed: self.keyring.vault().is_sealed(),
             clock: consensus.check_clock(),
-            health: healths.own(),
-            others: healths.other_members_health(),
+            health: healths.own_health(),
+            health_of_others: healths.other_members_health(),
             now: self.guard.host.clock.now(),
             reachable_members: consensus.reachable_members(),
-            differing_members: consensus.diverged_member_count(),
-            understood_format: format::common_format(consensus),
+            diverged_member_count: consensus.diverged_member_count(),
+            common_format_version: format::common_format_version(consensus),
             format_by_server: format::format_of_each_server(consensus),
             backup_problem: self.job_failures.backup_problem(),
-            other_parts: self.job_failures.servers_in_other_epochs(),
+            servers_in_other_epochs: self.job_failures.servers_in_other_epochs(),
             started_at: self.started_at,
             open_files_max: open_files_max(),
         };
@@ -460,7 +460,7 @@ impl ClusterService {
         };
         // Only when a repeated request comes after the authority expired and was forgotten.
         let gone = || ApiError::NotFound {
-            what: format!("authority {authority_id}"),
+            item_name: format!("authority {authority_id}"),
         };
         self.guard.consensus.read(stands).ok_or_else(gone)
     }

@@ -139,8 +139,8 @@ impl ComplianceService {
         let consensus = &self.guard.consensus;
         let found =
             consensus.read(|state| state.incidents().filter(|one| fits(one)).last().cloned());
-        let what = "this incident".to_owned();
-        let found = found.ok_or(ApiError::NotFound { what })?;
+        let item_name = "this incident".to_owned();
+        let found = found.ok_or(ApiError::NotFound { item_name })?;
         Ok(Response::new(found))
     }
 }

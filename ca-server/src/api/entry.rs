@@ -15,7 +15,7 @@ use std::sync::Arc;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{DNS_NAMES_MAX, EntryId, RegistrationEntry};
 use mintmark_proto::convert::entry::{
-    entry_to_spire, requested_entry, requested_id, updated_entry,
+    apply_entry_update, entry_from_create_request, entry_to_spire, parse_requested_id,
 };
 use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, UpdateEntries, command, update_entries,
@@ -126,7 +126,7 @@ impl wire::entry_server::Entry for EntryService {
         let ids = EntryIdSource {
             now: self.0.host.clock.now(),
             entropy: self.0.host.entropy.as_ref(),
-            key,
+            idempotency_key: key,
             prefix: &origin.map_or_else(String::new, |origin| origin.entry_id_prefix()),
         };
         let wanted = request.entries.iter().enumerate();
@@ -278,7 +278,7 @@ impl EntryService {
         entry: &types::Entry,
         draw: impl FnOnce() -> Result<EntryId, ApiError>,
     ) -> Result<RegistrationEntry, ApiError> {
-        let id = match requested_id(entry)? {
+        let id = match parse_requested_id(entry)? {
             Some(id) => {
                 self.check_may_choose(permit)?;
                 id
@@ -286,7 +286,7 @@ impl EntryService {
             None => draw()?,
         };
         // The command's time will be the entry's.
-        let mut entry = requested_entry(entry, id, Timestamp::UNIX_EPOCH)?;
+        let mut entry = entry_from_create_request(entry, id, Timestamp::UNIX_EPOCH)?;
         check_dns_names(&entry)?;
         self.validate(&entry)?;
         self.conceal(&mut entry);
@@ -380,7 +380,7 @@ impl EntryService {
             .consensus
             .read(|state| permit.view(state).entry(&id).cloned());
         let current = current.ok_or_else(|| no_entry(&id))?;
-        let mut entry = updated_entry(&current, update, mask)?;
+        let mut entry = apply_entry_update(&current, update, mask)?;
         if entry.dns_names != current.dns_names {
             check_dns_names(&entry)?;
         }
@@ -460,7 +460,7 @@ fn parse_id(text: &str) -> Result<EntryId, ApiError> {
 
 fn no_entry(id: &EntryId) -> ApiError {
     ApiError::NotFound {
-        what: format!("entry {id}"),
+        item_name: format!("entry {id}"),
     }
 }
 

@@ -9,7 +9,7 @@ mod delegations;
 
 use mintmark_attestation::Verified;
 use mintmark_attestation::program_token::{
-    ProgramEvidence, ProgramTokenError, ProgramTokenVerifier,
+    ProgramTokenError, ProgramTokenEvidence, ProgramTokenVerifier,
 };
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
@@ -79,7 +79,7 @@ impl wire::exchange_server::Exchange for ExchangeService {
     ) -> Result<Response<wire::PutIssuerResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::PutIssuer).await?;
         let key = parse_idempotency_key(&request)?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let wire::PutIssuerRequest { issuer, replace } = request.into_inner();
         let issuer = self.complete_issuer(issuer.unwrap_or_default())?;
         let body = command::Body::PutTokenIssuer(PutTokenIssuer {
@@ -105,7 +105,7 @@ impl wire::exchange_server::Exchange for ExchangeService {
     ) -> Result<Response<wire::RemoveIssuerResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::RemoveIssuer).await?;
         let key = parse_idempotency_key(&request)?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let name = request.into_inner().name;
         let body = command::Body::RemoveTokenIssuer(RemoveTokenIssuer { name });
         self.guard
@@ -177,11 +177,11 @@ impl ExchangeService {
         request: &wire::ExchangeTokenRequest,
     ) -> Result<wire::ExchangeTokenResponse, ApiError> {
         if request.audiences.len() > AUDIENCES_MAX {
-            let what = "the list of audiences";
+            let item_name = "the list of audiences";
             let limit = AUDIENCES_MAX;
-            return Err(ApiError::TooLarge { what, limit });
+            return Err(ApiError::TooLarge { item_name, limit });
         }
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         let evidence = self.verify(caller, &request.token).await?;
         let (entry_id, entry_revision) = self.find_entry(&evidence, &request.spiffe_id).await?;
@@ -206,12 +206,12 @@ impl ExchangeService {
     async fn issue(
         &self,
         permit: Permit,
-        evidence: &ProgramEvidence,
+        evidence: &ProgramTokenEvidence,
         csr: VerifiedCsr,
         audiences: &[String],
     ) -> Result<wire::ExchangeTokenResponse, ApiError> {
         let subject = SvidSubject::ExchangedToken {
-            sha256: evidence.token_sha256,
+            token_sha256: evidence.token_sha256,
         };
         let asked = self
             .svid_requests
@@ -232,7 +232,7 @@ impl ExchangeService {
         &self,
         caller: &Caller,
         token: &str,
-    ) -> Result<Verified<ProgramEvidence>, ApiError> {
+    ) -> Result<Verified<ProgramTokenEvidence>, ApiError> {
         let now = self.guard.host.clock.now();
         let issuers = || -> Vec<TokenIssuer> {
             let consensus = &self.guard.consensus;
@@ -255,7 +255,7 @@ impl ExchangeService {
     /// The entry for a token, with its revision: the only one, unless the caller names its SPIFFE ID.
     async fn find_entry(
         &self,
-        evidence: &ProgramEvidence,
+        evidence: &ProgramTokenEvidence,
         spiffe_id: &str,
     ) -> Result<(String, u64), ApiError> {
         let now = self.guard.host.clock.now();

@@ -36,7 +36,7 @@ pub(super) fn error_status(error: ApiError) -> Result<types::Status, ApiError> {
 pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
     match item_count > FEDERATED_DOMAINS_MAX {
         true => Err(ApiError::TooLarge {
-            what: "the batch",
+            item_name: "the batch",
             limit: FEDERATED_DOMAINS_MAX,
         }),
         false => Ok(()),
@@ -44,7 +44,7 @@ pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
 }
 
 /// The trust domain that a request names, which has to be another one.
-pub(super) fn parse_other_domain(
+pub(super) fn parse_foreign_domain(
     guard: &RequestGuard,
     name: &str,
 ) -> Result<TrustDomain, ApiError> {
@@ -65,22 +65,22 @@ pub(super) async fn save_federation(
     actor: &Actor,
     federation: PutFederation,
 ) -> Result<(), ApiError> {
-    guard.check_format(FORMAT_WITHDRAWALS)?;
+    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     let body = command::Body::PutFederation(federation);
     guard.propose(actor.clone(), body, None).await.map(drop)
 }
 
 /// Ends a federation.
-pub(super) async fn remove(
+pub(super) async fn remove_federation(
     guard: &RequestGuard,
     actor: &Actor,
     domain: &TrustDomain,
-    only_unused: bool,
+    only_if_unused: bool,
 ) -> Result<(), ApiError> {
-    guard.check_format(FORMAT_WITHDRAWALS)?;
+    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     let body = command::Body::RemoveFederation(RemoveFederation {
         trust_domain: domain.to_string(),
-        only_unused,
+        only_unused: only_if_unused,
         ..RemoveFederation::default()
     });
     guard.propose(actor.clone(), body, None).await.map(drop)
@@ -88,12 +88,12 @@ pub(super) async fn remove(
 
 pub(super) fn bundle_not_found_error(domain: &TrustDomain) -> ApiError {
     ApiError::NotFound {
-        what: format!("a bundle of {domain}"),
+        item_name: format!("a bundle of {domain}"),
     }
 }
 
 pub(super) fn relationship_not_found_error(domain: &TrustDomain) -> ApiError {
     ApiError::NotFound {
-        what: format!("a federation with {domain}"),
+        item_name: format!("a federation with {domain}"),
     }
 }

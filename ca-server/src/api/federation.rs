@@ -6,7 +6,7 @@ use mintmark_identity::federation::BundleEndpoint;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use tonic::{Request, Response, Status};
 
-use super::federated_domains::{parse_other_domain, remove};
+use super::federated_domains::{parse_foreign_domain, remove_federation};
 use super::filter::PageRequest;
 use crate::federation::invitation::build_invitation;
 use crate::policy::Action;
@@ -81,8 +81,8 @@ impl wire::federation_server::Federation for FederationService {
     ) -> Result<Response<wire::RemoveDomainResponse>, Status> {
         let action = Action::RemoveFederatedDomain;
         let (_, permit) = self.guard.authorize(&request, action).await?;
-        let domain = parse_other_domain(&self.guard, &request.get_ref().trust_domain)?;
-        remove(&self.guard, permit.actor(), &domain, false).await?;
+        let domain = parse_foreign_domain(&self.guard, &request.get_ref().trust_domain)?;
+        remove_federation(&self.guard, permit.actor(), &domain, false).await?;
         let count = |state: &State| state.entries_federating_with(&domain).count();
         let entries = self.guard.consensus.read(count) as u64;
         Ok(Response::new(wire::RemoveDomainResponse { entries }))

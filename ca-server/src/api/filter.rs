@@ -111,17 +111,17 @@ impl PageRequest {
         })
     }
 
-    /// Takes a page off `records`, which come in the order of `key`. Returns it with the token of the
+    /// Takes a page off `records`, which come in the order of `key_of`. Returns it with the token of the
     /// next page, which is empty when there is none.
     pub fn take_page<'a, T>(
         &self,
         records: impl Iterator<Item = &'a T>,
-        key: impl Fn(&T) -> &str,
+        key_of: impl Fn(&T) -> &str,
     ) -> (Vec<&'a T>, String) {
         let mut page: Vec<&T> = Vec::new();
-        for record in records.filter(|record| key(record) > self.after.as_str()) {
+        for record in records.filter(|record| key_of(record) > self.after.as_str()) {
             if page.len() == self.size {
-                let token = page.last().map(|last| key(last).to_owned());
+                let token = page.last().map(|last| key_of(last).to_owned());
                 return (page, token.unwrap_or_default());
             }
             page.push(record);

@@ -294,7 +294,7 @@ fn initialize_with_keys(host: &Host, vault: &Vault) -> InitializeCluster {
     ];
     let context = WrapContext {
         cluster_id: &cluster_id,
-        version: 1,
+        data_key_version: 1,
     };
     let wrapped = vault
         .public_key()

@@ -163,7 +163,7 @@ impl GovernanceService {
         let stands = |state: &State| state.grant(id).map(Into::into);
         // Only when somebody ended it in the same moment.
         let gone = || ApiError::NotFound {
-            what: format!("grant {id}"),
+            item_name: format!("grant {id}"),
         };
         self.0.consensus.read(stands).ok_or_else(gone)
     }
@@ -184,7 +184,7 @@ impl GovernanceService {
         self.0.propose(permit.actor().clone(), body, key).await?;
         let stands = |state: &State| state.operator(&operator).map(Into::into);
         let gone = || ApiError::NotFound {
-            what: format!("operator {operator}"),
+            item_name: format!("operator {operator}"),
         };
         self.0.consensus.read(stands).ok_or_else(gone)
     }

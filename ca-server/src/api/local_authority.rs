@@ -100,7 +100,7 @@ fn to_wire(authority: &Authority) -> wire::AuthorityState {
 
 fn forbidden_now(detail: &str) -> ApiError {
     ApiError::Refused {
-        refusal: Refusal::Conflict,
+        kind: Refusal::Conflict,
         detail: detail.to_owned(),
     }
 }
@@ -289,7 +289,7 @@ impl LocalAuthorityService {
             .consensus
             .read(found)
             .ok_or_else(|| ApiError::NotFound {
-                what: format!("authority {id}"),
+                item_name: format!("authority {id}"),
             })
     }
 }

@@ -34,7 +34,7 @@ impl From<&ServerContext> for LoggerService {
 }
 
 fn process_log() -> Result<&'static LogControl, ApiError> {
-    LogControl::of_process().ok_or(ApiError::NotReady("this process writes no log of its own"))
+    LogControl::global().ok_or(ApiError::NotReady("this process writes no log of its own"))
 }
 
 fn to_wire(level: LevelFilter) -> i32 {

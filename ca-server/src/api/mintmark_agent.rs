@@ -58,7 +58,7 @@ pub struct MintmarkAgentService {
     /// For agents that keep one.
     pub statement_cache: Arc<StatementCache>,
     /// The log, as checkpoints vouch for it.
-    pub published: PublishedLog,
+    pub published_log: PublishedLog,
 }
 
 impl From<&ServerContext> for MintmarkAgentService {
@@ -72,7 +72,7 @@ impl From<&ServerContext> for MintmarkAgentService {
             tasks: context.tasks.clone(),
             nonces: Arc::default(),
             statement_cache: Arc::default(),
-            published: context.into(),
+            published_log: context.into(),
         }
     }
 }
@@ -90,7 +90,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let wire::GetStatementRequest { nonce, known } = request.into_inner();
         if nonce.len() > NONCE_MAX {
             Err(ApiError::TooLarge {
-                what: "the nonce",
+                item_name: "the nonce",
                 limit: NONCE_MAX,
             })?;
         }
@@ -174,7 +174,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
                 Err(ApiError::invalid("items", "cannot come with agent_csr"))?;
             }
             let agent = permit.agent().ok_or_else(missing_agent_error)?;
-            self.check_renewal_by_key(&agent.id)?;
+            self.check_may_renew_without_attesting(&agent.id)?;
             let asked = self
                 .svid_requests
                 .renew_agent_svid(permit, &request.agent_csr);
@@ -206,7 +206,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let (_, permit) = self.guard.authorize(&request, Action::IssueJwt).await?;
         let request = request.get_ref();
         if !request.on_behalf_of.is_empty() {
-            self.guard.check_format(FORMAT_WITHDRAWALS)?;
+            self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         }
         let wanted = RequestedEntry {
             on_behalf_of: &request.on_behalf_of,
@@ -237,7 +237,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         let position = request.into_inner().leaf.unwrap_or_default();
         let no_leaf = || ApiError::NotFound {
-            what: format!("leaf {} about this agent", position.leaf_index),
+            item_name: format!("leaf {} about this agent", position.leaf_index),
         };
         let (epoch, size) = self
             .guard
@@ -249,11 +249,11 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         // This server may be behind the one that issued it.
         if position.leaf_index >= size {
             Err(ApiError::OutsideAuditLog {
-                what: format!("leaf {}", position.leaf_index),
+                item_name: format!("leaf {}", position.leaf_index),
                 size,
             })?;
         }
-        let proof = self.published.prove_leaf(position.leaf_index).await;
+        let proof = self.published_log.prove_leaf(position.leaf_index).await;
         let proof = proof.map_err(|error| match error {
             TileError::NotCheckpointed { .. } | TileError::NotRecorded => {
                 ApiError::NotReady("no checkpoint covers this leaf yet")
@@ -286,7 +286,10 @@ impl MintmarkAgentService {
     ///
     /// # Errors
     /// [`ApiError::MustReattest`].
-    pub(super) fn check_renewal_by_key(&self, agent: &SpiffeId) -> Result<(), ApiError> {
+    pub(super) fn check_may_renew_without_attesting(
+        &self,
+        agent: &SpiffeId,
+    ) -> Result<(), ApiError> {
         let method = self.guard.consensus.read(|state| {
             let node = state.agent_record(agent);
             node.map(|node| node.attestation_type.clone())
@@ -294,7 +297,7 @@ impl MintmarkAgentService {
         let grace = self
             .attestors
             .max_time_without_reattestation(&method.unwrap_or_default());
-        self.guard.check_renewal_by_key(agent, grace)
+        self.guard.check_may_renew_without_attesting(agent, grace)
     }
 
     /// Counts an attempt to resume this agent.

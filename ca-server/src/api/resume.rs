@@ -24,13 +24,13 @@ use sha2::{Digest, Sha256};
 use super::mintmark_agent::MintmarkAgentService;
 use crate::issuance::release::SignedX509;
 use crate::policy::{Caller, Permit};
+use crate::request::audit_subject_if_agent_known;
 use crate::request::error::ApiError;
-use crate::request::known_agent_subject;
 use crate::request::unrecorded_agent_svid::UnrecordedAgentSvid;
 use crate::state::State;
 
 /// What is signed before everything else, so that the proof fits nothing else.
-pub const RESUME_CONTEXT: &[u8] = b"mintmark-resume-v1\0";
+pub const RESUME_SIGNATURE_CONTEXT: &[u8] = b"mintmark-resume-v1\0";
 /// How long a nonce can be used.
 const NONCE_LIFE: Duration = Duration::from_secs(30);
 /// Nonces that are outstanding at once; the oldest goes first.
@@ -47,13 +47,13 @@ pub struct ResumeNonces(Mutex<BTreeMap<[u8; NONCE_BYTES], OutstandingNonce>>);
 #[derive(Debug)]
 struct OutstandingNonce {
     agent: SpiffeId,
-    exporter: [u8; 32],
+    tls_exporter: [u8; 32],
     made_at: BootInstant,
 }
 
 impl ResumeNonces {
-    /// Makes a nonce for `agent` on the TLS session that `exporter` names.
-    pub fn issue(&self, agent: SpiffeId, exporter: [u8; 32], host: &Host) -> Vec<u8> {
+    /// Makes a nonce for `agent` on the TLS session that `tls_exporter` names.
+    pub fn issue(&self, agent: SpiffeId, tls_exporter: [u8; 32], host: &Host) -> Vec<u8> {
         let nonce = draw_bytes::<NONCE_BYTES>(&*host.entropy);
         let made_at = BootInstant::now(&*host.clock);
         let mut nonces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -68,7 +68,7 @@ impl ResumeNonces {
             nonce,
             OutstandingNonce {
                 agent,
-                exporter,
+                tls_exporter,
                 made_at,
             },
         );
@@ -80,7 +80,7 @@ impl ResumeNonces {
         &self,
         nonce: &[u8],
         agent: &SpiffeId,
-        exporter: &[u8; 32],
+        tls_exporter: &[u8; 32],
         now: BootInstant,
     ) -> Result<(), ApiError> {
         let nonce: [u8; NONCE_BYTES] =
@@ -88,7 +88,7 @@ impl ResumeNonces {
         let mut nonces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let found = nonces.remove(&nonce).ok_or(ApiError::InvalidResumeNonce)?;
         let fits = found.agent == *agent
-            && found.exporter == *exporter
+            && found.tls_exporter == *tls_exporter
             && now.since(found.made_at) < NONCE_LIFE;
         if fits {
             Ok(())
@@ -100,9 +100,9 @@ impl ResumeNonces {
 
 /// What the agent signs by its last key.
 #[must_use]
-pub fn resume_proof_message(exporter: &[u8; 32], nonce: &[u8], csr: &[u8]) -> Vec<u8> {
+pub fn resume_proof_message(tls_exporter: &[u8; 32], nonce: &[u8], csr: &[u8]) -> Vec<u8> {
     let csr_hash: [u8; 32] = Sha256::digest(csr).into();
-    [RESUME_CONTEXT, exporter, nonce, &csr_hash].concat()
+    [RESUME_SIGNATURE_CONTEXT, tls_exporter, nonce, &csr_hash].concat()
 }
 
 impl MintmarkAgentService {
@@ -123,24 +123,25 @@ impl MintmarkAgentService {
         &self,
         caller: &Caller,
         permit: Permit,
-        exporter: Option<[u8; 32]>,
+        tls_exporter: Option<[u8; 32]>,
         request: &ResumeRequest,
     ) -> Result<SignedX509, ApiError> {
-        let exporter = exporter.ok_or(ApiError::InvalidResumeProof(
+        let tls_exporter = tls_exporter.ok_or(ApiError::InvalidResumeProof(
             "the connection has no TLS session".into(),
         ))?;
         let agent = self.parse_agent_id(&request.agent_id)?;
-        self.check_renewal_by_key(&agent)?;
+        self.check_may_renew_without_attesting(&agent)?;
         let now = BootInstant::now(&*self.guard.host.clock);
-        self.nonces.take(&request.nonce, &agent, &exporter, now)?;
+        self.nonces
+            .take(&request.nonce, &agent, &tls_exporter, now)?;
         if request.public_key_spki.len() > SPKI_MAX {
             return Err(ApiError::TooLarge {
-                what: "public_key_spki",
+                item_name: "public_key_spki",
                 limit: SPKI_MAX,
             });
         }
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
-        let message = resume_proof_message(&exporter, &request.nonce, &request.csr);
+        let message = resume_proof_message(&tls_exporter, &request.nonce, &request.csr);
         verify_signature(&request.public_key_spki, &message, &request.signature)
             .map_err(|_| ApiError::InvalidResumeProof("the signature does not verify".into()))?;
         let proven: [u8; 32] = Sha256::digest(&request.public_key_spki).into();
@@ -155,9 +156,11 @@ impl MintmarkAgentService {
             },
         });
         let record = async || {
-            let recorded =
-                self.guard
-                    .propose_for_anonymous(caller, body.clone(), known_agent_subject(&agent));
+            let recorded = self.guard.propose_for_anonymous(
+                caller,
+                body.clone(),
+                audit_subject_if_agent_known(&agent),
+            );
             recorded.await.map_err(of_resume)
         };
         if let Err(refused) = record().await {
@@ -188,7 +191,7 @@ impl MintmarkAgentService {
 fn of_resume(error: ApiError) -> ApiError {
     match error {
         ApiError::Refused {
-            refusal: Refusal::NotAuthorized,
+            kind: Refusal::NotAuthorized,
             detail,
         } => ApiError::InvalidResumeProof(detail.into()),
         other => other,

@@ -53,7 +53,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::CreateSecretRequest>,
     ) -> Result<Response<wire::CreateSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::CreateSecret).await?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let asked = request.into_inner();
         let name = parse_name(&asked.name)?;
         let value = self.seal(&name, 1, asked.value)?;
@@ -82,7 +82,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::UpdateSecretRequest>,
     ) -> Result<Response<wire::UpdateSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::UpdateSecret).await?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let asked = request.into_inner();
         let name = parse_name(&asked.name)?;
         if asked.value.is_none() && asked.owner.is_none() && asked.rotate_every_seconds.is_none() {
@@ -101,7 +101,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::DeleteSecretRequest>,
     ) -> Result<Response<wire::DeleteSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::DeleteSecret).await?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let key = parse_idempotency_key(&request)?;
         let name = request.into_inner().name;
         let body = command::Body::DeleteSecret(DeleteSecret { name });
@@ -164,7 +164,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::ReadSecretRequest>,
     ) -> Result<Response<wire::ReadSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::ReadSecret).await?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let name = parse_name(&request.get_ref().name)?;
         let (version, value) = self.release(permit.actor(), &name, None, None).await?;
         let value = value.map(|value| value.expose().to_vec());
@@ -180,7 +180,7 @@ impl wire::secrets_server::Secrets for SecretsService {
     ) -> Result<Response<wire::FetchSecretResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::FetchSecret).await?;
         self.guard.rate_limit_report(&caller)?;
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let wire::FetchSecretRequest {
             name,
             entry_ids,
@@ -188,8 +188,8 @@ impl wire::secrets_server::Secrets for SecretsService {
         } = request.into_inner();
         let name = parse_name(&name)?;
         if entry_ids.len() > ENTRIES_MAX {
-            let (what, limit) = ("the list of entries", ENTRIES_MAX);
-            Err(ApiError::TooLarge { what, limit })?;
+            let (item_name, limit) = ("the list of entries", ENTRIES_MAX);
+            Err(ApiError::TooLarge { item_name, limit })?;
         }
         let entry_ids = entry_ids.into_iter().map(EntryId::parse);
         let entry_ids: Vec<EntryId> = entry_ids
@@ -244,7 +244,7 @@ impl SecretsService {
         change: ChangeSecretAccess,
         key: Option<[u8; 16]>,
     ) -> Result<wire::Secret, ApiError> {
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let name = parse_name(&change.name)?;
         let body = command::Body::ChangeSecretAccess(change);
         self.guard.propose(actor.clone(), body, key).await?;
@@ -255,8 +255,8 @@ impl SecretsService {
     fn find(&self, name: &SecretName) -> Result<wire::Secret, ApiError> {
         let found = |state: &State| state.secret(name).map(Into::into);
         let found = self.guard.consensus.read(found);
-        let what = format!("secret {name}");
-        found.ok_or(ApiError::NotFound { what })
+        let item_name = format!("secret {name}");
+        found.ok_or(ApiError::NotFound { item_name })
     }
 
     /// Seals a value as this version of a secret.
@@ -271,8 +271,8 @@ impl SecretsService {
             return Err(ApiError::invalid("value", "is empty"));
         }
         if value.expose().len() > SECRET_VALUE_MAX {
-            let (what, limit) = ("the value", SECRET_VALUE_MAX);
-            return Err(ApiError::TooLarge { what, limit });
+            let (item_name, limit) = ("the value", SECRET_VALUE_MAX);
+            return Err(ApiError::TooLarge { item_name, limit });
         }
         let node_id = self.keyring.node_id();
         let keys = self.guard.consensus.read(|state| {
@@ -303,7 +303,7 @@ impl SecretsService {
             let entry =
                 agent.and_then(|agent| state.find_entry_with_secret(name, &agent, entry_ids, now));
             let entry = entry.ok_or_else(|| ApiError::Refused {
-                refusal: Refusal::NotAuthorized,
+                kind: Refusal::NotAuthorized,
                 detail: format!("no entry of this workload has a secret {name}"),
             })?;
             let found = SealedValue::find(state, node_id, name, entry.to_string())?;
@@ -378,7 +378,7 @@ impl SealedValue {
         entry_id: String,
     ) -> Result<Self, ApiError> {
         let secret = state.secret(name).ok_or_else(|| ApiError::NotFound {
-            what: format!("secret {name}"),
+            item_name: format!("secret {name}"),
         })?;
         let record = secret_vault_record_name(name, secret.version);
         Ok(Self {
@@ -407,7 +407,7 @@ fn parse_name(name: &str) -> Result<SecretName, ApiError> {
 
 /// Whether somebody else has just changed the secret that a command was made from.
 fn is_stale(error: &ApiError) -> bool {
-    matches!(error, ApiError::Refused { refusal, .. } if *refusal == Refusal::Stale)
+    matches!(error, ApiError::Refused { kind: refusal, .. } if *refusal == Refusal::Stale)
 }
 
 #[cfg(test)]

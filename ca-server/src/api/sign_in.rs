@@ -113,7 +113,7 @@ impl wire::sign_in_server::SignIn for SignInService {
         let own = match caller.identity() {
             CallerIdentity::Svid {
                 id,
-                key,
+                key_sha256: key,
                 scoped_roles: Some(Ok(_)),
                 ..
             } => id.operator().map(|operator| (id, key, operator)),

@@ -94,7 +94,7 @@ impl wire::svid_server::Svid for SvidService {
             .id
             .as_ref()
             .ok_or_else(|| ApiError::invalid("id", "is missing"))?;
-        let spiffe_id = SpiffeId::try_from(id).map_err(|error| error.in_field("id"));
+        let spiffe_id = SpiffeId::try_from(id).map_err(|error| error.with_parent_field("id"));
         let spiffe_id = self.mintable(spiffe_id.map_err(ApiError::Convert)?)?;
         let ttl = ttl(request.ttl)?;
         let audience = Audience::new(request.audience.clone());
@@ -175,11 +175,15 @@ impl wire::svid_server::Svid for SvidService {
         &self,
         _request: Request<wire::NewDownstreamX509caRequest>,
     ) -> Result<Response<wire::NewDownstreamX509caResponse>, Status> {
-        let (what, alternative) = (
+        let (method, alternative) = (
             "NewDownstreamX509CA",
             "this server has no downstream clusters",
         );
-        Err(ApiError::NotOffered { what, alternative }.into())
+        Err(ApiError::NotOffered {
+            method,
+            alternative,
+        }
+        .into())
     }
 
     async fn mint_witsvid(
@@ -226,9 +230,9 @@ fn wanted(entry_id: &str) -> RequestedEntry<'_> {
     }
 }
 
-fn wit(what: &'static str) -> Status {
+fn wit(method: &'static str) -> Status {
     ApiError::NotOffered {
-        what,
+        method,
         alternative: "use X.509- or JWT-SVIDs",
     }
     .into()

@@ -14,8 +14,8 @@ use mintmark_proto::spire::types;
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{
-    check_batch_size, error_status, ok_status, parse_other_domain, relationship_not_found_error,
-    remove, save_federation,
+    check_batch_size, error_status, ok_status, parse_foreign_domain, relationship_not_found_error,
+    remove_federation, save_federation,
 };
 use super::filter::PageRequest;
 use crate::federation::refresh::BundleRefresher;
@@ -32,14 +32,14 @@ type Mask<'a> = Option<&'a types::FederationRelationshipMask>;
 pub struct TrustDomainService {
     /// What every request passes.
     pub guard: RequestGuard,
-    pub refresher: BundleRefresher,
+    pub bundle_refresher: BundleRefresher,
 }
 
 impl From<&ServerContext> for TrustDomainService {
     fn from(context: &ServerContext) -> Self {
         Self {
             guard: context.guard.clone(),
-            refresher: context.refresher.clone(),
+            bundle_refresher: context.bundle_refresher.clone(),
         }
     }
 }
@@ -163,11 +163,11 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
             .authorize(&request, Action::RefreshBundle)
             .await?;
         self.guard.rate_limit_report(&caller)?;
-        let domain = parse_other_domain(&self.guard, &request.get_ref().trust_domain)?;
+        let domain = parse_foreign_domain(&self.guard, &request.get_ref().trust_domain)?;
         // One that was made a moment ago, on another server, may not have arrived here yet.
         let read = self.guard.consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
-        let refreshed = self.refresher.refresh(&domain).await;
+        let refreshed = self.bundle_refresher.refresh(&domain).await;
         refreshed.map_err(ApiError::RefreshBundle)?;
         Ok(Response::new(()))
     }
@@ -193,7 +193,7 @@ fn show(known: &FederatedTrustDomain, mask: Mask<'_>) -> Option<types::Federatio
 
 impl TrustDomainService {
     fn shown(&self, trust_domain: &str, mask: Mask<'_>) -> RelationshipResult {
-        let domain = parse_other_domain(&self.guard, trust_domain)?;
+        let domain = parse_foreign_domain(&self.guard, trust_domain)?;
         let shown = |state: &State| show(state.federated_domain(&domain)?, mask);
         let shown = self.guard.consensus.read(shown);
         shown.ok_or_else(|| relationship_not_found_error(&domain))
@@ -207,7 +207,7 @@ impl TrustDomainService {
         condition: Condition,
         output: Mask<'_>,
     ) -> RelationshipResult {
-        let domain = parse_other_domain(&self.guard, &wanted.trust_domain)?;
+        let domain = parse_foreign_domain(&self.guard, &wanted.trust_domain)?;
         let known = |state: &State| state.federated_domain(&domain)?.endpoint().cloned();
         let known = self.guard.consensus.read(known);
         let known = known.filter(|_| condition == Condition::Endpoint);
@@ -215,8 +215,8 @@ impl TrustDomainService {
         let bundle = wanted.trust_domain_bundle.as_ref();
         let bundle = bundle.filter(|_| input.is_none_or(|mask| mask.trust_domain_bundle));
         let bundle = bundle.map(Bundle::try_from).transpose();
-        let bundle =
-            bundle.map_err(|error| ApiError::Convert(error.in_field("trust_domain_bundle")))?;
+        let bundle = bundle
+            .map_err(|error| ApiError::Convert(error.with_parent_field("trust_domain_bundle")))?;
         if let Some(other) = bundle.as_ref().filter(|one| one.trust_domain != domain) {
             let problem = format!("is of {}, not of {domain}", other.trust_domain);
             return Err(ApiError::invalid("trust_domain_bundle", problem));
@@ -235,11 +235,11 @@ impl TrustDomainService {
     }
 
     async fn delete(&self, permit: &Permit, trust_domain: &str) -> Result<(), ApiError> {
-        let domain = parse_other_domain(&self.guard, trust_domain)?;
+        let domain = parse_foreign_domain(&self.guard, trust_domain)?;
         let has_endpoint = |state: &State| state.federated_domain(&domain)?.endpoint().map(drop);
         let endpoint = self.guard.consensus.read(has_endpoint);
         endpoint.ok_or_else(|| relationship_not_found_error(&domain))?;
-        remove(&self.guard, permit.actor(), &domain, false).await
+        remove_federation(&self.guard, permit.actor(), &domain, false).await
     }
 }
 

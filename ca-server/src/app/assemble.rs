@@ -33,7 +33,7 @@ use crate::cluster::{format, other_epochs, reconcile};
 use crate::config::Config;
 use crate::federation::configured::begin_configured_federations;
 use crate::federation::endpoint::{describe_endpoint, start_bundle_endpoint};
-use crate::federation::settings::OfferedEndpoint;
+use crate::federation::settings::BundleEndpointConfig;
 use crate::health;
 use crate::openid::spawn_openid_listener;
 use crate::publication::job::start_publication;
@@ -105,7 +105,7 @@ impl ServerStartup {
         }
         let kek_fault = spawn_jobs(&parts, &config, &record, &readiness, &tasks);
         let pages = front_pages(&parts, &readiness, &config);
-        let offered = config.federation.offered_endpoint.as_ref();
+        let offered = config.federation.bundle_endpoint.as_ref();
         serve_front(front, pages, &parts, offered, &readiness, &watch, &serving)?;
         Ok(RunningServer {
             api_address: record.api_address,
@@ -129,8 +129,8 @@ impl ServerStartup {
 fn front_pages(context: &ServerContext, readiness: &Readiness, config: &Config) -> Router {
     let access = (&config.listen).into();
     let status = status_page::status_page_router(context.clone(), readiness.clone(), access);
-    let page_router = status.merge(approval_router(context.clone()));
-    page_router.merge(web::audit_log_router(
+    let status_and_log_router = status.merge(approval_router(context.clone()));
+    status_and_log_router.merge(web::audit_log_router(
         context.into(),
         config.listen.audit_tiles,
     ))
@@ -160,12 +160,15 @@ fn spawn_jobs(
         kubernetes.start(context, tasks);
     }
     reconcile::start_reconciling_members(consensus.clone(), tasks);
-    let refreshing = context.refresher.clone().run(tasks.cancellation_token());
+    let refreshing = context
+        .bundle_refresher
+        .clone()
+        .run(tasks.cancellation_token());
     tasks.spawn("bundles of others", refreshing);
     let domains = config.federation.domains.clone();
     let beginning = begin_configured_federations(context.clone(), domains);
     tasks.spawn("configured federations", beginning);
-    format::start_raising_format(consensus.clone(), tasks);
+    format::start_format_upgrade_job(consensus.clone(), tasks);
     if let Some(backup) = config.backup.clone() {
         tasks.spawn(
             "backups",
@@ -214,9 +217,9 @@ fn spawn_jobs(
 
 fn serve_front(
     client_listeners: ClientListeners,
-    page_router: Router,
+    status_and_log_router: Router,
     context: &ServerContext,
-    offered: Option<&OfferedEndpoint>,
+    offered: Option<&BundleEndpointConfig>,
     readiness: &Readiness,
     drain_watch: &DrainWatch,
     serving: &Tasks,
@@ -242,7 +245,7 @@ fn serve_front(
         tls,
         metrics: context.metrics.clone(),
         readiness: readiness.clone(),
-        page_router,
+        status_and_log_router,
         bundle_endpoint,
         drain: drain_watch.clone(),
     };

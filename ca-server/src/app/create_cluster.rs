@@ -62,7 +62,7 @@ impl FirstServer {
 /// A cluster that is about to be made.
 pub struct NewCluster {
     /// Certificate of its trust-domain key.
-    pub key_certificate: Vec<u8>,
+    pub trust_domain_key_certificate: Vec<u8>,
     /// The founder's peer certificate.
     pub peer_certificate: Vec<u8>,
     body: InitializeCluster,
@@ -85,7 +85,7 @@ impl NewCluster {
         let entropy = host.entropy.as_ref();
         let key = TrustDomainKey::generate(&config.trust_domain, entropy)
             .map_err(|error| failed(&error))?;
-        let key_certificate = key.certificate().to_vec();
+        let trust_domain_key_certificate = key.certificate().to_vec();
         let name = PeerName {
             trust_domain: config.trust_domain.clone(),
             epoch: EPOCH,
@@ -95,7 +95,8 @@ impl NewCluster {
         let peer_certificate = key
             .certify_peer(&name, spki, entropy)
             .map_err(|error| failed(&error))?;
-        let authority = CaCertificate::parse(&key_certificate).map_err(|error| failed(&error))?;
+        let authority =
+            CaCertificate::parse(&trust_domain_key_certificate).map_err(|error| failed(&error))?;
         let pin = trust_domain_key_pin(&authority).map_err(|error| failed(&error))?;
 
         let data_key = SealKey::generate(entropy);
@@ -114,7 +115,7 @@ impl NewCluster {
         let (log_key, log_record) = generate_log_key(host, &config.trust_domain, EPOCH, seal)?;
         let context = WrapContext {
             cluster_id: &cluster_id,
-            version: DATA_KEY_VERSION,
+            data_key_version: DATA_KEY_VERSION,
         };
         let wrapped = vault_key
             .wrap(&context, &data_key, entropy)
@@ -124,7 +125,7 @@ impl NewCluster {
             cluster_id: cluster_id.to_vec(),
             settings: Some(settings(config)),
             trust_domain_key: Some(KeyRecord {
-                certificate: key_certificate.clone(),
+                certificate: trust_domain_key_certificate.clone(),
                 spki_sha256: pin.to_vec(),
                 vault_record: TRUST_DOMAIN_KEY_RECORD.to_owned(),
             }),
@@ -143,7 +144,7 @@ impl NewCluster {
             epoch: EPOCH,
         };
         Ok(Self {
-            key_certificate,
+            trust_domain_key_certificate,
             peer_certificate,
             body,
         })

@@ -55,11 +55,11 @@ pub enum StartError {
     /// The keys directory is another server's.
     #[error(
         "{}: the keys in {} are another server's: data directory {} belongs to {owner}; nothing was \
-         changed", code::DATA_DIR_FOREIGN, keys.display(), data.display()
+         changed", code::DATA_DIR_FOREIGN, keys_dir.display(), data_dir.display()
     )]
     KeysOfAnotherServer {
-        keys: PathBuf,
-        data: PathBuf,
+        keys_dir: PathBuf,
+        data_dir: PathBuf,
         /// Whose data they are.
         owner: String,
     },

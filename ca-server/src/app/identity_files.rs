@@ -78,7 +78,7 @@ impl ClusterMembership {
 
     /// Certificates of the trust-domain key and of this server.
     #[must_use]
-    pub fn certificates(&self) -> Option<(Vec<u8>, Vec<u8>)> {
+    pub fn key_and_peer_certificates(&self) -> Option<(Vec<u8>, Vec<u8>)> {
         let key = STANDARD.decode(&self.trust_domain_key_certificate).ok()?;
         let own = STANDARD.decode(&self.peer_certificate).ok()?;
         Some((key, own))
@@ -87,7 +87,7 @@ impl ClusterMembership {
     /// The certificate that it presents to other servers, and the keys by which it verifies theirs.
     #[must_use]
     pub fn peer_credentials(&self) -> Option<PeerCredentials> {
-        let (key, certificate) = self.certificates()?;
+        let (key, certificate) = self.key_and_peer_certificates()?;
         let others = self.other_keys.iter().map(|key| STANDARD.decode(key).ok());
         let keys: Option<Vec<_>> = std::iter::once(Some(key)).chain(others).collect();
         Some(PeerCredentials {
@@ -353,7 +353,7 @@ impl IdentityFiles {
                 return Err(damaged(&path, problem));
             }
         }
-        let own = member.certificates().map(|(_, own)| own);
+        let own = member.key_and_peer_certificates().map(|(_, own)| own);
         // An interrupted first start has none yet.
         let Some(own) = own.filter(|own| !own.is_empty()) else {
             return Ok(());
@@ -365,8 +365,8 @@ impl IdentityFiles {
             return Ok(());
         }
         Err(StartError::KeysOfAnotherServer {
-            keys: self.keys.clone(),
-            data: self.data_dir.clone(),
+            keys_dir: self.keys.clone(),
+            data_dir: self.data_dir.clone(),
             owner: format!("node {} of cluster {}", member.node_id, member.cluster_id),
         })
     }

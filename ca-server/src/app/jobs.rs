@@ -20,7 +20,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_vault::kek::KekError;
 use tokio::sync::mpsc;
 
-use crate::authority::rotation::plan::{ROTATED_KINDS, latest_replacement_time};
+use crate::authority::rotation::plan::{ROTATED_KINDS, replacement_deadline};
 use crate::cluster::settings::ConfigDrift;
 use crate::cluster::witnesses;
 use crate::config::Config;
@@ -107,7 +107,7 @@ pub async fn update_server_record(context: ServerContext, record: OwnServerRecor
             server: Some(server),
             ..AdmitServer::default()
         };
-        propose_own_change(
+        propose_as_server(
             &context,
             command::Body::AdmitServer(admit),
             "the server's own record",
@@ -127,7 +127,11 @@ pub async fn log_config_drift(context: ServerContext, config: Arc<Config>) {
         let Some(settings) = context.consensus.read(|state| state.settings().cloned()) else {
             continue;
         };
-        if let Some(ConfigDrift { settings, command }) = ConfigDrift::between(&config, &settings) {
+        if let Some(ConfigDrift {
+            description: settings,
+            fix_command: command,
+        }) = ConfigDrift::between(&config, &settings)
+        {
             tracing::warn!(
                 settings,
                 command,
@@ -140,16 +144,20 @@ pub async fn log_config_drift(context: ServerContext, config: Arc<Config>) {
 }
 
 /// Proposes a change of this server's own. If it fails, whoever wants it tries again.
-pub(super) async fn propose_own_change(
+pub(super) async fn propose_as_server(
     context: &ServerContext,
     body: command::Body,
-    what: &'static str,
+    description: &'static str,
 ) {
     let actor = Actor::server(context.keyring.node_id());
     match context.consensus.propose(body, actor, None).await {
         Ok(proposed) if check_accepted(&proposed.result).is_ok() => {}
-        Ok(proposed) => tracing::warn!(what, detail = proposed.result.detail, "was not changed"),
-        Err(error) => tracing::debug!(what, %error, "is not changed yet"),
+        Ok(proposed) => tracing::warn!(
+            what = description,
+            detail = proposed.result.detail,
+            "was not changed"
+        ),
+        Err(error) => tracing::debug!(what = description, %error, "is not changed yet"),
     }
 }
 
@@ -180,7 +188,10 @@ pub async fn watch_quorum(
     let mut schedule = schedule(&context, Duration::from_millis(100));
     while schedule.next().await {
         let was_lost = quorum_condition.is_some();
-        let lost = touch.is_lost(context.consensus.now(), context.consensus.quorum_age());
+        let lost = touch.is_lost(
+            context.consensus.now(),
+            context.consensus.time_since_quorum(),
+        );
         hold(&mut quorum_condition, lost, || {
             readiness.add_condition("quorum")
         });
@@ -217,8 +228,12 @@ pub async fn watch_authorities(context: ServerContext, authority_condition: Pend
 
 /// Makes the server unready while a clock keeps it from signing: its own, or one that was ahead and took the
 /// cluster's time along.
-pub async fn watch_clock(context: ServerContext, readiness: Readiness, clock: PendingCondition) {
-    let (mut clock, mut time) = (Some(clock), None);
+pub async fn watch_clock(
+    context: ServerContext,
+    readiness: Readiness,
+    clock_condition: PendingCondition,
+) {
+    let (mut clock, mut time) = (Some(clock_condition), None);
     let mut schedule = schedule(&context, Duration::from_millis(100));
     while schedule.next().await {
         let good = context.consensus.check_clock().is_good();
@@ -285,7 +300,7 @@ pub async fn update_gauges(context: ServerContext, data_dir: PathBuf) {
         let readings = readings(&context);
         let audit_bytes = context.audit.disk_bytes();
         context.metrics.set_gauges(&GaugeReadings {
-            space,
+            disk_space: space,
             audit_bytes,
             ..readings
         });
@@ -297,12 +312,12 @@ fn readings(context: &ServerContext) -> GaugeReadings {
     let mut readings = GaugeReadings {
         push_streams: context.push_streams.open_stream_count(),
         is_leader: raft.role == RaftRole::Leader,
-        leader: raft.leader.unwrap_or_default(),
+        leader_id: raft.leader.unwrap_or_default(),
         term: raft.term,
         applied_index: raft.applied_log_index.unwrap_or_default(),
         last_log_index: raft.last_log_index.unwrap_or_default(),
-        sealed: context.keyring.vault().is_sealed(),
-        clock: context.consensus.check_clock(),
+        is_vault_sealed: context.keyring.vault().is_sealed(),
+        clock_state: context.consensus.check_clock(),
         differing_members: context.consensus.diverged_member_count(),
         servers_in_other_epochs: context.job_failures.servers_in_other_epochs().len(),
         ..GaugeReadings::default()
@@ -322,7 +337,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
         let signed_at = state
             .latest_checkpoint()
             .map_or(0, |last| last.signed_at_ms);
-        readings.checkpoint_at = Timestamp::from_unix_millis(signed_at).unix_secs();
+        readings.checkpoint_signed_at = Timestamp::from_unix_millis(signed_at).unix_secs();
         readings.backed_up_at = state.last_backup_time().map_or(0, Timestamp::unix_secs);
         let duties = state.pending_notification_duties();
         readings.incident_deadlines = duties
@@ -337,20 +352,20 @@ fn readings(context: &ServerContext) -> GaugeReadings {
             .min();
         readings.secret_rotation_due = next_rotation.map_or(0, Timestamp::unix_secs);
         readings.is_issuance_held = state.issuance_hold().is_some();
-        readings.unconfirmed_emergencies = state.unconfirmed_emergencies().0;
+        readings.unconfirmed_emergencies = state.unconfirmed_and_overdue_emergencies().0;
         if let Some(witnesses) = witnesses::witness_status(state, now) {
             readings.witness_quorum_age = Duration::from_secs(witnesses.missing_seconds);
             readings.is_witness_quorum_late = witnesses.is_late;
         }
-        readings.authorities = state.all_authorities().filter_map(expiry).collect();
+        readings.authority_expiries = state.all_authorities().filter_map(expiry).collect();
         let active = ROTATED_KINDS
             .into_iter()
             .filter_map(|k| state.active_authority(k));
-        readings.rotations = active
+        readings.rotation_deadlines = active
             .map(|one| {
                 (
                     authority_kind_name(one.kind()),
-                    latest_replacement_time(one).unix_secs(),
+                    replacement_deadline(one).unix_secs(),
                 )
             })
             .collect();

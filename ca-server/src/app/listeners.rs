@@ -18,7 +18,7 @@ use mintmark_runtime::grpc::{ConnectionLimits, GrpcLimits, GrpcServer};
 use mintmark_runtime::hardening::cap_connections_to_fd_limit;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::{HttpServer, probe_router};
-use mintmark_runtime::network::{Address, Listener, UnixMode};
+use mintmark_runtime::network::{Address, Listener, SocketPermissions};
 use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::tls::ServerConfigSource;
@@ -66,7 +66,7 @@ impl Listeners {
             Some(openid) => Some(tcp(host, &openid.address).await?),
             None => None,
         };
-        let federation = match &config.federation.offered_endpoint {
+        let federation = match &config.federation.bundle_endpoint {
             Some(endpoint) => Some(tcp(host, &endpoint.listen).await?),
             None => None,
         };
@@ -140,7 +140,10 @@ async fn tcp(host: &Host, address: &Address) -> Result<Box<dyn Listener>, StartE
 }
 
 async fn unix(host: &Host, path: &Path) -> Result<Box<dyn Listener>, StartError> {
-    let bound = host.network.listen_unix(path, UnixMode::PRIVATE).await;
+    let bound = host
+        .network
+        .listen_unix(path, SocketPermissions::PRIVATE)
+        .await;
     bound.map_err(|source| StartError::Listen {
         address: path.display().to_string(),
         source,
@@ -165,7 +168,7 @@ pub struct ServeOptions {
     /// What is not ready yet.
     pub readiness: Readiness,
     /// The status page, and the audit log for everybody.
-    pub page_router: Router,
+    pub status_and_log_router: Router,
     /// Shows the trust bundle to other trust domains.
     pub bundle_endpoint: Option<HttpServer>,
     pub drain: DrainWatch,
@@ -180,7 +183,7 @@ impl ClientListeners {
             tls,
             metrics,
             readiness,
-            page_router,
+            status_and_log_router,
             bundle_endpoint,
             drain,
         } = serve_options;
@@ -191,14 +194,17 @@ impl ClientListeners {
             flow_control_window_bytes: HTTP2_WINDOW_BYTES,
             connections: ConnectionLimits {
                 max_connections: places,
-                max_anonymous: defaults.max_anonymous.min(places / 4).max(1),
+                max_anonymous_connections: defaults
+                    .max_anonymous_connections
+                    .min(places / 4)
+                    .max(1),
                 max_connection_age: Some(CONNECTION_AGE),
                 max_request_bytes_per_connection: REQUEST_BYTES_MAX,
                 ..defaults
             },
             ..GrpcLimits::default()
         };
-        if let Some(reachable) = self.admin.watch_reachable() {
+        if let Some(reachable) = self.admin.watch_socket_file() {
             let readiness = readiness.clone();
             tasks.spawn(
                 "admin socket",
@@ -227,8 +233,8 @@ impl ClientListeners {
             });
         }
         if let Some(listener) = self.http {
-            let router =
-                probe_router(readiness, drain.clone(), metrics.registry()).merge(page_router);
+            let router = probe_router(readiness, drain.clone(), metrics.registry())
+                .merge(status_and_log_router);
             let own_tasks = tasks.clone();
             tasks.spawn("http listener", async move {
                 HttpServer::new(router)

@@ -15,7 +15,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 
 use super::error::StartError;
 use super::identity_files::IdentityFiles;
-use super::jobs::propose_own_change;
+use super::jobs::propose_as_server;
 use super::peer_tls::{PeerCredentials, PeerTls};
 use crate::server_context::ServerContext;
 use crate::state::State;
@@ -115,7 +115,7 @@ async fn confirm(context: &ServerContext, switched: bool) {
     let node_id = context.keyring.node_id();
     let body = ConfirmTrustDomainKey { node_id, switched };
     let body = command::Body::ConfirmTrustDomainKey(body);
-    propose_own_change(
+    propose_as_server(
         context,
         body,
         "the confirmation of the next trust-domain key",

@@ -239,7 +239,7 @@ impl PeerAuth for PeerTls {
         }
     }
 
-    fn is_listed(&self, node: NodeId) -> bool {
+    fn is_known_member(&self, node: NodeId) -> bool {
         let consensus = self.consensus();
         consensus.is_some_and(|consensus| consensus.read(|state| state.server(node).is_some()))
     }

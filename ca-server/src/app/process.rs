@@ -16,7 +16,7 @@ use super::run;
 use crate::config::{Config, LoadError, load, parse};
 
 impl DaemonConfig for Config {
-    fn read_log_format(&self) -> LogFormat {
+    fn log_format(&self) -> LogFormat {
         self.log_format
     }
 

@@ -13,7 +13,7 @@ use mintmark_audit::sink::http::HttpReceiver;
 use mintmark_audit::sink::otlp::OtlpReceiver;
 use mintmark_audit::sink::remote::{RecordReceiver, RemoteSink};
 use mintmark_audit::sink::syslog::SyslogReceiver;
-use mintmark_audit::sink::view::{CommitmentSecret, SinkRecordFormatter};
+use mintmark_audit::sink::view::{IdHidingSecret, SinkRecordFormatter};
 use mintmark_identity::tls::SvidSource;
 use mintmark_runtime::task::Tasks;
 use mintmark_vault::keyring::{KeyringError, SealedRecord};
@@ -52,7 +52,7 @@ fn build(
     let host = context.host.clone();
     let view = SinkRecordFormatter {
         actions: sink.actions.clone(),
-        commitment_secret: sink.hides_spiffe_ids.then(|| log_secret(context)),
+        id_hiding_secret: sink.hides_spiffe_ids.then(|| log_secret(context)),
     };
     let receiver: Box<dyn RecordReceiver> = match &sink.target {
         SinkTarget::File(path) => {
@@ -66,10 +66,10 @@ fn build(
         } => Box::new(SyslogReceiver {
             host,
             address: address.clone(),
-            name: name.clone(),
-            ca: ca.clone(),
-            svid: presents_svid.then(|| Arc::new(own.clone()) as Arc<dyn SvidSource>),
-            server: config.name.clone(),
+            tls_server_name: name.clone(),
+            ca_file: ca.clone(),
+            client_svid: presents_svid.then(|| Arc::new(own.clone()) as Arc<dyn SvidSource>),
+            sender_hostname: config.name.clone(),
         }),
         SinkTarget::Http {
             endpoint,
@@ -97,9 +97,9 @@ fn build(
 }
 
 /// The log's own key, which every server can open, and which changes with the log's name.
-fn log_secret(context: &ServerContext) -> CommitmentSecret {
+fn log_secret(context: &ServerContext) -> IdHidingSecret {
     let (consensus, keyring) = (context.consensus.clone(), Arc::clone(&context.keyring));
-    CommitmentSecret::new(move || {
+    IdHidingSecret::new(move || {
         let record = consensus.read(|state| {
             let key = state.log_key().ok_or(KeyringError::NotInitialized)?;
             SealedRecord::find(state, keyring.node_id(), &key.vault_record)

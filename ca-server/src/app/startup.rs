@@ -218,7 +218,7 @@ impl ServerStartup {
             let complete = self
                 .identity_files
                 .membership()
-                .and_then(ClusterMembership::certificates);
+                .and_then(ClusterMembership::key_and_peer_certificates);
             if complete.is_some_and(|(key, own)| !key.is_empty() && !own.is_empty()) {
                 return Ok(());
             }
@@ -248,7 +248,7 @@ impl ServerStartup {
             self.vault.public_key(),
         )?;
         let (key, own) = (
-            foundation.key_certificate.clone(),
+            foundation.trust_domain_key_certificate.clone(),
             foundation.peer_certificate.clone(),
         );
         // On the heap: it happens once, and would make every future around it larger.

@@ -133,7 +133,7 @@ impl DataKeyStepDraft {
     ) -> Result<Vec<WrappedDataKey>, DataKeyError> {
         let context = WrapContext {
             cluster_id: &self.cluster_id,
-            version,
+            data_key_version: version,
         };
         let wrap = |server: &Server| -> Result<WrappedDataKey, DataKeyError> {
             let node_id = server.node_id;

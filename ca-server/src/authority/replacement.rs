@@ -47,7 +47,7 @@ pub async fn start_replacement(
     replacement_request: ReplacementRequest,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<bool, ApiError> {
-    guard.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
+    guard.check_cluster_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     let running = |state: &State| {
         let running = state.running_replacement()?;
         let same = running
@@ -87,7 +87,7 @@ pub async fn control_replacement(
     order: Order,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<(), ApiError> {
-    guard.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
+    guard.check_cluster_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     let order = order.into();
     let body = command::Body::ControlReplacement(ControlReplacement { order });
     guard.propose(actor, body, idempotency_key).await?;

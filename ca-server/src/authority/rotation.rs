@@ -34,7 +34,7 @@ use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord, authority_rec
 use thiserror::Error;
 use tokio::time::Instant;
 
-use self::plan::{RotationStep, due_steps, unproven_authorities};
+use self::plan::{RotationStep, authorities_needing_key_proof, due_steps};
 use super::data_key::{DataKeyError, DataKeyStepDraft};
 use super::lifecycle::{
     LifecycleError, NewAuthoritySpec, create_authority, create_intermediate_authority,
@@ -211,7 +211,7 @@ impl RotationJob {
         let node_id = self.keyring.node_id();
         let (due, in_use, data_key) = self.consensus.read(|state| {
             let due: Result<Vec<(Authority, SealedRecord)>, KeyringError> =
-                unproven_authorities(state, node_id)
+                authorities_needing_key_proof(state, node_id)
                     .into_iter()
                     .map(|authority| {
                         let record =
@@ -221,7 +221,7 @@ impl RotationJob {
                     .collect();
             let in_use: BTreeSet<String> = state
                 .all_authorities()
-                .filter(|authority| plan::may_need_key(authority))
+                .filter(|authority| plan::is_private_key_needed(authority))
                 .map(|authority| authority.id.clone())
                 .collect();
             let oldest = state.wrapped_data_keys(node_id).next();
@@ -265,7 +265,7 @@ impl RotationJob {
                 self.loop_waker.wake();
             }
             // Once is enough: it is tried every few seconds, perhaps for hours.
-            Err(error) if attempt.backoff.failures() > 1 => {
+            Err(error) if attempt.backoff.consecutive_failures() > 1 => {
                 tracing::debug!(?step, error = %describe_with_causes(&error), "an authority is not rotated yet");
             }
             Err(error) => {

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::statement::{
-    StatementError, TrustDomainKeyPin, sign_statement, trust_domain_key_pin,
+    StatementError, TrustDomainKeyPin, sign_trust_statement, trust_domain_key_pin,
 };
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
@@ -79,7 +79,7 @@ impl StatementDraft {
     pub fn sign(self, keyring: &Keyring) -> Result<GetStatementResponse, MakeStatementError> {
         let key = keyring.trust_domain_key(&self.certificate, &self.sealed)?;
         let statement = self.statement.encode_to_vec();
-        let signatures = sign_statement(key.key(), &statement)?;
+        let signatures = sign_trust_statement(key.key(), &statement)?;
         Ok(GetStatementResponse {
             statement,
             native_signature: signatures.native,

@@ -51,7 +51,7 @@ pub enum AgeError {
     WorkFactorTooHigh(u32),
     /// Bytes were changed, or the end is missing.
     #[error("it is damaged or cut off after {0} bytes of content")]
-    Damaged(u64),
+    DamagedAfterBytes(u64),
     /// The cryptographic library refuses.
     #[error("the cryptographic library refused")]
     CryptoFailure,

@@ -59,9 +59,9 @@ pub struct BackupChunk {
     /// Bytes of the file.
     pub data: Vec<u8>,
     /// Bytes of content, about.
-    pub done: u64,
+    pub bytes_done: u64,
     /// The same of all.
-    pub total: u64,
+    pub bytes_total: u64,
 }
 
 /// Pieces in order; a failure is the last one. Without a failure the file is whole when no other comes.
@@ -106,8 +106,8 @@ impl BackupSource {
             source: self.clone(),
             encryptor,
             send: send.clone(),
-            done: 0,
-            total: 0,
+            bytes_done: 0,
+            bytes_total: 0,
         };
         let own = self.clone();
         let by_server = Actor::server(self.context.keyring.node_id());
@@ -190,8 +190,8 @@ struct BackupInProgress {
     source: BackupSource,
     encryptor: Encryptor,
     send: mpsc::Sender<Result<BackupChunk, CreateBackupError>>,
-    done: u64,
-    total: u64,
+    bytes_done: u64,
+    bytes_total: u64,
 }
 
 impl BackupInProgress {
@@ -204,7 +204,7 @@ impl BackupInProgress {
         let consensus = parts.consensus.clone();
         let (head, state) = copy(&parts.host, &consensus, data_keys);
         let size = head.audit_size;
-        self.total = head
+        self.bytes_total = head
             .state_length
             .saturating_add(size.saturating_mul(LEAF_BYTES));
         let (mut writer, bytes) = BackupWriter::new(head);
@@ -226,22 +226,36 @@ impl BackupInProgress {
         let last = writer.finish(|sha256| self.sign(&sealed, sha256))?;
         self.encryptor.push(&last)?;
         let data = self.encryptor.finish()?;
-        let (done, total) = (self.total, self.total);
+        let (bytes_done, bytes_total) = (self.bytes_total, self.bytes_total);
         // The reader has gone, so it gets no more pieces.
-        let _ = self.send.send(Ok(BackupChunk { data, done, total })).await;
+        let _ = self
+            .send
+            .send(Ok(BackupChunk {
+                data,
+                bytes_done,
+                bytes_total,
+            }))
+            .await;
         Ok(())
     }
 
     /// Encrypts, and sends what is ready. Ends the work when nobody reads any more.
     async fn give(&mut self, content: &[u8], counts: u64) -> Result<(), CreateBackupError> {
         self.encryptor.push(content)?;
-        self.done = self.done.saturating_add(counts);
+        self.bytes_done = self.bytes_done.saturating_add(counts);
         let data = self.encryptor.take_output();
         if data.is_empty() {
             return Ok(());
         }
-        let (done, total) = (self.done, self.total);
-        let sent = self.send.send(Ok(BackupChunk { data, done, total })).await;
+        let (bytes_done, bytes_total) = (self.bytes_done, self.bytes_total);
+        let sent = self
+            .send
+            .send(Ok(BackupChunk {
+                data,
+                bytes_done,
+                bytes_total,
+            }))
+            .await;
         sent.map_err(|_| {
             CreateBackupError::Age(AgeError::Io(std::io::ErrorKind::BrokenPipe.into()))
         })

@@ -46,7 +46,7 @@ pub async fn run_scheduled_backups(context: ServerContext, config: BackupConfig)
         let now = context.host.clock.now();
         let made = own(&*disk, &config.dir, &naming, &mut older).await;
         let last = made.last().and_then(|name| naming.parse_time(name));
-        if last.is_some_and(|last| last <= now && now.since(last) < config.every) {
+        if last.is_some_and(|last| last <= now && now.since(last) < config.interval) {
             continue;
         }
         let path = config.dir.join(naming.name_at(now));
@@ -55,7 +55,7 @@ pub async fn run_scheduled_backups(context: ServerContext, config: BackupConfig)
                 tracing::info!(path = %path.display(), "backup made");
                 context.job_failures.clear_failure(ServerJob::Backup);
                 let made = own(&*disk, &config.dir, &naming, &mut older).await;
-                let old = made.len().saturating_sub(config.keep);
+                let old = made.len().saturating_sub(config.keep_count);
                 let old = made.into_iter().take(old);
                 forget(
                     &*disk,

@@ -183,7 +183,7 @@ pub async fn admit_server(
              version that the other servers run"
         );
         return Err(ApiError::Refused {
-            refusal: Refusal::Conflict,
+            kind: Refusal::Conflict,
             detail,
         });
     }
@@ -244,13 +244,13 @@ async fn admit_pod(
     token: &str,
 ) -> Result<AppliedProposal, ApiError> {
     let refused = |detail: String| ApiError::Refused {
-        refusal: Refusal::NotAuthorized,
+        kind: Refusal::NotAuthorized,
         detail,
     };
     let pods = pods.ok_or_else(|| {
         refused("this server's configuration names no StatefulSet, so it admits no pods".to_owned())
     })?;
-    guard.check_format(FORMAT_WITHDRAWALS)?;
+    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     if guard
         .consensus
         .read(|state| state.approval_rule().is_some())
@@ -305,7 +305,7 @@ fn wrap(
     let data_key = keyring.data_key(&cluster.id, &cluster.data_key)?;
     let context = WrapContext {
         cluster_id: &cluster.id,
-        version: cluster.data_key.version,
+        data_key_version: cluster.data_key.version,
     };
     let wrapped = recipient
         .wrap(&context, &data_key, &*guard.host.entropy)

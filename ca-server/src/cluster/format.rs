@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an operator can go back to the build before. A new leader counts from the start.
 const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
-pub fn start_raising_format(consensus: Consensus, tasks: &Tasks) {
+pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
     let mut schedule =
         PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), tasks.cancellation_token());
     tasks.spawn("format", async move {
@@ -35,7 +35,7 @@ pub fn start_raising_format(consensus: Consensus, tasks: &Tasks) {
                 continue;
             }
             // A silent server may be restarting: wait for what it says then.
-            let Some(format) = common_format(&consensus) else {
+            let Some(format) = common_format_version(&consensus) else {
                 continue;
             };
             if format <= consensus.read(State::format_version) {
@@ -61,9 +61,9 @@ pub fn start_raising_format(consensus: Consensus, tasks: &Tasks) {
 /// The newest format that every server understands, also one that was admitted and has no part in the log
 /// yet; `None` while one of them does not say.
 #[must_use]
-pub fn common_format(consensus: &Consensus) -> Option<u32> {
+pub fn common_format_version(consensus: &Consensus) -> Option<u32> {
     let servers = |state: &State| state.servers().map(|server| server.node_id).collect();
-    consensus.common_format(consensus.read(servers))
+    consensus.common_format_version(consensus.read(servers))
 }
 
 /// The newest format that each server understands, of those that have said so lately.
@@ -71,7 +71,7 @@ pub fn common_format(consensus: &Consensus) -> Option<u32> {
 pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
     let servers = |state: &State| -> Vec<u64> { state.servers().map(|one| one.node_id).collect() };
     let servers = consensus.read(servers).into_iter();
-    let said = servers.filter_map(|server| Some((server, consensus.format_of(server)?)));
+    let said = servers.filter_map(|server| Some((server, consensus.format_version_of(server)?)));
     said.collect()
 }
 
@@ -79,13 +79,13 @@ pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
 ///
 /// # Errors
 /// When a server does not understand more than the cluster has, or does not answer.
-pub async fn raise_format_now(guard: &RequestGuard, actor: Actor) -> Result<u32, ApiError> {
+pub async fn upgrade_format_now(guard: &RequestGuard, actor: Actor) -> Result<u32, ApiError> {
     let now = guard.consensus.read(State::format_version);
     let refused = |detail: String| ApiError::Refused {
-        refusal: Refusal::Conflict,
+        kind: Refusal::Conflict,
         detail,
     };
-    let Some(format) = common_format(&guard.consensus) else {
+    let Some(format) = common_format_version(&guard.consensus) else {
         let detail = "not every server answers; see who is silent in `mintmark cluster status`";
         return Err(refused(detail.to_owned()));
     };

@@ -14,7 +14,7 @@ use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::{
-    StatementError, StatementSignatures, trust_domain_key_pin, verify_statement,
+    StatementError, StatementSignatures, trust_domain_key_pin, verify_trust_statement,
 };
 use mintmark_identity::svid::x509::peer_certificate::{PeerName, verify_peer_certificate};
 use mintmark_identity::svid::x509::{CaCertificate, Usage, VerifiedCsr};
@@ -229,7 +229,7 @@ fn believe(
         alternative: answer.alternative_signature.clone(),
     };
     let certificate = &answer.trust_domain_key_certificate;
-    verify_statement(&target.pin, certificate, &answer.statement, &signatures).map_err(
+    verify_trust_statement(&target.pin, certificate, &answer.statement, &signatures).map_err(
         |cause| JoinError::Statement {
             address: target.address.to_string(),
             cause,
@@ -300,7 +300,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
     use mintmark_identity::entropy::SeededEntropy;
-    use mintmark_identity::statement::sign_statement;
+    use mintmark_identity::statement::sign_trust_statement;
 
     use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
 
@@ -339,7 +339,7 @@ mod tests {
         };
         change(&mut statement);
         let statement = statement.encode_to_vec();
-        let signatures = sign_statement(key.key(), &statement).unwrap();
+        let signatures = sign_trust_statement(key.key(), &statement).unwrap();
         GetStatementResponse {
             statement,
             native_signature: signatures.native,

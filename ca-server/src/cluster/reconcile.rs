@@ -40,7 +40,7 @@ pub enum MembershipStep {
 
 /// What the state says.
 #[derive(Debug, Default)]
-pub struct WantedMembership {
+pub struct DesiredMembership {
     /// Servers, and where they are reached.
     pub servers: BTreeMap<u64, String>,
     /// Servers that are to leave.
@@ -61,18 +61,18 @@ pub struct CurrentMembership {
 /// taken out or promoted just now (`stuck_node_ids`) holds up no other.
 #[must_use]
 pub fn next_step(
-    wanted_membership: &WantedMembership,
+    desired_membership: &DesiredMembership,
     current_membership: &CurrentMembership,
     stuck_node_ids: &BTreeSet<u64>,
 ) -> Option<MembershipStep> {
-    let mut leaving = wanted_membership.leaving.iter();
+    let mut leaving = desired_membership.leaving.iter();
     let has_left = |node: &&u64| {
         current_membership.is_membership_applied && !current_membership.members.contains_key(node)
     };
     if let Some(node) = leaving.find(has_left) {
         return Some(MembershipStep::DeleteServerRecord(*node));
     }
-    let wanted = &wanted_membership.servers;
+    let wanted = &desired_membership.servers;
     let mut members = current_membership.members.keys();
     let stranger =
         members.find(|node| !wanted.contains_key(node) && !stuck_node_ids.contains(node));
@@ -173,13 +173,13 @@ async fn take_step(consensus: &Consensus, stuck: &BTreeSet<u64>) -> Option<Membe
     }
 }
 
-fn wanted(state: &State) -> WantedMembership {
+fn wanted(state: &State) -> DesiredMembership {
     let (leaving, staying): (Vec<_>, Vec<_>) = state.servers().partition(|server| server.leaving);
     // A server whose certificate is not recorded yet could not speak to anybody.
     let ready = staying
         .into_iter()
         .filter(|server| !server.peer_certificate.is_empty());
-    WantedMembership {
+    DesiredMembership {
         servers: ready
             .map(|server| (server.node_id, server.peer_address.clone()))
             .collect(),
@@ -214,8 +214,8 @@ mod tests {
         ids.iter().map(|id| (*id, format!("h{id}:1"))).collect()
     }
 
-    fn wanted(servers: &[u64], leaving: &[u64]) -> WantedMembership {
-        WantedMembership {
+    fn wanted(servers: &[u64], leaving: &[u64]) -> DesiredMembership {
+        DesiredMembership {
             servers: nodes(servers),
             leaving: leaving.iter().copied().collect(),
         }
@@ -230,10 +230,10 @@ mod tests {
     }
 
     fn next(
-        wanted_membership: &WantedMembership,
+        desired_membership: &DesiredMembership,
         present: &CurrentMembership,
     ) -> Option<MembershipStep> {
-        next_step(wanted_membership, present, &BTreeSet::new())
+        next_step(desired_membership, present, &BTreeSet::new())
     }
 
     #[test]
@@ -284,8 +284,9 @@ mod tests {
     #[test]
     fn a_server_that_cannot_leave_yet_holds_up_neither_who_leaves_nor_who_comes() {
         let stuck = BTreeSet::from([2]);
-        let next =
-            |wanted: &WantedMembership| next_step(wanted, &present(&[1, 2, 3], &[1, 2, 3]), &stuck);
+        let next = |wanted: &DesiredMembership| {
+            next_step(wanted, &present(&[1, 2, 3], &[1, 2, 3]), &stuck)
+        };
         assert_eq!(
             next(&wanted(&[1], &[2, 3])),
             Some(MembershipStep::Remove(3))
@@ -309,7 +310,7 @@ mod tests {
     #[test]
     fn an_empty_state_takes_nobody_out() {
         assert_eq!(
-            next(&WantedMembership::default(), &present(&[1, 2], &[1, 2])),
+            next(&DesiredMembership::default(), &present(&[1, 2], &[1, 2])),
             None
         );
     }

@@ -40,12 +40,12 @@ pub async fn remove_server(
     } = *request;
     if is_voter(guard, node_id) && remaining_voters(guard, node_id).is_empty() {
         return Err(ApiError::Refused {
-            refusal: Refusal::Conflict,
+            kind: Refusal::Conflict,
             detail: "none of the remaining servers has a vote".to_owned(),
         });
     }
     if compromised {
-        guard.check_format(FORMAT_AUTHORITY_REPLACEMENT)?;
+        guard.check_cluster_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     }
     check_quorum(guard, request).await?;
     let body = RemoveServer {
@@ -54,7 +54,7 @@ pub async fn remove_server(
     };
     let body = command::Body::RemoveServer(body);
     guard.propose(actor, body, idempotency_key).await?;
-    let left = wait_until_forgotten(&guard.consensus, node_id);
+    let left = wait_until_server_removed(&guard.consensus, node_id);
     Ok(tokio::time::timeout(REMOVAL_TIMEOUT, left).await.is_ok())
 }
 
@@ -129,7 +129,7 @@ fn names<'a>(guard: &RequestGuard, servers: impl IntoIterator<Item = &'a u64>) -
 
 /// Waits until the state has forgotten a server that was removed. The removed server itself never applies that
 /// command, so there it is enough that it is no longer a member.
-pub async fn wait_until_forgotten(consensus: &Consensus, node_id: u64) {
+pub async fn wait_until_server_removed(consensus: &Consensus, node_id: u64) {
     let (mut status, mut applied) = (consensus.watch_status(), consensus.watch_position());
     let is_own = node_id == consensus.node_id();
     loop {

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mintmark_identity::validity::{DurationText, TtlError, TtlPolicy, TtlRequest};
+use mintmark_identity::validity::{DurationText, RequestedTtls, TtlError, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::{ChangeSettingsRequest, TextList};
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, Refusal, command};
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
@@ -28,12 +28,12 @@ const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// How long keys for services outside last when nobody says.
 const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
 /// How long something is kept that is never erased.
-pub const FOREVER: &str = "forever";
+pub const RETENTION_FOREVER: &str = "forever";
 
 /// Requested settings; `None` leaves a setting unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct SettingsUpdate {
-    ttl: TtlRequest,
+    ttl: RequestedTtls,
     pq: Option<PqMode>,
     /// Empty: tokens name no issuer.
     jwt_issuer: Option<String>,
@@ -119,12 +119,12 @@ impl TryFrom<&ChangeSettingsRequest> for SettingsUpdate {
             check_issuer(issuer).map_err(|problem| ApiError::invalid("jwt_issuer", problem))?;
         }
         Ok(Self {
-            ttl: TtlRequest {
+            ttl: RequestedTtls {
                 ca: wire.ca_ttl_seconds.map(Duration::from_secs),
                 x509_svid: wire.x509_svid_ttl_seconds.map(Duration::from_secs),
                 jwt_svid: wire.jwt_svid_ttl_seconds.map(Duration::from_secs),
                 agent_svid: wire.agent_svid_ttl_seconds.map(Duration::from_secs),
-                upstream_remaining: None,
+                upstream_remaining_ttl: None,
             },
             pq: pq.map_err(|_| ApiError::invalid("pq", "is unknown"))?,
             jwt_issuer: wire.jwt_issuer.clone(),
@@ -164,12 +164,12 @@ impl SettingsUpdate {
         let or_kept = |wanted: Option<Duration>, seconds: u64| {
             Some(wanted.unwrap_or(Duration::from_secs(seconds)))
         };
-        let ttl = TtlPolicy::resolve(TtlRequest {
+        let ttl = TtlPolicy::resolve(RequestedTtls {
             ca: or_kept(self.ttl.ca, settings.ca_ttl_seconds),
             x509_svid: or_kept(self.ttl.x509_svid, settings.x509_svid_ttl_seconds),
             jwt_svid: or_kept(self.ttl.jwt_svid, settings.jwt_svid_ttl_seconds),
             agent_svid: or_kept(self.ttl.agent_svid, settings.agent_svid_ttl_seconds),
-            upstream_remaining: None,
+            upstream_remaining_ttl: None,
         })?;
         let jwt_issuer = self.jwt_issuer.as_ref().unwrap_or(&settings.jwt_issuer);
         let jwt_key = self.jwt_key.unwrap_or(settings.jwt_key());
@@ -230,7 +230,7 @@ pub async fn update_settings(
     let after = settings_update
         .applied_to(&before)
         .map_err(|error| ApiError::Refused {
-            refusal: Refusal::Invalid,
+            kind: Refusal::Invalid,
             detail: error.message_with_config_keys(),
         })?;
     if after == before {
@@ -238,7 +238,7 @@ pub async fn update_settings(
     }
     if after.jwt_key() != JwtKey::ShortLived {
         // Servers of the last release would not see this setting.
-        guard.check_format(FORMAT_WITHDRAWALS)?;
+        guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     }
     let body = command::Body::ChangeSettings(ChangeSettings {
         settings: Some(after.clone()),
@@ -255,7 +255,7 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
     let provider = settings.provider.clone().unwrap_or_default();
     let duration = |seconds| DurationText(Duration::from_secs(seconds)).to_string();
     let kept = |seconds: u64| match seconds {
-        0 => FOREVER.to_owned(),
+        0 => RETENTION_FOREVER.to_owned(),
         seconds if seconds.is_multiple_of(DAY_SECONDS) => format!("{}d", seconds / DAY_SECONDS),
         seconds => duration(seconds),
     };
@@ -327,30 +327,30 @@ pub fn diff_settings(before: &Settings, after: &Settings) -> Vec<SettingChange> 
 #[derive(Debug, PartialEq, Eq)]
 pub struct ConfigDrift {
     /// Each setting with both values.
-    pub settings: String,
+    pub description: String,
     /// What to run, if the file is right.
-    pub command: String,
+    pub fix_command: String,
 }
 
 impl ConfigDrift {
     /// Compares a server's file with the cluster's settings; `None` if the file says nothing else.
     #[must_use]
-    pub fn between(config: &Config, cluster: &Settings) -> Option<Self> {
+    pub fn between(config: &Config, cluster_settings: &Settings) -> Option<Self> {
         let wanted = SettingsUpdate::from(config);
         // Where the other lifetimes of the cluster do not fit those of the file, they would have to change too:
         // to what a new cluster would make of the file.
-        let of_file = wanted.applied_to(cluster).or_else(|_| {
+        let of_file = wanted.applied_to(cluster_settings).or_else(|_| {
             let made = TtlPolicy::resolve(config.ttl)?;
-            let ttl = TtlRequest {
+            let ttl = RequestedTtls {
                 ca: Some(made.ca),
                 x509_svid: Some(made.x509_svid),
                 jwt_svid: Some(made.jwt_svid),
                 agent_svid: Some(made.agent_svid),
-                upstream_remaining: None,
+                upstream_remaining_ttl: None,
             };
-            SettingsUpdate { ttl, ..wanted }.applied_to(cluster)
+            SettingsUpdate { ttl, ..wanted }.applied_to(cluster_settings)
         });
-        let changes = diff_settings(cluster, &of_file.ok()?);
+        let changes = diff_settings(cluster_settings, &of_file.ok()?);
         if changes.is_empty() {
             return None;
         }
@@ -363,8 +363,8 @@ impl ConfigDrift {
             format!("{command} {}", flag(change))
         });
         Some(Self {
-            settings: settings.join("; "),
-            command,
+            description: settings.join("; "),
+            fix_command: command,
         })
     }
 }
@@ -444,12 +444,12 @@ mod tests {
         let other = "ttl.x509_svid = \"30m\"\nsettings.jwt_issuer = \"it's us\"";
         let difference = ConfigDrift::between(&file(other), &cluster()).unwrap();
         assert_eq!(
-            difference.settings,
+            difference.description,
             "ttl.x509_svid is \"1h\" in the cluster and \"30m\" in the file; \
              settings.jwt_issuer is \"\" in the cluster and \"it's us\" in the file"
         );
         let flags = r"--ttl-x509-svid 30m --jwt-issuer 'it'\''s us'";
-        assert_eq!(difference.command, format!("{COMMAND} {flags}"));
+        assert_eq!(difference.fix_command, format!("{COMMAND} {flags}"));
     }
 
     #[test]
@@ -457,6 +457,6 @@ mod tests {
         let shorter = file("ttl.ca = \"1h\"");
         let difference = ConfigDrift::between(&shorter, &cluster()).unwrap();
         let flags = "--ttl-ca 1h --ttl-x509-svid 10m --ttl-agent-svid 10m";
-        assert_eq!(difference.command, format!("{COMMAND} {flags}"));
+        assert_eq!(difference.fix_command, format!("{COMMAND} {flags}"));
     }
 }

@@ -13,7 +13,7 @@ use mintmark_tlog::witness_policy::WitnessPolicy;
 
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{DEFAULT_QUORUM_OUTAGE_MAX, RENEWAL_GRACE, State};
+use crate::state::{DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, State};
 
 /// Changes what is given. Without anything nothing is changed, and what is shown is fresh.
 ///
@@ -59,7 +59,7 @@ pub fn witness_status(state: &State, now: Timestamp) -> Option<Witnesses> {
     let record = state.witness_status().cloned().unwrap_or_default();
     let settings = record.settings.unwrap_or_else(|| WitnessSettings {
         limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
-        grace_seconds: RENEWAL_GRACE.as_secs(),
+        grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
         ..WitnessSettings::default()
     });
     let missing = state

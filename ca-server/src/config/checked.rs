@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
-use mintmark_audit::web::AuditTiles;
+use mintmark_audit::web::ServedTiles;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_identity::validity::{TtlPolicy, TtlRequest};
+use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
 use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_runtime::config::DurationText;
 use mintmark_runtime::host::Host;
@@ -23,7 +23,7 @@ use mintmark_runtime::telemetry::LogFormat;
 use mintmark_vault::kek::{KekSource, PassphraseCost, PassphraseSource};
 
 use super::audience::StatusPageAudience;
-use super::faults::{ConfigErrors, ConfigFaults};
+use super::faults::{ConfigErrors, ConfigFaultCollector};
 use super::openid::OpenIdListener;
 use super::sinks::SinkConfig;
 use super::{RawBackup, RawConfig, RawJoin, RawKek, RawSignIn, RawUpstream};
@@ -76,7 +76,7 @@ pub struct Config {
     /// Where the key-encryption key comes from.
     pub kek: KekSource,
     /// Lifetimes that were asked for; they fit together.
-    pub ttl: TtlRequest,
+    pub ttl: RequestedTtls,
     /// Hybrid signatures, where the file says.
     pub pq: Option<PqMode>,
     /// `iss` of JWT-SVIDs, where the file says.
@@ -90,7 +90,7 @@ pub struct Config {
     /// Where the audit log is copied to.
     pub sinks: Vec<SinkConfig>,
     /// The authority above the cluster's own.
-    pub upstream: UpstreamChoice,
+    pub upstream: UpstreamConfig,
     /// Backups that this server makes by itself.
     pub backup: Option<BackupConfig>,
     /// How nodes attest, besides join tokens.
@@ -126,7 +126,7 @@ pub struct ListenConfig {
     /// Who sees the status page.
     pub status_page: StatusPageAudience,
     /// How much of the audit log everybody sees.
-    pub audit_tiles: AuditTiles,
+    pub audit_tiles: ServedTiles,
 }
 
 /// How to join a cluster.
@@ -151,7 +151,7 @@ pub enum JoinSecret {
 
 /// What is said of an authority above the cluster's own.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum UpstreamChoice {
+pub enum UpstreamConfig {
     /// The configuration does not mention an upstream authority.
     #[default]
     Unset,
@@ -171,9 +171,9 @@ impl Config {
     #[must_use]
     pub fn upstream(&self, host: &Host) -> UpstreamSetting {
         match &self.upstream {
-            UpstreamChoice::Unset => UpstreamSetting::Unset,
-            UpstreamChoice::Disabled => UpstreamSetting::Disabled,
-            UpstreamChoice::Disk(files) => {
+            UpstreamConfig::Unset => UpstreamSetting::Unset,
+            UpstreamConfig::Disabled => UpstreamSetting::Disabled,
+            UpstreamConfig::Disk(files) => {
                 let authority = DiskAuthority::new(Arc::clone(&host.disk), files.clone());
                 UpstreamSetting::Authority(Arc::new(authority))
             }
@@ -196,9 +196,9 @@ pub struct BackupConfig {
     /// Where the files go.
     pub dir: PathBuf,
     /// Time between two of them.
-    pub every: Duration,
+    pub interval: Duration,
     /// Number of backups to keep.
-    pub keep: usize,
+    pub keep_count: usize,
     /// Whom they are encrypted for.
     pub recipients: Vec<AgeRecipient>,
 }
@@ -212,7 +212,7 @@ impl RawConfig {
     /// # Errors
     /// All faults together.
     pub fn check(&self, environment: EnvLookup<'_>) -> Result<Config, ConfigErrors> {
-        let mut faults = ConfigFaults::default();
+        let mut faults = ConfigFaultCollector::default();
         let trust_domain = faults.ok_or_add(
             "trust_domain",
             TrustDomain::from_id_or_name(&self.trust_domain),
@@ -287,7 +287,7 @@ impl RawConfig {
         }
     }
 
-    fn check_keys_dir(&self, faults: &mut ConfigFaults) -> PathBuf {
+    fn check_keys_dir(&self, faults: &mut ConfigFaultCollector) -> PathBuf {
         let beside = || self.data_dir.parent().unwrap_or(Path::new("")).join("keys");
         let keys_dir = self.keys_dir.clone().unwrap_or_else(beside);
         if !self.data_dir.as_os_str().is_empty() && keys_dir.starts_with(&self.data_dir) {
@@ -299,7 +299,7 @@ impl RawConfig {
         keys_dir
     }
 
-    fn check_listen(&self, faults: &mut ConfigFaults) -> Option<ListenConfig> {
+    fn check_listen(&self, faults: &mut ConfigFaultCollector) -> Option<ListenConfig> {
         let raw = &self.listen;
         let mut address = |key, text: &Option<String>| {
             let text = text.as_ref()?;
@@ -318,7 +318,7 @@ impl RawConfig {
         let audit_tiles = raw
             .audit_tiles
             .as_deref()
-            .map_or(Ok(AuditTiles::default()), str::parse);
+            .map_or(Ok(ServedTiles::default()), str::parse);
         let audit_tiles = faults.ok_or_add("listen.audit_tiles", audit_tiles);
         for (key, own, advertised) in [
             ("listen.advertise_api", &raw.api, &raw.advertise_api),
@@ -349,19 +349,19 @@ impl RawConfig {
         })
     }
 
-    fn check_ttl(&self, faults: &mut ConfigFaults) -> TtlRequest {
+    fn check_ttl(&self, faults: &mut ConfigFaultCollector) -> RequestedTtls {
         let mut duration = |key, text: &Option<String>| -> Option<Duration> {
             let text = text.as_deref()?;
             faults
                 .ok_or_add(key, DurationText::parse(text))
                 .map(|text| text.0)
         };
-        let request = TtlRequest {
+        let request = RequestedTtls {
             ca: duration("ttl.ca", &self.ttl.ca),
             x509_svid: duration("ttl.x509_svid", &self.ttl.x509_svid),
             jwt_svid: duration("ttl.jwt_svid", &self.ttl.jwt_svid),
             agent_svid: duration("ttl.agent_svid", &self.ttl.agent_svid),
-            upstream_remaining: None,
+            upstream_remaining_ttl: None,
         };
         let policy = TtlPolicy::resolve(request);
         faults.ok_or_add(
@@ -371,7 +371,7 @@ impl RawConfig {
         request
     }
 
-    fn check_pq(&self, faults: &mut ConfigFaults) -> Option<PqMode> {
+    fn check_pq(&self, faults: &mut ConfigFaultCollector) -> Option<PqMode> {
         match self.settings.pq.as_deref()? {
             "off" => Some(PqMode::Off),
             "hybrid" => Some(PqMode::Hybrid),
@@ -385,7 +385,7 @@ impl RawConfig {
         }
     }
 
-    fn check_texts(&self, faults: &mut ConfigFaults) -> (String, Option<String>) {
+    fn check_texts(&self, faults: &mut ConfigFaultCollector) -> (String, Option<String>) {
         let name = self
             .name
             .clone()
@@ -406,7 +406,7 @@ impl RawConfig {
         (name, issuer)
     }
 
-    fn check_snapshot_entries(&self, faults: &mut ConfigFaults) -> u64 {
+    fn check_snapshot_entries(&self, faults: &mut ConfigFaultCollector) -> u64 {
         let entries = self.raft.snapshot_entries;
         let entries = entries.unwrap_or(DEFAULT_SNAPSHOT_ENTRIES);
         if entries < SNAPSHOT_ENTRIES_MIN {
@@ -416,7 +416,7 @@ impl RawConfig {
         entries
     }
 
-    fn check_log_format(&self, faults: &mut ConfigFaults) -> Option<LogFormat> {
+    fn check_log_format(&self, faults: &mut ConfigFaultCollector) -> Option<LogFormat> {
         match self.log.format.as_deref() {
             None | Some("text") => Some(LogFormat::Text),
             Some("json") => Some(LogFormat::Json),
@@ -442,12 +442,12 @@ pub fn check_issuer(issuer: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn check_upstream(raw: &RawUpstream, faults: &mut ConfigFaults) -> UpstreamChoice {
+fn check_upstream(raw: &RawUpstream, faults: &mut ConfigFaultCollector) -> UpstreamConfig {
     let Some(disk) = &raw.disk else {
         if !raw.none {
             faults.add("upstream", "needs one of disk, none");
         }
-        return UpstreamChoice::Disabled;
+        return UpstreamConfig::Disabled;
     };
     if raw.none {
         faults.add(
@@ -464,13 +464,13 @@ fn check_upstream(raw: &RawUpstream, faults: &mut ConfigFaults) -> UpstreamChoic
             "is required: a PEM file with the private key",
         );
     }
-    UpstreamChoice::Disk(DiskAuthorityFiles {
+    UpstreamConfig::Disk(DiskAuthorityFiles {
         certificate: disk.certificate.clone(),
         key: disk.key.clone(),
     })
 }
 
-fn check_sign_in(raw: &RawSignIn, faults: &mut ConfigFaults) -> SignInSettings {
+fn check_sign_in(raw: &RawSignIn, faults: &mut ConfigFaultCollector) -> SignInSettings {
     let is_scope = |text: &String| text.bytes().all(|byte| byte.is_ascii_graphic());
     let has = |scopes: &[String], scope| scopes.iter().any(|one| one == scope);
     if let Some(scopes) = &raw.scopes
@@ -489,7 +489,7 @@ fn check_sign_in(raw: &RawSignIn, faults: &mut ConfigFaults) -> SignInSettings {
     }
 }
 
-fn check_backup(raw: &RawBackup, faults: &mut ConfigFaults) -> Option<BackupConfig> {
+fn check_backup(raw: &RawBackup, faults: &mut ConfigFaultCollector) -> Option<BackupConfig> {
     if raw.dir.as_os_str().is_empty() {
         faults.add("backup.dir", "is required: the directory for backups");
     }
@@ -521,13 +521,13 @@ fn check_backup(raw: &RawBackup, faults: &mut ConfigFaults) -> Option<BackupConf
     let recipients = recipients.collect();
     Some(BackupConfig {
         dir: raw.dir.clone(),
-        every,
-        keep,
+        interval: every,
+        keep_count: keep,
         recipients,
     })
 }
 
-fn check_join(join: &RawJoin, faults: &mut ConfigFaults) -> Option<JoinConfig> {
+fn check_join(join: &RawJoin, faults: &mut ConfigFaultCollector) -> Option<JoinConfig> {
     let address = faults.ok_or_add("join.address", Address::parse(&join.address));
     let token = match (&join.token, &join.token_file) {
         (Some(token), None) => Some(JoinSecret::Value(SecretBytes::from(
@@ -557,12 +557,12 @@ fn check_kek(
     raw: &RawKek,
     keys_dir: &Path,
     environment: EnvLookup<'_>,
-    faults: &mut ConfigFaults,
+    faults: &mut ConfigFaultCollector,
 ) -> KekSource {
     let credentials = environment("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     // Not started by systemd: the credential is absent, which seals the server.
     let credentials = credentials.unwrap_or_else(|| PathBuf::from("/run/credentials"));
-    let credential = |name: &String, faults: &mut ConfigFaults| {
+    let credential = |name: &String, faults: &mut ConfigFaultCollector| {
         if name.is_empty() || name.contains('/') {
             faults.add("kek", format!("{name:?} is not the name of a credential"));
         }

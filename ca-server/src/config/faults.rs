@@ -28,15 +28,15 @@ impl fmt::Display for ConfigErrors {
 
 /// Collects faults while values are checked one by one.
 #[derive(Default)]
-pub(super) struct ConfigFaults(pub(super) Vec<ConfigFault>);
+pub(super) struct ConfigFaultCollector(pub(super) Vec<ConfigFault>);
 
-impl From<ConfigFaults> for ConfigErrors {
-    fn from(faults: ConfigFaults) -> Self {
+impl From<ConfigFaultCollector> for ConfigErrors {
+    fn from(faults: ConfigFaultCollector) -> Self {
         Self(faults.0)
     }
 }
 
-impl ConfigFaults {
+impl ConfigFaultCollector {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

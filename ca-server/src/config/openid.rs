@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use mintmark_runtime::network::Address;
 use serde::Deserialize;
 
-use super::faults::ConfigFaults;
+use super::faults::ConfigFaultCollector;
 use super::web_certificate_files::WebCertificateFiles;
 
 /// `[openid]`
@@ -31,7 +31,7 @@ pub struct OpenIdListener {
 }
 
 impl RawOpenId {
-    pub(super) fn check(&self, faults: &mut ConfigFaults) -> Option<OpenIdListener> {
+    pub(super) fn check(&self, faults: &mut ConfigFaultCollector) -> Option<OpenIdListener> {
         let certificate = match (&self.certificate, &self.key) {
             (Some(certificate), Some(key)) => Some(WebCertificateFiles {
                 certificate: certificate.clone(),

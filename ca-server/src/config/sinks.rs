@@ -17,7 +17,7 @@ use mintmark_runtime::network::Address;
 use rustls_pki_types::ServerName;
 use serde::Deserialize;
 
-use super::faults::ConfigFaults;
+use super::faults::ConfigFaultCollector;
 
 /// `[audit]`
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -211,7 +211,7 @@ const OTLP: SinkKeys = SinkKeys {
 };
 
 impl RawAudit {
-    pub(super) fn check(&self, faults: &mut ConfigFaults) -> Vec<SinkConfig> {
+    pub(super) fn check(&self, faults: &mut ConfigFaultCollector) -> Vec<SinkConfig> {
         let mut sinks = SinkConfigReader::default();
         for raw in &self.file {
             let place = raw.check(faults);
@@ -262,7 +262,7 @@ impl SinkConfigReader {
         except: &[String],
         hides_spiffe_ids: bool,
         keys: &SinkKeys,
-        faults: &mut ConfigFaults,
+        faults: &mut ConfigFaultCollector,
     ) {
         for (key, patterns) in [(keys.actions, only), (keys.except_actions, except)] {
             for pattern in patterns
@@ -302,7 +302,7 @@ pub fn is_action_pattern(text: &str) -> bool {
 }
 
 impl RawSinkFile {
-    fn check(&self, faults: &mut ConfigFaults) -> Option<SinkTarget> {
+    fn check(&self, faults: &mut ConfigFaultCollector) -> Option<SinkTarget> {
         if self.path.as_os_str().is_empty() {
             faults.add("audit.file.path", "is required");
             return None;
@@ -312,7 +312,7 @@ impl RawSinkFile {
 }
 
 impl RawSinkSyslog {
-    fn check(&self, faults: &mut ConfigFaults) -> Option<SinkTarget> {
+    fn check(&self, faults: &mut ConfigFaultCollector) -> Option<SinkTarget> {
         if self.ca.as_os_str().is_empty() {
             let problem =
                 "is required: a PEM file with the authority of the receiver's certificate";
@@ -346,7 +346,7 @@ impl RawSinkSyslog {
 }
 
 impl RawSinkHttp {
-    fn check(&self, faults: &mut ConfigFaults) -> Option<SinkTarget> {
+    fn check(&self, faults: &mut ConfigFaultCollector) -> Option<SinkTarget> {
         let format = match self.format.as_deref() {
             None | Some("json_lines") => BodyFormat::JsonLines,
             Some("json") => BodyFormat::Json,
@@ -379,10 +379,10 @@ fn endpoint(
     headers_file: Option<&Path>,
     url_key: &'static str,
     ca_key: &'static str,
-    faults: &mut ConfigFaults,
+    faults: &mut ConfigFaultCollector,
 ) -> Option<WebEndpoint> {
     let address: WebAddress = faults.ok_or_add(url_key, url.parse())?;
-    if address.is_secure() && ca.is_none() {
+    if address.is_https() && ca.is_none() {
         let problem = "is required: a PEM file with the authority of the receiver's certificate";
         faults.add(ca_key, problem);
     }

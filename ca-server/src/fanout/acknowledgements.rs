@@ -37,7 +37,7 @@ pub struct ServedVersion {
     /// The bundle that it serves.
     pub bundle_sequence: u64,
     /// Whatever was tainted up to here, it holds no SVID of it any more; `None` when it may.
-    pub tainted_replaced_up_to: Option<StatePosition>,
+    pub taint_cleared_up_to: Option<StatePosition>,
 }
 
 /// Collects acknowledgements and proposes them in batches.
@@ -74,7 +74,7 @@ impl AcknowledgementQueue {
                 version: short(&begin.version, VERSION_MAX),
                 host: host_name(begin),
                 replaced_sequence: served
-                    .tainted_replaced_up_to
+                    .taint_cleared_up_to
                     .map_or(0, StatePosition::to_sequence_number),
                 configured_pin: begin.configured_pin.clone(),
                 ..Default::default()
@@ -170,7 +170,7 @@ impl PendingAcknowledgements {
     /// Forgets what would change nothing.
     fn retain(&mut self, state: &State) {
         // Before anything is tainted, agents have nothing to replace; and an older format does not know it.
-        let last_taint = state.latest_taint_index();
+        let last_taint = state.latest_taint_log_index();
         self.bundles.retain(|agent, new| {
             state.agent_record(agent).is_some_and(|node| {
                 let has_replaced =
@@ -256,7 +256,7 @@ mod tests {
             acknowledgements.record_bundle_polled(&agent("a"), 5);
             let served = ServedVersion {
                 bundle_sequence: 5,
-                tainted_replaced_up_to: None,
+                taint_cleared_up_to: None,
             };
             acknowledgements.record_from_stream(&agent("b"), served, &Begin::default());
             let gathered = std::mem::take(&mut *acknowledgements.lock());

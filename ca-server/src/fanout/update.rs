@@ -347,7 +347,7 @@ fn node(state: &State, agent: &SpiffeId, now: Timestamp) -> wire::Node {
     let agents: BTreeSet<String> = namesakes.iter().map(|one| one.agent.to_string()).collect();
     wire::Node {
         names: state
-            .joined_node_names(agent)
+            .node_names_of_agent(agent)
             .map(ToString::to_string)
             .collect(),
         namesakes: agents.into_iter().take(NAMESAKES_MAX).collect(),

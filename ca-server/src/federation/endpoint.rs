@@ -18,7 +18,7 @@ use mintmark_runtime::http::HttpServer;
 use mintmark_runtime::http::address::WebAddress;
 use rustls::server::ResolvesServerCert;
 
-use super::settings::OfferedEndpoint;
+use super::settings::BundleEndpointConfig;
 use crate::config::Config;
 use crate::job_failures::ServerJob;
 use crate::request::RequestGuard;
@@ -31,17 +31,17 @@ use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 /// Never in practice.
 pub fn start_bundle_endpoint(
     context: &ServerContext,
-    offered_endpoint: &OfferedEndpoint,
+    bundle_endpoint: &BundleEndpointConfig,
     url: &EndpointUrl,
 ) -> Result<HttpServer, TlsConfigError> {
-    let certificate: Arc<dyn ResolvesServerCert> = match &offered_endpoint.certificate {
+    let certificate: Arc<dyn ResolvesServerCert> = match &bundle_endpoint.certificate {
         None => server_certificate_resolver(Arc::new(context.own_svid.clone())),
         Some(files) => {
             let host = url.as_str().parse::<WebAddress>();
             let host = host.map(|address| address.host_and_port().host().to_owned());
             let options = WebCertificateOptions {
                 files: files.clone(),
-                host: Some(host.unwrap_or_default()),
+                public_hostname: Some(host.unwrap_or_default()),
                 job: ServerJob::BundleEndpoint,
             };
             Arc::new(spawn_web_certificate(context, options))
@@ -58,7 +58,7 @@ pub fn start_bundle_endpoint(
 /// The endpoint of this server as other trust domains know it; `address` is where it listens.
 #[must_use]
 pub fn describe_endpoint(config: &Config, address: Option<&str>) -> Option<BundleEndpoint> {
-    let offered = config.federation.offered_endpoint.as_ref()?;
+    let offered = config.federation.bundle_endpoint.as_ref()?;
     let bound = || EndpointUrl::parse(&format!("https://{}/", address?)).ok();
     let profile = match offered.certificate {
         Some(_) => EndpointProfile::HttpsWeb,

@@ -31,7 +31,7 @@ use rustls::ClientConfig;
 use thiserror::Error;
 
 use super::settings::FetchSettings;
-use crate::state::FEDERATED_BUNDLE_MAX;
+use crate::state::FEDERATED_BUNDLE_BYTES_MAX;
 
 /// For each server, from connecting to the last byte of its answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -203,7 +203,7 @@ impl BundleFetcher {
                 tls: Some(Arc::new(move || Arc::clone(&tls))),
             },
             timeout: TIMEOUT,
-            response_bytes_max: FEDERATED_BUNDLE_MAX,
+            response_bytes_max: FEDERATED_BUNDLE_BYTES_MAX,
         };
         let mut request = Request::new(Bytes::new());
         let path = address.path().parse();

@@ -47,13 +47,13 @@ pub enum RefreshError {
     Fetch(#[from] FetchError),
     /// It is a step back.
     #[error(
-        "the endpoint offers an older bundle than there was before: number {fetched} after {known}. If {trust_domain} \
+        "the endpoint offers an older bundle than there was before: number {fetched_sequence} after {stored_sequence}. If {trust_domain} \
          began again with a new cluster, federate with it again: `mintmark federation accept`"
     )]
     SequenceRollback {
         trust_domain: TrustDomain,
-        known: u64,
-        fetched: u64,
+        stored_sequence: u64,
+        fetched_sequence: u64,
     },
     /// It could not be kept.
     #[error("the bundle was fetched, and not accepted: {0}")]
@@ -149,8 +149,8 @@ impl BundleRefresher {
             BundleFreshness::Older => {
                 return Err(RefreshError::SequenceRollback {
                     trust_domain: trust_domain.clone(),
-                    known: known.and_then(|known| known.sequence).unwrap_or_default(),
-                    fetched: bundle.sequence.unwrap_or_default(),
+                    stored_sequence: known.and_then(|known| known.sequence).unwrap_or_default(),
+                    fetched_sequence: bundle.sequence.unwrap_or_default(),
                 });
             }
             freshness => {
@@ -229,8 +229,9 @@ impl BundleRefresher {
     }
 
     /// Asks every endpoint when it is due, while this server leads.
-    pub async fn run(self, token: CancellationToken) {
-        let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), token.clone());
+    pub async fn run(self, cancellation: CancellationToken) {
+        let mut schedule =
+            PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), cancellation.clone());
         let mut plans = BTreeMap::<TrustDomain, FetchPlan>::new();
         while schedule.next().await {
             if self.consensus.role() != RaftRole::Leader {
@@ -244,7 +245,9 @@ impl BundleRefresher {
             });
             let fetches: Vec<_> = fetches.collect();
             let fetches = futures_util::stream::iter(fetches).buffer_unordered(CONCURRENT_MAX);
-            let Some(outcomes) = token.run_until_cancelled(fetches.collect::<Vec<_>>()).await
+            let Some(outcomes) = cancellation
+                .run_until_cancelled(fetches.collect::<Vec<_>>())
+                .await
             else {
                 return;
             };

@@ -54,7 +54,7 @@ pub struct RawDomain {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FederationSettings {
     /// Where others fetch our bundle.
-    pub offered_endpoint: Option<OfferedEndpoint>,
+    pub bundle_endpoint: Option<BundleEndpointConfig>,
     /// How theirs are fetched.
     pub fetch_settings: FetchSettings,
     pub domains: Vec<ConfiguredDomain>,
@@ -62,7 +62,7 @@ pub struct FederationSettings {
 
 /// The bundle endpoint of this server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OfferedEndpoint {
+pub struct BundleEndpointConfig {
     pub listen: Address,
     /// `None`: as it is bound.
     pub url: Option<EndpointUrl>,
@@ -105,7 +105,7 @@ impl RawFederation {
     pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> FederationSettings {
         let domains = self.domain.iter();
         FederationSettings {
-            offered_endpoint: self.check_endpoint(report_fault),
+            bundle_endpoint: self.check_endpoint(report_fault),
             fetch_settings: FetchSettings {
                 ca: self.ca.clone(),
                 allows_private_addresses: self.private_addresses,
@@ -120,7 +120,7 @@ impl RawFederation {
     fn check_endpoint(
         &self,
         fault: &mut dyn FnMut(&'static str, String),
-    ) -> Option<OfferedEndpoint> {
+    ) -> Option<BundleEndpointConfig> {
         let certificate = match (&self.certificate, &self.key) {
             (Some(certificate), Some(key)) => Some(WebCertificateFiles {
                 certificate: certificate.clone(),
@@ -160,7 +160,7 @@ impl RawFederation {
             fault("federation.url", problem.to_owned());
         }
         match Address::parse(listen) {
-            Ok(listen) => Some(OfferedEndpoint {
+            Ok(listen) => Some(BundleEndpointConfig {
                 listen,
                 url,
                 certificate,

@@ -98,7 +98,7 @@ pub enum CommitError {
     #[error("refused: {detail}")]
     Refused {
         /// On what ground.
-        refusal: Refusal,
+        kind: Refusal,
         /// Explanation of the refusal.
         detail: String,
     },
@@ -112,12 +112,12 @@ pub enum CommitError {
     #[error("the server is shutting down")]
     ShuttingDown,
     /// The result does not fit the command.
-    #[error("the replicated state gave {got} results for {sent} intents")]
+    #[error("the replicated state gave {result_count} results for {intent_count} intents")]
     ResultCountMismatch {
         /// Intents in the command.
-        sent: usize,
+        intent_count: usize,
         /// Number of results received.
-        got: usize,
+        result_count: usize,
     },
 }
 
@@ -217,7 +217,7 @@ fn pair<P: PreparedSvid>(
                     })
                 }
                 refusal => Err(CommitError::Refused {
-                    refusal,
+                    kind: refusal,
                     detail: item.detail,
                 }),
             })
@@ -386,14 +386,14 @@ fn distribute(batch: Vec<IntentGroup>, sent: usize, result: Result<AppliedPropos
 fn check(result: CommandResult, sent: usize) -> Result<CommandResult, CommitError> {
     if result.refusal() != Refusal::Unspecified {
         return Err(CommitError::Refused {
-            refusal: result.refusal(),
+            kind: result.refusal(),
             detail: result.detail,
         });
     }
     if result.items.len() != sent {
         return Err(CommitError::ResultCountMismatch {
-            sent,
-            got: result.items.len(),
+            intent_count: sent,
+            result_count: result.items.len(),
         });
     }
     Ok(result)

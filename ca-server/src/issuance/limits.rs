@@ -29,7 +29,7 @@ pub const SUSTAINED_TOKEN_RATE: u32 = JWT_PER_ENTRY_RATE.per_second;
 /// The shortest certificates live for a second, and are renewed before half of it is over.
 const SUSTAINED_RATE_PER_ENTRY: u32 = 3;
 /// Reports of one agent.
-pub const REPORT_RATE: Rate = Rate {
+pub const REPORTS_PER_AGENT_RATE: Rate = Rate {
     burst: 50,
     per_second: 10,
 };
@@ -44,9 +44,9 @@ pub const JWT_PER_ENTRY_RATE: Rate = Rate {
 /// How many leaves an agent with this many entries may cause per second in the long run; `base_rate` if it has none.
 /// Each stays in a log that is never cut.
 #[must_use]
-pub fn sustained_rate(entries: usize, base_rate: u32) -> u32 {
-    let entries = u32::try_from(entries).unwrap_or(u32::MAX);
-    let lasting = entries
+pub fn sustained_rate(entry_count: usize, base_rate: u32) -> u32 {
+    let entry_count = u32::try_from(entry_count).unwrap_or(u32::MAX);
+    let lasting = entry_count
         .saturating_mul(SUSTAINED_RATE_PER_ENTRY)
         .saturating_add(base_rate);
     lasting.min(X509_PER_AGENT_RATE.per_second)

@@ -122,7 +122,7 @@ impl PreparedX509 {
 #[derive(Debug)]
 pub struct PreparedJwt {
     pub(super) intent: Intent,
-    pub(super) input: JwtSigningInput,
+    pub(super) signing_input: JwtSigningInput,
     pub(super) issuing_authority: IssuingAuthority,
     pub(super) claims: JwtClaims,
     pub(super) hint: String,
@@ -148,7 +148,7 @@ impl PreparedJwt {
             KeyAlgorithm::Rsa2048 => JwsAlgorithm::Rs256,
             _ => JwsAlgorithm::Es256,
         };
-        let input = jwt_signing_input(&claims, &issuing_authority.authority_id, algorithm)
+        let signing_input = jwt_signing_input(&claims, &issuing_authority.authority_id, algorithm)
             .map_err(IssueError::Claims)?;
         let on_behalf_of = resolved.on_behalf_of.as_ref();
         let intent = Intent {
@@ -158,7 +158,7 @@ impl PreparedJwt {
             requesting_agent: resolved.requesting_agent.clone(),
             spki_sha256: Vec::new(),
             serial: Vec::new(),
-            svid_hash: input.svid_hash().to_vec(),
+            svid_hash: signing_input.svid_hash().to_vec(),
             profile_version: PROFILE_VERSION,
             authority_id: issuing_authority.authority_id.clone(),
             not_before_ms: claims.issued_at.unix_millis(),
@@ -168,7 +168,7 @@ impl PreparedJwt {
         };
         Ok(Self {
             intent,
-            input,
+            signing_input,
             issuing_authority,
             claims,
             hint: resolved.hint.clone(),

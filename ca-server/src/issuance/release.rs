@@ -1,8 +1,8 @@
 //! The signature, and everything that must still be true when it is made.
 //!
 //! Always: only a [`Committed`] is signed, once. Before that this server looks again: nobody denied the
-//! subject and nothing tainted the authority since, the quorum was in touch within [`QUORUM_AGE_MAX`], the
-//! acceptance is younger than [`ACCEPTANCE_AGE_MAX`], and its clock is near the voters'. After that it reads the result
+//! subject and nothing tainted the authority since, the quorum was in touch within [`QUORUM_CONTACT_AGE_MAX`], the
+//! acceptance is younger than [`ACCEPTED_INTENT_AGE_MAX`], and its clock is near the voters'. After that it reads the result
 //! as a relying party would, and compares it with what was agreed; what fails is not released.
 //!
 //! Not here: agreement (`batch`).
@@ -28,9 +28,9 @@ use super::prepared::{PreparedJwt, PreparedSvid, PreparedX509};
 use crate::state::State;
 
 /// How long ago the quorum may have answered.
-pub const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
+pub const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// How old an acceptance may be when it is signed.
-pub const ACCEPTANCE_AGE_MAX: Duration = Duration::from_secs(5);
+pub const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Why something that was committed is not released. The leaf stays, without an SVID.
 #[derive(Debug, Clone, Error)]
@@ -40,7 +40,7 @@ pub enum ReleaseError {
     NoRecentQuorumContact(Option<Duration>),
     /// Too much time passed since the acceptance.
     #[error("{} ms passed since the intent was accepted", .0.as_millis())]
-    AcceptanceTooOld(Duration),
+    AcceptedIntentTooOld(Duration),
     /// This server's clock is wrong.
     #[error("this server's clock is {0}, so it does not sign")]
     ClockSkew(ClockOffset),
@@ -104,13 +104,13 @@ impl std::fmt::Debug for SignedJwt {
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumStatus {
     /// How long ago the quorum answered; `None`: it never did.
-    pub quorum_age: Option<Duration>,
+    pub time_since_quorum: Option<Duration>,
     /// This server's clock beside the voters'.
     pub clock: ClockState,
     /// Monotonic time of this check.
-    pub now: BootInstant,
+    pub monotonic_now: BootInstant,
     /// What this server's clock shows.
-    pub time: Timestamp,
+    pub wall_clock_now: Timestamp,
 }
 
 /// Whether what is committed may still be signed.
@@ -123,11 +123,11 @@ pub fn check_still_allowed<P: PreparedSvid>(
     quorum_status: QuorumStatus,
 ) -> Result<(), ReleaseError> {
     if quorum_status
-        .quorum_age
-        .is_none_or(|age| age > QUORUM_AGE_MAX)
+        .time_since_quorum
+        .is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX)
     {
         return Err(ReleaseError::NoRecentQuorumContact(
-            quorum_status.quorum_age,
+            quorum_status.time_since_quorum,
         ));
     }
     match quorum_status.clock {
@@ -135,11 +135,15 @@ pub fn check_still_allowed<P: PreparedSvid>(
         ClockState::Skewed(offset) => return Err(ReleaseError::ClockSkew(offset)),
         ClockState::Unknown => return Err(ReleaseError::ClockUnknown),
     }
-    let age = quorum_status.now.since(committed.accepted_at());
-    if age > ACCEPTANCE_AGE_MAX {
-        return Err(ReleaseError::AcceptanceTooOld(age));
+    let age = quorum_status.monotonic_now.since(committed.accepted_at());
+    if age > ACCEPTED_INTENT_AGE_MAX {
+        return Err(ReleaseError::AcceptedIntentTooOld(age));
     }
-    check_subject(committed.prepared().intent(), state, quorum_status.time)
+    check_subject(
+        committed.prepared().intent(),
+        state,
+        quorum_status.wall_clock_now,
+    )
 }
 
 fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), ReleaseError> {
@@ -271,15 +275,15 @@ pub fn sign_jwt(
         .issuing_authority
         .key
         .native()
-        .sign_jws(prepared.input.bytes())
+        .sign_jws(prepared.signing_input.bytes())
         .map_err(|error| ReleaseError::Sign(error.to_string()))?;
-    if prepared.input.svid_hash().as_slice() != prepared.intent.svid_hash {
+    if prepared.signing_input.svid_hash().as_slice() != prepared.intent.svid_hash {
         return Err(ReleaseError::SelfCheck(
             "its hash is not the one agreed on".to_owned(),
         ));
     }
     let claims = prepared.claims;
-    let token = prepared.input.into_signed_token(&signature);
+    let token = prepared.signing_input.into_signed_token(&signature);
     let verified = verify_jwt_svid(
         &token,
         &claims.audience,

@@ -19,7 +19,7 @@ use mintmark_proto::mintmark::state::v1::Settings;
 
 use super::IssueError;
 use crate::state::{
-    DELEGATED_TOKEN_TTL_MAX, EXCHANGED_SVID_TTL_MAX, OPERATOR_SVID_TTL, PodOnNode, State,
+    DELEGATED_TOKEN_TTL_MAX, EXCHANGED_SVID_TTL_MAX, OPERATOR_SVID_TTL, ScheduledPod, State,
 };
 
 /// Kubernetes accepts no certificate of a pod that lives for less, the time before its issue included.
@@ -48,16 +48,16 @@ pub enum SvidSubject {
     Operator {
         id: OperatorId,
         /// When what was shown ends. Others may be signed in under the same id for longer.
-        until: Timestamp,
+        session_expires_at: Timestamp,
     },
     /// Whoever showed a token of another issuer, which was exchanged a moment ago.
     ExchangedToken {
         /// Of the token.
-        sha256: [u8; 32],
+        token_sha256: [u8; 32],
     },
     /// A pod whose kubelet asks, as Kubernetes knows it.
     Pod {
-        pod: PodOnNode,
+        pod: ScheduledPod,
         /// The longest life that the pod accepts.
         ttl_max: Duration,
     },
@@ -109,13 +109,13 @@ impl SvidSubject {
         now: Timestamp,
     ) -> Result<ResolvedSubject, IssueError> {
         let policy = ttl_policy(state.settings().ok_or(IssueError::NotReady)?);
-        let ttl_for = |wish: Option<Duration>| match form {
-            SvidForm::X509 => policy.x509_svid_for(wish),
-            SvidForm::Jwt => policy.jwt_svid_for(wish),
+        let ttl_for = |requested: Option<Duration>| match form {
+            SvidForm::X509 => policy.x509_svid_ttl_for(requested),
+            SvidForm::Jwt => policy.jwt_svid_ttl_for(requested),
         };
         let ttl_of = |entry: &RegistrationEntry| match form {
-            SvidForm::X509 => policy.x509_svid_for(entry.x509_svid_ttl),
-            SvidForm::Jwt => policy.jwt_svid_for(entry.jwt_svid_ttl),
+            SvidForm::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),
+            SvidForm::Jwt => policy.jwt_svid_ttl_for(entry.jwt_svid_ttl),
         };
         match self {
             Self::Entry {
@@ -150,19 +150,21 @@ impl SvidSubject {
                 let subject = intent::Subject::Server(intent::ServerSubject { node_id: *node_id });
                 Ok(ResolvedSubject::new(id, validity, subject))
             }
-            Self::Operator { id, until } => {
-                let ttl = policy.x509_svid_for(Some(OPERATOR_SVID_TTL));
-                let validity = Validity::issued_at(now, ttl).capped_at(until.floor_to_second());
+            Self::Operator {
+                id,
+                session_expires_at,
+            } => {
+                let ttl = policy.x509_svid_ttl_for(Some(OPERATOR_SVID_TTL));
+                let end = session_expires_at.floor_to_second();
+                let validity = Validity::issued_at(now, ttl).capped_at(end);
                 ResolvedSubject::of_operator(id, state, validity)
             }
-            Self::ExchangedToken { sha256 } => {
-                let entry = state.entry_of_spent_token(sha256);
+            Self::ExchangedToken { token_sha256 } => {
+                let entry = state.entry_of_spent_token(token_sha256);
                 let entry = entry.ok_or(IssueError::TokenExchangeEntryGone)?;
-                let ttl = ttl_of(entry).min(EXCHANGED_SVID_TTL_MAX);
-                let validity = Validity::issued_at(now, ttl);
-                let subject = intent::Subject::Token(intent::TokenSubject {
-                    token_sha256: sha256.to_vec(),
-                });
+                let validity = Validity::issued_at(now, ttl_of(entry).min(EXCHANGED_SVID_TTL_MAX));
+                let token_sha256 = token_sha256.to_vec();
+                let subject = intent::Subject::Token(intent::TokenSubject { token_sha256 });
                 Ok(ResolvedSubject::without_agent(
                     entry, subject, validity, now,
                 ))
@@ -232,7 +234,7 @@ impl ResolvedSubject {
 
     fn of_pod(
         entry: &RegistrationEntry,
-        pod: &PodOnNode,
+        pod: &ScheduledPod,
         validity: Validity,
         now: Timestamp,
     ) -> Result<Self, IssueError> {

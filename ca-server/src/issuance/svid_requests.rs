@@ -173,7 +173,7 @@ impl SvidRequestHandler {
         // Not from what certificates are taken from: tokens never hold up a renewal.
         let key = format!("{} {}", agent.id, requested_entry.entry_id);
         self.tokens
-            .take(&key, 1)
+            .try_acquire(&key, 1)
             .map_err(SvidRequestError::RateLimited)?;
         self.take_lasting(&self.tokens_of_agent, SUSTAINED_TOKEN_RATE, &agent, 1)?;
         self.mint_jwt(permit, subject, audience).await
@@ -304,7 +304,7 @@ impl SvidRequestHandler {
     ) -> Result<(), SvidRequestError> {
         let count_entries = || self.issuer.count_entries(&agent.id);
         let lasting = sustained_rate(self.entries.get_or_count(&agent.id, count_entries), least);
-        let taken = limiter.take_at_rate(agent.id.as_str(), count, lasting);
+        let taken = limiter.try_acquire_at_rate(agent.id.as_str(), count, lasting);
         taken.map_err(SvidRequestError::RateLimited)
     }
 }

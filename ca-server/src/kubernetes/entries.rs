@@ -119,7 +119,7 @@ impl EntryReconciler {
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         let mut is_checked = false;
-        while !view.spiffe_ids.has_initial_list || view.needs_services() == with_services {
+        while !view.cluster_spiffe_ids.has_initial_list || view.needs_services() == with_services {
             tokio::select! {
                 Some(change) = changes.next() => {
                     view.update(change);
@@ -132,14 +132,14 @@ impl EntryReconciler {
                 },
                 _ = check.tick() => is_checked = false,
             }
-            if !view.is_complete() {
+            if !view.has_synced() {
                 continue;
             }
             if !is_checked {
                 is_checked = true;
                 self.mark_all_dirty(&mut view);
             }
-            while !view.dirty_owners.is_empty() {
+            while !view.dirty_owner_uids.is_empty() {
                 self.bring_in_line(&mut view, &mut outcomes).await;
             }
         }
@@ -175,7 +175,7 @@ impl EntryReconciler {
 
     fn mark_all_dirty(&self, view: &mut KubernetesView) {
         let owners = self.context.consensus.read(|state| {
-            let entries = state.entries().map(|entry| view.owner_of(&entry.id));
+            let entries = state.entries().map(|entry| view.owner_uid_of(&entry.id));
             entries.flatten().collect::<Vec<_>>()
         });
         view.mark_all_dirty(owners);
@@ -185,9 +185,9 @@ impl EntryReconciler {
     async fn bring_in_line(&self, view: &mut KubernetesView, outcomes: &mut OutcomesByOwner) {
         let mut plans = BTreeMap::new();
         while plans.len() < OWNERS_PER_BATCH
-            && let Some(owner) = view.dirty_owners.pop_first()
+            && let Some(owner) = view.dirty_owner_uids.pop_first()
         {
-            let plan = view.plan(&owner);
+            let plan = view.desired_entries(&owner);
             plans.insert(owner, plan);
         }
         let changes = self.context.consensus.read(|state| {
@@ -206,7 +206,7 @@ impl EntryReconciler {
             Err(error) => {
                 let error = describe_with_causes(&error);
                 tracing::debug!(error, "entries of Kubernetes resources are not changed yet");
-                view.dirty_owners.extend(plans.into_keys());
+                view.dirty_owner_uids.extend(plans.into_keys());
                 tokio::time::sleep(RETRY_DELAY).await;
                 return;
             }
@@ -214,7 +214,7 @@ impl EntryReconciler {
         for (owner, mut plan) in plans {
             for entry in &plan.entries {
                 if let Some(detail) = refused.get(entry.id.as_str())
-                    && let Some(by) = view.resource_of(&entry.id, &owner)
+                    && let Some(by) = view.resource_uid_of(&entry.id, &owner)
                 {
                     plan.outcomes
                         .insert(by, EntryOutcome::Refused(detail.clone()));
@@ -286,7 +286,7 @@ impl EntryChanges {
         let present = state.entries_after(after.as_ref());
         let present = present.skip_while(|entry| entry.id.as_str() < prefix.as_str());
         let present = present.take_while(|entry| entry.id.as_str().starts_with(&prefix));
-        let own = present.filter(|entry| view.owner_of(&entry.id).is_some());
+        let own = present.filter(|entry| view.owner_uid_of(&entry.id).is_some());
         let mut present: BTreeMap<&EntryId, &RegistrationEntry> =
             own.map(|entry| (&entry.id, entry)).collect();
         for wanted in &plan.entries {
@@ -298,7 +298,7 @@ impl EntryChanges {
                      if whoever creates such resources may have it",
                     wanted.spiffe_id
                 );
-                if let Some(by) = view.resource_of(&wanted.id, owner) {
+                if let Some(by) = view.resource_uid_of(&wanted.id, owner) {
                     plan.outcomes.insert(by, EntryOutcome::Refused(problem));
                 }
                 continue;

@@ -17,13 +17,13 @@ const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// All objects at `path` that `query` chooses, then each change. While Kubernetes does not answer, there is none, and the log
-/// says once what cannot be read: `what`.
+/// says once what cannot be read: `resource_name`.
 pub fn stream_objects<T: DeserializeOwned + Send + 'static>(
     host: &Host,
     api: &KubernetesClient,
     path: &str,
     query: &str,
-    what: &'static str,
+    resource_name: &'static str,
 ) -> BoxStream<'static, ObjectChange<T>> {
     let (host, mut watch) = (host.clone(), api.watch(path, query));
     let changes = stream! {
@@ -33,7 +33,7 @@ pub fn stream_objects<T: DeserializeOwned + Send + 'static>(
             match watch.next::<T>().await {
                 Ok(change) => {
                     if !told.is_empty() {
-                        tracing::info!(what, "Kubernetes answers again");
+                        tracing::info!(what = resource_name, "Kubernetes answers again");
                         told.clear();
                     }
                     backoff.reset();
@@ -42,7 +42,7 @@ pub fn stream_objects<T: DeserializeOwned + Send + 'static>(
                 Err(error) => {
                     let problem = describe_with_causes(&error);
                     if problem != told {
-                        tracing::warn!(what, problem, "Kubernetes objects cannot be read; this server keeps trying");
+                        tracing::warn!(what = resource_name, problem, "Kubernetes objects cannot be read; this server keeps trying");
                         told = problem;
                     }
                     tokio::time::sleep(backoff.next_delay(draw_u64(&*host.entropy))).await;

@@ -7,7 +7,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use serde::Deserialize;
 
 use super::settings::ClusterName;
-use crate::state::PodOnNode;
+use crate::state::ScheduledPod;
 
 /// What all objects have.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -81,14 +81,14 @@ impl Pod {
         node_uid: &str,
         cluster: &ClusterName,
         trust_domain: &TrustDomain,
-    ) -> Option<PodOnNode> {
+    ) -> Option<ScheduledPod> {
         let node = [
             ("cluster", cluster.as_str()),
             ("agent_node_name", &self.spec.node_name),
             ("agent_node_uid", node_uid),
         ];
         let node = node.map(|(name, value)| (name, value.to_owned()));
-        Some(PodOnNode {
+        Some(ScheduledPod {
             selectors: selectors("k8s", self.facts()),
             agent_id: cluster.agent_id(trust_domain, node_uid)?,
             node_selectors: selectors("k8s_psat", node),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mintmark_attestation::server_pod::{count_replicas, pod_number};
+use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_consensus::Consensus;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -25,7 +25,7 @@ use super::settings::{KubernetesSettings, ServerPodSettings};
 use crate::app::delete_former_membership;
 use crate::app::error::StartError;
 use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
-use crate::cluster::removal::wait_until_forgotten;
+use crate::cluster::removal::wait_until_server_removed;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
 use crate::state::State;
@@ -55,12 +55,15 @@ struct ClusterData {
 ///
 /// # Errors
 /// When Kubernetes does not say whether there is a cluster, or the first server has not created it in time.
-pub async fn find_cluster(host: &Host, config: &Config) -> Result<Option<JoinConfig>, StartError> {
+pub async fn discover_join_config(
+    host: &Host,
+    config: &Config,
+) -> Result<Option<JoinConfig>, StartError> {
     let Some((kubernetes, servers)) = settings(config) else {
         return Ok(None);
     };
     let set = &servers.stateful_set;
-    let number = pod_number(set, &config.name).ok_or_else(|| {
+    let number = pod_ordinal(set, &config.name).ok_or_else(|| {
         let name = &config.name;
         StartError::UnknownCluster(format!(
             "{name} is not the name of a pod of the StatefulSet {set}"
@@ -146,7 +149,7 @@ impl ServerPod {
     /// without its vote the others could not do that.
     pub async fn leave_if_surplus(&self, consensus: &Consensus) -> bool {
         let set = &self.servers.stateful_set;
-        let Some(number) = pod_number(set, &self.name) else {
+        let Some(number) = pod_ordinal(set, &self.name) else {
             return false;
         };
         match count_replicas(&self.api, set).await {
@@ -166,7 +169,7 @@ impl ServerPod {
         tracing::info!(
             "there are to be fewer servers: this one waits until the cluster has removed it"
         );
-        let leaving = wait_until_forgotten(consensus, consensus.node_id());
+        let leaving = wait_until_server_removed(consensus, consensus.node_id());
         let has_left = tokio::time::timeout(LEAVE_TIMEOUT, leaving).await.is_ok();
         if !has_left {
             tracing::warn!(
@@ -219,7 +222,7 @@ impl ServerPod {
     }
 
     /// Deletes the data of a server that was removed, so that the pod can join again.
-    pub fn forget_cluster(&self) {
+    pub fn delete_cluster_data(&self) {
         let disk = Arc::clone(&self.host.disk);
         match delete_former_membership(&*disk, &self.data, &self.keys) {
             Ok(()) => tracing::info!(

@@ -14,7 +14,7 @@ use mintmark_runtime::kubernetes::{KubernetesAccess, is_object_name};
 use mintmark_runtime::network::Address;
 use serde::Deserialize;
 
-use super::entries::settings::{EntrySettings, RawEntries};
+use super::entries::settings::{EntrySettings, RawEntrySettings};
 
 /// How agents know the cluster when nobody says.
 const CLUSTER: &str = "kubernetes";
@@ -34,7 +34,7 @@ pub struct RawKubernetes {
     /// The servers are the pods of a StatefulSet, and join each other by themselves.
     pub servers: Option<RawServerPods>,
     /// Pods get the entries that custom resources say.
-    pub entries: Option<RawEntries>,
+    pub entries: Option<RawEntrySettings>,
 }
 
 /// `[kubernetes.servers]`
@@ -82,25 +82,28 @@ pub struct SignerName {
 }
 
 impl RawKubernetes {
-    pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> KubernetesSettings {
+    pub fn check(
+        &self,
+        report_problem: &mut dyn FnMut(&'static str, String),
+    ) -> KubernetesSettings {
         let cluster = self.cluster.clone().unwrap_or_else(|| CLUSTER.to_owned());
         let cluster = ClusterName(cluster);
         // Any trust domain will do: only the name is tried.
         let sample = TrustDomain::parse("example.org").ok();
         if sample.is_some_and(|domain| cluster.agent_id(&domain, "uid").is_none()) {
             let problem = "cannot stand in a SPIFFE ID: use letters, digits and -._ only";
-            report_fault("kubernetes.cluster", problem.to_owned());
+            report_problem("kubernetes.cluster", problem.to_owned());
         }
         let signer_name = self.signer_name.as_deref().map(str::parse::<SignerName>);
         let signer_name = match signer_name.transpose() {
             Ok(name) => name,
             Err(problem) => {
-                report_fault("kubernetes.signer_name", problem);
+                report_problem("kubernetes.signer_name", problem);
                 None
             }
         };
         let servers = self.servers.as_ref();
-        let servers = servers.and_then(|servers| servers.check(report_fault));
+        let servers = servers.and_then(|servers| servers.check(report_problem));
         KubernetesSettings {
             cluster,
             access: self
@@ -109,7 +112,7 @@ impl RawKubernetes {
                 .map_or(KubernetesAccess::InCluster, KubernetesAccess::Kubeconfig),
             signer_name,
             servers,
-            entries: self.entries.as_ref().map(|raw| raw.check(report_fault)),
+            entries: self.entries.as_ref().map(|raw| raw.check(report_problem)),
         }
     }
 }
@@ -117,23 +120,23 @@ impl RawKubernetes {
 impl RawServerPods {
     fn check(
         &self,
-        report_fault: &mut dyn FnMut(&'static str, String),
+        report_problem: &mut dyn FnMut(&'static str, String),
     ) -> Option<ServerPodSettings> {
         for (key, name) in [
             ("kubernetes.servers.stateful_set", &self.stateful_set),
             ("kubernetes.servers.config_map", &self.config_map),
         ] {
             if !is_object_name(name) {
-                report_fault(key, "is required: the name of an object".to_owned());
+                report_problem(key, "is required: the name of an object".to_owned());
             }
         }
         if self.token_file.as_os_str().is_empty() {
             let problem = "is required: the file with the pod's token";
-            report_fault("kubernetes.servers.token_file", problem.to_owned());
+            report_problem("kubernetes.servers.token_file", problem.to_owned());
         }
         let address = Address::parse(&self.address);
         let address = address.map_err(|error| {
-            report_fault("kubernetes.servers.address", error.to_string());
+            report_problem("kubernetes.servers.address", error.to_string());
         });
         Some(ServerPodSettings {
             stateful_set: self.stateful_set.clone(),
@@ -205,7 +208,7 @@ impl SignerName {
 
     /// What the names of its ClusterTrustBundles have to begin with.
     #[must_use]
-    pub fn bundle_prefix(&self) -> String {
+    pub fn trust_bundle_name_prefix(&self) -> String {
         format!("{}:{}:", self.domain, self.path)
     }
 }
@@ -251,7 +254,10 @@ mod tests {
         let partner = own.for_federated_domain(&TrustDomain::parse("partner.test").unwrap());
         let partner = partner.unwrap();
         assert_eq!(partner.to_string(), "example.org/spiffe.partner.test");
-        assert_eq!(partner.bundle_prefix(), "example.org:spiffe.partner.test:");
+        assert_eq!(
+            partner.trust_bundle_name_prefix(),
+            "example.org:spiffe.partner.test:"
+        );
         let unfit = TrustDomain::parse("under_score").unwrap();
         assert_eq!(own.for_federated_domain(&unfit), None);
     }

@@ -33,7 +33,7 @@ use super::objects::{ObjectMetadata, Pod};
 use super::settings::{ClusterName, SignerName};
 use crate::issuance::IssueError;
 use crate::server_context::ServerContext;
-use crate::state::{NearMatch, PodOnNode, State};
+use crate::state::{NearMatch, ScheduledPod, State};
 
 /// Requests that are answered at the same time. All pods of a node may ask at once.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
@@ -54,7 +54,10 @@ pub enum PodCertificateError {
     #[error("the pod is gone, or is another one")]
     PodGone,
     #[error("{advice}")]
-    NoEntry { pod: Box<PodOnNode>, advice: String },
+    NoEntry {
+        pod: Box<ScheduledPod>,
+        advice: String,
+    },
     /// With the SPIFFE ID of the agent.
     #[error("the agent of the pod's node is banned, so no pod there gets a certificate: {0}")]
     AgentBanned(String),
@@ -167,13 +170,13 @@ impl PodCertificateSigner {
         }
     }
 
-    fn has_entry(&self, pod: &PodOnNode) -> bool {
+    fn has_entry(&self, pod: &ScheduledPod) -> bool {
         let now = self.context.host.clock.now();
         let consensus = &self.context.consensus;
         consensus.read(|state| state.entry_for_pod(pod, now).is_some())
     }
 
-    fn is_agent_banned(&self, pod: &PodOnNode) -> bool {
+    fn is_agent_banned(&self, pod: &ScheduledPod) -> bool {
         self.context.consensus.read(|state| {
             let record = state.agent_record(&pod.agent_id);
             record.is_some_and(|record| record.banned)
@@ -235,7 +238,7 @@ impl PodCertificateSigner {
         let object = request.with_status(answer);
         match self.api.replace::<IgnoredAny>(&path, &object).await {
             // It is gone with its pod.
-            Err(error) if error.is_missing() => Ok(()),
+            Err(error) if error.is_not_found() => Ok(()),
             sent => sent.map(|IgnoredAny| ()).map_err(Into::into),
         }
     }
@@ -244,14 +247,14 @@ impl PodCertificateSigner {
     async fn find_pod(
         &self,
         request: &CertificateRequest,
-    ) -> Result<PodOnNode, PodCertificateError> {
+    ) -> Result<ScheduledPod, PodCertificateError> {
         let (namespace, spec) = (&request.metadata.namespace, &request.spec);
         if !is_object_name(namespace) || !is_object_name(&spec.pod_name) {
             return Err(PodCertificateError::PodGone);
         }
         let path = format!("/api/v1/namespaces/{namespace}/pods/{}", spec.pod_name);
         let pod: Pod = match self.api.get(&path).await {
-            Err(error) if error.is_missing() => return Err(PodCertificateError::PodGone),
+            Err(error) if error.is_not_found() => return Err(PodCertificateError::PodGone),
             pod => pod?,
         };
         let is_same = pod.metadata.uid == spec.pod_uid
@@ -299,7 +302,7 @@ impl PodCertificateSigner {
 }
 
 /// Why no entry is for a pod, and what would help.
-fn explain_entries(state: &State, pod: &PodOnNode) -> String {
+fn explain_entries(state: &State, pod: &ScheduledPod) -> String {
     let near = state.explain_selectors(&pod.selectors, |_| true, MISSING_SELECTORS_MAX, 1);
     let is_telling = |text: &String| text.starts_with("k8s:ns:") || text.starts_with("k8s:sa:");
     let own = pod.selectors.iter().map(ToString::to_string);

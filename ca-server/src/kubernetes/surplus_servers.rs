@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mintmark_attestation::server_pod::{count_replicas, pod_number};
+use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_proto::mintmark::cluster::v1::RemoveServerRequest;
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::state::v1::Server;
@@ -146,7 +146,7 @@ fn next_to_remove(
     };
     let candidates = servers.iter().filter(|server| !server.leaving);
     let candidates = candidates.filter_map(|server| {
-        let number = pod_number(stateful_set, &server.name)?;
+        let number = pod_ordinal(stateful_set, &server.name)?;
         (number >= replicas || is_replaced(server)).then_some((number, *server))
     });
     let (_, server) = candidates.max_by_key(|(number, server)| (*number, server.node_id))?;

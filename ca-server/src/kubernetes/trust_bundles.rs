@@ -126,7 +126,7 @@ impl TrustBundlePublisher {
     async fn publish(&self, wanted: &WantedBundles) -> Result<(), KubernetesError> {
         let mut names = BTreeSet::new();
         for (signer, bundle) in wanted {
-            let name = format!("{}bundle", signer.bundle_prefix());
+            let name = format!("{}bundle", signer.trust_bundle_name_prefix());
             // Kubernetes takes no certificate twice.
             let certificates: BTreeSet<_> =
                 bundle.x509.iter().map(|one| &one.certificate).collect();
@@ -155,7 +155,7 @@ impl TrustBundlePublisher {
         );
         let present: ClusterTrustBundles = self.api.get(&path).await?;
         // Those of other clusters that run here have another prefix.
-        let own = self.signer.bundle_prefix();
+        let own = self.signer.trust_bundle_name_prefix();
         let own = own.trim_end_matches(':');
         for ClusterTrustBundle { metadata } in present.items.into_iter().flatten() {
             let name = metadata.name;

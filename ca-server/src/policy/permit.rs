@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, actor::Kind};
 use mintmark_runtime::network::rate_limit_address;
 use thiserror::Error;
 
-use super::{Action, CallerRole, StateView};
+use super::{Action, CallerRole, ScopedState};
 use crate::state::State;
 
 /// Why an agent's SVID is not accepted, although it verifies.
@@ -78,7 +78,7 @@ pub enum CallerIdentity {
     Svid {
         id: SpiffeId,
         /// SHA-256 of its key, if it is an operator's: each session has its own.
-        key: Option<[u8; 32]>,
+        key_sha256: Option<[u8; 32]>,
         /// Whether an entry of this ID is marked `admin`.
         admin: bool,
         /// For an agent's ID: whether it is accepted.
@@ -167,7 +167,7 @@ impl Caller {
         } = caller_rights;
         Self {
             identity: CallerIdentity::Svid {
-                key: operator_key_hash(svid),
+                key_sha256: operator_key_hash(svid),
                 id,
                 admin,
                 agent,
@@ -219,7 +219,7 @@ impl Caller {
     pub(super) fn role_holder(&self, permission: Permission) -> Option<RoleHolder> {
         let CallerIdentity::Svid {
             id,
-            key,
+            key_sha256,
             scoped_roles: Some(Ok(scoped_roles)),
             ..
         } = &self.identity
@@ -228,7 +228,7 @@ impl Caller {
         };
         (!scoped_roles.scopes_for(permission).is_nowhere()).then(|| RoleHolder {
             id: id.clone(),
-            key: *key,
+            key_sha256: *key_sha256,
         })
     }
 
@@ -302,7 +302,7 @@ enum PermitBasis {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RoleHolder {
     id: SpiffeId,
-    key: Option<[u8; 32]>,
+    key_sha256: Option<[u8; 32]>,
 }
 
 /// SHA-256 of the key of an operator's SVID.
@@ -334,7 +334,7 @@ impl Permit {
     pub(super) fn grant_by_role(action: Action, holder: RoleHolder) -> Self {
         Self {
             action,
-            actor: Actor::operator(holder.id.to_string(), holder.key.as_ref()),
+            actor: Actor::operator(holder.id.to_string(), holder.key_sha256.as_ref()),
             agent: None,
             permit_basis: PermitBasis::Roles(holder),
         }
@@ -354,8 +354,8 @@ impl Permit {
     /// The state as far as the caller sees it. Roles are read from that same state: one that ended since the permit
     /// was given shows nothing.
     #[must_use]
-    pub fn view<'a>(&self, state: &'a State) -> StateView<'a> {
-        StateView::new(state, self.permitted_scopes(state, Permission::Read))
+    pub fn view<'a>(&self, state: &'a State) -> ScopedState<'a> {
+        ScopedState::new(state, self.permitted_scopes(state, Permission::Read))
     }
 
     /// Where the caller may do something of this kind, by the same state.
@@ -363,8 +363,9 @@ impl Permit {
     pub fn permitted_scopes(&self, state: &State, permission: Permission) -> PermittedScopes {
         match &self.permit_basis {
             PermitBasis::Standing => PermittedScopes::everywhere(),
-            PermitBasis::Roles(RoleHolder { id, key }) => {
-                let scoped_roles = state.roles_by_svid(id, key.as_ref(), state.last_command_time());
+            PermitBasis::Roles(RoleHolder { id, key_sha256 }) => {
+                let scoped_roles =
+                    state.roles_by_svid(id, key_sha256.as_ref(), state.last_command_time());
                 scoped_roles.scopes_for(permission)
             }
         }

@@ -46,7 +46,7 @@ pub fn check_agent_svid(
     }
 }
 
-/// The roles that the holder of an SVID has by grants; `None` before governance was enabled. `key` is the hash of the key
+/// The roles that the holder of an SVID has by grants; `None` before governance was enabled. `key_sha256` is the hash of the key
 /// of an operator's SVID: those of an earlier session count no more.
 ///
 /// # Errors
@@ -54,7 +54,7 @@ pub fn check_agent_svid(
 #[must_use]
 pub fn operator_roles(
     id: &SpiffeId,
-    key: Option<&[u8; 32]>,
+    key_sha256: Option<&[u8; 32]>,
     state: &State,
     now: Timestamp,
 ) -> Option<Result<ScopedRoles, OperatorDenial>> {
@@ -65,7 +65,7 @@ pub fn operator_roles(
     Some(match state.operator(&operator) {
         None => Err(OperatorDenial::Unknown),
         Some(operator) if operator.suspended => Err(OperatorDenial::Suspended),
-        Some(operator) if !operator.is_active(now) || !operator.is_session_key(key) => {
+        Some(operator) if !operator.is_active(now) || !operator.is_session_key(key_sha256) => {
             Err(OperatorDenial::SignedOut)
         }
         Some(_) => Ok(state.roles_by_id(id, now)),

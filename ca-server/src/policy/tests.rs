@@ -447,7 +447,7 @@ fn the_table_of_roles_and_scopes() {
     ];
     let seen_by_acme = ["acme", "acme-node"];
     for role in OperatorRole::ALL {
-        let scope = if role.takes_scope() { "/acme" } else { "/" };
+        let scope = if role.can_be_scoped() { "/acme" } else { "/" };
         let mut cluster = TestCluster::with_governance();
         for (name, path, parent) in entries {
             cluster.create(entry(name, parent, path, &["node:a"]));
@@ -468,7 +468,7 @@ fn the_table_of_roles_and_scopes() {
         let view = permit.view(&cluster.state);
         let (shown, _) = view.next_entries(None, usize::MAX);
         let shown: BTreeSet<_> = shown.iter().map(|one| one.id.as_str()).collect();
-        let expected: BTreeSet<_> = match role.takes_scope() {
+        let expected: BTreeSet<_> = match role.can_be_scoped() {
             true => seen_by_acme.into(),
             false => entries.map(|(name, ..)| name).into(),
         };

@@ -1,6 +1,6 @@
 //! What a caller sees of the state.
 //!
-//! Always: whoever answers a caller from entries, agents or leaves takes them from a [`StateView`], which only a permit
+//! Always: whoever answers a caller from entries, agents or leaves takes them from a [`ScopedState`], which only a permit
 //! gives; it shows what lies in the caller's scopes by the state that it looks at, and nothing else is there.
 //!
 //! Not here: who has which scope (`state::rights`), and what an agent may serve, which follows from its entries.
@@ -19,12 +19,12 @@ use crate::state::{NearMatch, NodeNameConflict, State};
 
 /// The state, as far as one caller sees it.
 #[derive(Debug)]
-pub struct StateView<'a> {
+pub struct ScopedState<'a> {
     state: &'a State,
     scopes: PermittedScopes,
 }
 
-impl<'a> StateView<'a> {
+impl<'a> ScopedState<'a> {
     /// Only a permit gives a view.
     pub(super) fn new(state: &'a State, scopes: PermittedScopes) -> Self {
         Self { state, scopes }
@@ -193,18 +193,18 @@ impl<'a> StateView<'a> {
         self.with_agents_in_sight(found)
     }
 
-    /// Entries that `workload_selectors` matches, or matches but for at most `missing_max` selectors.
+    /// Entries that `workload_selectors` matches, or matches but for at most `missing_selectors_max` selectors.
     #[must_use]
     pub fn explain_selectors(
         &self,
         workload_selectors: &Selectors,
-        missing_max: usize,
+        missing_selectors_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'a>> {
         let passes = |entry: &RegistrationEntry| self.shows(entry);
-        let found = self
-            .state
-            .explain_selectors(workload_selectors, passes, missing_max, limit);
+        let found =
+            self.state
+                .explain_selectors(workload_selectors, passes, missing_selectors_max, limit);
         self.with_agents_in_sight(found)
     }
 

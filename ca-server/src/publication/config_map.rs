@@ -11,7 +11,7 @@ use mintmark_identity::bundle::Bundle;
 use mintmark_identity::pem;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::kubernetes::{
-    KubernetesAccess, KubernetesClient, KubernetesError, OBJECT_NAME_MAX, is_object_name,
+    KubernetesAccess, KubernetesClient, KubernetesError, OBJECT_NAME_LEN_MAX, is_object_name,
 };
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -68,7 +68,7 @@ impl RawConfigMap {
             }
         }
         let is_of_key = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        if key.is_empty() || key.len() > OBJECT_NAME_MAX || !key.chars().all(is_of_key) {
+        if key.is_empty() || key.len() > OBJECT_NAME_LEN_MAX || !key.chars().all(is_of_key) {
             let problem = "is not 1 to 253 letters, digits, '-', '.' or '_'".to_owned();
             report_problem("bundle.config_map.key", problem);
         }

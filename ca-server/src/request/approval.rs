@@ -42,7 +42,7 @@ tokio::task_local! {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApprovalHeaders {
     /// The idempotency key, which is the id of the request.
-    pub key: Option<[u8; 16]>,
+    pub idempotency_key: Option<[u8; 16]>,
     pub reason: String,
     pub emergency: bool,
 }
@@ -59,7 +59,7 @@ impl ApprovalHeaders {
             String::from_utf8(bytes.ok()?).ok()
         });
         Self {
-            key,
+            idempotency_key: key,
             reason: reason.unwrap_or_default(),
             emergency: headers.contains_key(EMERGENCY_HEADER),
         }
@@ -83,9 +83,9 @@ impl RequestGuard {
         &self,
         actor: Actor,
         action: Body,
-        idempotency: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<AppliedProposal, ApiError> {
-        let (mut proposed, request) = self.request(actor, action, idempotency).await?;
+        let (mut proposed, request) = self.request(actor, action, idempotency_key).await?;
         let result = |state: &State| state.request_result(&request);
         proposed.result = self.consensus.read(result);
         check_accepted(&proposed.result)?;
@@ -136,9 +136,10 @@ impl RequestGuard {
         &self,
         actor: &Actor,
         action: &Body,
-        idempotency: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Option<ActionRequest> {
-        let key = idempotency.or_else(|| CALL.try_with(|terms| terms.key).ok().flatten())?;
+        let key = idempotency_key
+            .or_else(|| CALL.try_with(|terms| terms.idempotency_key).ok().flatten())?;
         let id = RequestId::from_bytes(key);
         let known = self.consensus.read(|state| {
             // Without a rule, the action would be carried out anew instead of being answered by the request.
@@ -153,11 +154,11 @@ impl RequestGuard {
         &self,
         actor: Actor,
         action: Body,
-        idempotency: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
         let terms = CALL.try_with(Clone::clone).unwrap_or_default();
         let terms = ApprovalHeaders {
-            key: idempotency.or(terms.key),
+            idempotency_key: idempotency_key.or(terms.idempotency_key),
             ..terms
         };
         self.open_request(actor, action, terms).await
@@ -173,12 +174,14 @@ impl RequestGuard {
         action: Body,
         headers: ApprovalHeaders,
     ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
-        let known = match headers.key {
+        let known = match headers.idempotency_key {
             None => None,
             Some(key) => self.find_repeated(key, &actor, &action).await?,
         };
         let drawn = || RequestId::draw(&*self.host.entropy);
-        let id = headers.key.map_or_else(drawn, RequestId::from_bytes);
+        let id = headers
+            .idempotency_key
+            .map_or_else(drawn, RequestId::from_bytes);
         let (action, reason) = match known {
             Some(known) => (known.action, known.reason),
             None => (encode_action(action), headers.reason),
@@ -196,7 +199,7 @@ impl RequestGuard {
             .consensus
             .read(|state| state.action_request(&id).cloned());
         let request = request.ok_or_else(|| ApiError::NotFound {
-            what: format!("request {id}"),
+            item_name: format!("request {id}"),
         })?;
         match request.state() {
             RequestState::Open => Err(ApiError::ApprovalNeeded {
@@ -299,7 +302,7 @@ mod tests {
             headers.insert(REASON_HEADER, reason.parse().unwrap());
             let terms = ApprovalHeaders::from_headers(&headers);
             assert_eq!(terms.reason, "clé volée");
-            assert!(terms.emergency && terms.key == Some([7; 16]));
+            assert!(terms.emergency && terms.idempotency_key == Some([7; 16]));
         }
     }
 }

@@ -93,7 +93,7 @@ impl ConnectionIdentity {
     /// revocation is never missed.
     #[must_use]
     pub fn is_current(&self, state: &State) -> bool {
-        match (&self.trust, state.cluster_trust()) {
+        match (&self.trust, state.cluster_authorities()) {
             (Some(by), Some(now)) => Arc::ptr_eq(by, &now),
             (None, None) => true,
             _ => false,
@@ -183,7 +183,7 @@ pub fn verified_svid(
     consensus: &Consensus,
     now: Timestamp,
 ) -> Option<Arc<VerifiedX509Svid>> {
-    let trust = consensus.read(State::cluster_trust);
+    let trust = consensus.read(State::cluster_authorities);
     match ConnectionIdentity::from_connection(trust, info, now).unresolved_caller {
         UnresolvedCaller::Svid(svid, _) => Some(svid),
         UnresolvedCaller::Caller(_) => None,
@@ -201,7 +201,7 @@ pub fn resolve_caller(
     loop {
         let looked = consensus.read(|state| match &shown {
             Some(shown) if shown.is_current(state) => Ok(shown.caller(state, now)),
-            _ => Err(state.cluster_trust()),
+            _ => Err(state.cluster_authorities()),
         });
         match looked {
             Ok(caller) => return caller,

@@ -99,7 +99,7 @@ pub struct DenialRecorder {
     queue: mpsc::Sender<(bool, RecordDenial)>,
     denial_counts: Arc<Mutex<DenialCounts>>,
     /// Not refused, and of interest for the same reason.
-    pub socket_uses: AdminSocketUseRecorder,
+    pub admin_socket_uses: AdminSocketUseRecorder,
 }
 
 impl DenialRecorder {
@@ -113,12 +113,12 @@ impl DenialRecorder {
             node_id,
             denial_counts: Arc::clone(&sums),
         };
-        let socket_uses = AdminSocketUseRecorder::start(writer.consensus.clone(), tasks);
+        let admin_socket_uses = AdminSocketUseRecorder::start(writer.consensus.clone(), tasks);
         tasks.spawn("denials", writer.run(refusals, tasks.cancellation_token()));
         Self {
             queue,
             denial_counts: sums,
-            socket_uses,
+            admin_socket_uses,
         }
     }
 
@@ -138,12 +138,12 @@ impl DenialRecorder {
 
     /// Notes that the state refuses what somebody with an identity wants. `action` is what the leaf of the command would be
     /// called.
-    pub fn record_refusal(&self, caller: &Caller, action: &str, refusal: Refusal) {
+    pub fn record_refusal(&self, caller: &Caller, action: &str, kind: Refusal) {
         self.note(&DenialGroup {
             is_stranger: false,
             action: action.to_owned(),
             subject: caller.rate_limit_key(),
-            reason: refusal_code(refusal),
+            reason: refusal_code(kind),
         });
     }
 
@@ -159,15 +159,15 @@ impl DenialRecorder {
 
     /// Notes that the state refuses what somebody without an identity wants. `action` is what the leaf of
     /// the command would be called, `subject` something that is known to be none of their secrets.
-    pub fn record_unidentified(
+    pub fn record_anonymous_refusal(
         &self,
         caller: &Caller,
         action: &str,
         subject: String,
-        refusal: Refusal,
+        kind: Refusal,
     ) {
-        let reason = refusal_code(refusal);
-        if request_log::may_log_caller() {
+        let reason = refusal_code(kind);
+        if request_log::may_log_about_caller() {
             tracing::info!(
                 source = caller.source(),
                 action,

@@ -65,18 +65,18 @@ pub enum ApiError {
         problem: String,
     },
     /// A field of a message that has its own conversion.
-    #[error("{}", .0.explain())]
+    #[error("{}", .0.full_message())]
     Convert(#[from] ConvertError),
     /// More than is taken at once.
-    #[error("{what} is larger than {limit}")]
+    #[error("{item_name} is larger than {limit}")]
     TooLarge {
-        what: &'static str,
+        item_name: &'static str,
         /// How much is taken.
         limit: usize,
     },
     /// It does not exist.
-    #[error("{what} does not exist")]
-    NotFound { what: String },
+    #[error("{item_name} does not exist")]
+    NotFound { item_name: String },
     /// The caller changes an entry as it was before somebody else changed it.
     #[error(
         "entry {id} is at revision {revision}, and this change was made from revision {base_revision}"
@@ -88,10 +88,9 @@ pub enum ApiError {
         base_revision: u64,
     },
     /// The method is not offered.
-    #[error("{what} is not offered: {alternative}")]
+    #[error("{method} is not offered: {alternative}")]
     NotOffered {
-        /// The method.
-        what: &'static str,
+        method: &'static str,
         /// What to use instead.
         alternative: &'static str,
     },
@@ -108,7 +107,7 @@ pub enum ApiError {
     #[error("{detail}")]
     Refused {
         /// On what ground.
-        refusal: Refusal,
+        kind: Refusal,
         detail: String,
     },
     /// The rotation job did not make the step.
@@ -201,10 +200,10 @@ pub enum ApiError {
     #[error("this server is shutting down")]
     ShuttingDown,
     /// Outside the audit log.
-    #[error("{what} is outside the log, which has {size} leaves")]
+    #[error("{item_name} is outside the log, which has {size} leaves")]
     OutsideAuditLog {
         /// The position.
-        what: String,
+        item_name: String,
         /// The size of the log.
         size: u64,
     },
@@ -254,7 +253,7 @@ impl ApiError {
             Self::Csr(_) => (code::CSR_REFUSED, GrpcCode::InvalidArgument),
             Self::Issue(error) => issue_codes(error),
             Self::Propose(error) => propose_codes(error),
-            Self::Refused { refusal, .. } => refusal_codes(*refusal),
+            Self::Refused { kind: refusal, .. } => refusal_codes(*refusal),
             Self::Rotation(error) => rotation_codes(error),
             Self::Keyring(error) => keyring_codes(error),
             Self::Attestation(error) => attestation_codes(error),
@@ -298,8 +297,8 @@ impl ApiError {
             Self::Denied(AccessDenied::ExpiredSvid { .. }) => AgentDenial::Expired,
             Self::Denied(AccessDenied::UntrustedSvid { .. }) => AgentDenial::NotActive,
             Self::MustReattest => return Some(Reason::AgentMustReattest),
-            Self::Refused { refusal, .. }
-            | Self::Issue(IssueError::Commit(CommitError::Refused { refusal, .. })) => {
+            Self::Refused { kind: refusal, .. }
+            | Self::Issue(IssueError::Commit(CommitError::Refused { kind: refusal, .. })) => {
                 match refusal {
                     Refusal::Banned => AgentDenial::Banned,
                     Refusal::AgentNotAttested => AgentDenial::NotAttested,
@@ -341,7 +340,7 @@ impl ApiError {
         let is_named = !tracing::Span::current().is_none();
         let is_told = match grpc {
             GrpcCode::ResourceExhausted => false,
-            _ if is_named => request_log::may_log_caller(),
+            _ if is_named => request_log::may_log_about_caller(),
             GrpcCode::Internal | GrpcCode::Unavailable => {
                 request_log::may_log_server_state(&code.to_string())
             }
@@ -407,7 +406,7 @@ impl From<SvidRequestError> for ApiError {
         match error {
             SvidRequestError::RateLimited(wait) => Self::RateLimited { wait },
             SvidRequestError::BatchTooLarge => Self::TooLarge {
-                what: "the batch",
+                item_name: "the batch",
                 limit: SVID_BATCH_MAX,
             },
             SvidRequestError::Csr(error) => Self::Csr(error),
@@ -510,7 +509,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
             (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
         }
         IssueError::Commit(error) => match error {
-            CommitError::Refused { refusal, .. } => refusal_codes(*refusal),
+            CommitError::Refused { kind: refusal, .. } => refusal_codes(*refusal),
             CommitError::Propose(error) => propose_codes(error),
             CommitError::Overloaded => (code::OVERLOADED, GrpcCode::ResourceExhausted),
             CommitError::ShuttingDown => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
@@ -521,7 +520,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
                 (code::CLOCK_SKEW, GrpcCode::Unavailable)
             }
             ReleaseError::NoRecentQuorumContact(_) => (code::STALE, GrpcCode::Unavailable),
-            ReleaseError::AcceptanceTooOld(_) => (code::TOO_LATE, GrpcCode::Unavailable),
+            ReleaseError::AcceptedIntentTooOld(_) => (code::TOO_LATE, GrpcCode::Unavailable),
             ReleaseError::DeniedAfterCommit(_) => {
                 (code::DENIED_MEANWHILE, GrpcCode::PermissionDenied)
             }

@@ -24,7 +24,9 @@ impl RequestGuard {
         let since = Instant::now();
         let outcome = issuance.await.map_err(Into::into);
         let refused = outcome.as_ref().err().map(reason);
-        self.metrics.svids.count(kind, since.elapsed(), [refused]);
+        self.metrics
+            .svids
+            .record_request(kind, since.elapsed(), [refused]);
         outcome
     }
 
@@ -50,7 +52,9 @@ impl RequestGuard {
             Err(error) => vec![Some(reason(error))],
         };
         let took = since.elapsed();
-        self.metrics.svids.count(SvidKind::X509, took, refused);
+        self.metrics
+            .svids
+            .record_request(SvidKind::X509, took, refused);
         outcomes
     }
 }

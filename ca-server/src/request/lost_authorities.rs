@@ -8,7 +8,7 @@
 //!
 //! Not here: which authorities come back (`state::lost_authorities`), and the agents themselves (`unrecorded_agent_svid`).
 
-use mintmark_identity::statement::{StatementSignatures, verify_statement};
+use mintmark_identity::statement::{StatementSignatures, verify_trust_statement};
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
 use mintmark_proto::mintmark::raft::v1::{Actor, AdoptAuthorities, command};
 use mintmark_runtime::error_text::describe_with_causes;
@@ -26,13 +26,13 @@ const AUTHORITIES_MAX: usize = 64;
 const SIGNATURE_OR_CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
 
 /// What the state has to say about a statement that somebody shows.
-struct OwnCluster {
+struct ClusterIdentity {
     trust_domain_key: Vec<u8>,
     cluster_id: Vec<u8>,
     trust_domain: String,
 }
 
-impl OwnCluster {
+impl ClusterIdentity {
     fn of(state: &State) -> Option<Self> {
         if state.may_trust_domain_key_be_exposed() {
             return None;
@@ -60,7 +60,7 @@ impl OwnCluster {
         let pin = trust_domain_pin(&self.trust_domain_key)
             .map_err(|error| describe_with_causes(&error))?;
         let certificate = &presented_statement.trust_domain_key_certificate;
-        verify_statement(
+        verify_trust_statement(
             &pin,
             certificate,
             &presented_statement.statement,
@@ -86,7 +86,7 @@ fn has_sane_size(presented_statement: &GetStatementResponse) -> bool {
 impl RequestGuard {
     /// What a statement that somebody shows says, if our trust-domain key signed it. `has_new_information` tells first whether this
     /// state could learn from it: most who show one know nothing new, and cost no look at a signature.
-    pub fn verify_statement(
+    pub fn verify_trust_statement(
         &self,
         presented_statement: Option<&GetStatementResponse>,
         has_new_information: impl FnOnce(&mut Statement, &State) -> bool,
@@ -96,7 +96,7 @@ impl RequestGuard {
         let mut statement = Statement::decode(presented_statement.statement.as_slice()).ok()?;
         statement.authorities.truncate(AUTHORITIES_MAX);
         let own = self.consensus.read(|state| {
-            let own = OwnCluster::of(state);
+            let own = ClusterIdentity::of(state);
             own.filter(|_| has_new_information(&mut statement, state))
         });
         match own?.verifies(presented_statement, &statement) {
@@ -115,7 +115,7 @@ impl RequestGuard {
         &self,
         presented_statement: Option<&GetStatementResponse>,
     ) -> AdoptAuthorities {
-        let statement = self.verify_statement(presented_statement, |statement, state| {
+        let statement = self.verify_trust_statement(presented_statement, |statement, state| {
             let named = &mut statement.authorities;
             named.retain(|one| state.authority(&one.id).is_none());
             !named.is_empty() && state.may_have_lost_bundle(statement.sequence)

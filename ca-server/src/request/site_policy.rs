@@ -10,13 +10,13 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 
 use super::RequestGuard;
 use super::error::ApiError;
-use crate::site_policy::{PolicyEvent, PolicyQuestion};
+use crate::site_policy::{PolicyEvent, PolicyQuery};
 use crate::state::State;
 
 impl RequestGuard {
     /// Asks the policy about an action. The actor that comes back says so to the state, and how many have to approve it.
     ///
-    /// `key` is the ID of the request that the action may become; `None`: the idempotency key of the call.
+    /// `idempotency_key` is the ID of the request that the action may become; `None`: the idempotency key of the call.
     ///
     /// # Errors
     /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if the policy has an error.
@@ -24,21 +24,21 @@ impl RequestGuard {
         &self,
         actor: Actor,
         action: &Body,
-        key: Option<[u8; 16]>,
+        idempotency_key: Option<[u8; 16]>,
     ) -> Result<Actor, ApiError> {
         let now = self.host.clock.now();
         let asked = self.consensus.read(|state| {
             let policy = state.policy();
             let was_asked = actor.policy_revision == policy.revision;
             (!was_asked && state.is_subject_to_policy(&actor, action)).then(|| {
-                let leaves = state.expected_leaves(&actor, action, now);
+                let leaves = state.predicted_audit_leaves(&actor, action, now);
                 (policy.clone(), leaves)
             })
         });
         let Some((policy, leaves)) = asked else {
             return Ok(actor);
         };
-        let approvals = match self.find_earlier_request(&actor, action, key) {
+        let approvals = match self.find_earlier_request(&actor, action, idempotency_key) {
             Some(known) => known.approvals_needed,
             None => self.judge(&actor, policy.text, &leaves).await?,
         };
@@ -51,7 +51,7 @@ impl RequestGuard {
 
     /// How many have to approve what would have these leaves.
     async fn judge(&self, actor: &Actor, policy: String, leaves: &[Leaf]) -> Result<u32, ApiError> {
-        let question = PolicyQuestion {
+        let question = PolicyQuery {
             policy,
             events: leaves.iter().map(PolicyEvent::from).collect(),
         };

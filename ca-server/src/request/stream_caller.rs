@@ -16,7 +16,7 @@ use tonic::Request;
 use super::RequestGuard;
 use super::caller::ConnectionIdentity;
 use super::error::ApiError;
-use crate::policy::{self, AccessDenied, Action, Permit, StateView};
+use crate::policy::{self, AccessDenied, Action, Permit, ScopedState};
 use crate::state::State;
 
 /// Who opened a stream, and what for.
@@ -59,10 +59,10 @@ impl StreamCaller {
     ///
     /// # Errors
     /// As for [`Self::read`].
-    pub async fn read_view<T: Send>(
+    pub async fn read_as_caller<T: Send>(
         &mut self,
         guard: &RequestGuard,
-        mut build_response: impl FnMut(&StateView<'_>) -> T + Send,
+        mut build_response: impl FnMut(&ScopedState<'_>) -> T + Send,
     ) -> Result<T, ApiError> {
         let build_response =
             |permit: &Permit, state: &State, _| build_response(&permit.view(state));
@@ -116,7 +116,7 @@ impl StreamCaller {
             .connection_identity
             .as_ref()
             .filter(|shown| shown.is_current(state));
-        let shown = shown.ok_or_else(|| NoAnswer::Trust(state.cluster_trust()))?;
+        let shown = shown.ok_or_else(|| NoAnswer::Trust(state.cluster_authorities()))?;
         // An agent has to hear that an authority was revoked, even if it signed the agent's own SVID. So it gets
         // this one update, and comes back with another SVID.
         let before = self.before.take();

@@ -97,7 +97,7 @@ impl RequestGuard {
         let is_unknown = matches!(
             original_error,
             ApiError::Refused {
-                refusal: Refusal::AgentNotAttested,
+                kind: Refusal::AgentNotAttested,
                 ..
             }
         );
@@ -132,7 +132,7 @@ impl RequestGuard {
         };
         match self.consensus.read(judged) {
             (UnknownAgentAction::Refuse, _) => Ok(false),
-            (UnknownAgentAction::RetryAfterConfirmation, _) => Err(ApiError::IssuanceHeld),
+            (UnknownAgentAction::AwaitRestoreConfirmation, _) => Err(ApiError::IssuanceHeld),
             (UnknownAgentAction::Readmit, _) => self.adopt(lost_svid).await,
             (UnknownAgentAction::HoldIssuance, ..FORMAT_EPOCHS) => Err(ApiError::IssuanceHeld),
             (UnknownAgentAction::HoldIssuance, _) => self.hold(lost_svid).await,
@@ -149,7 +149,7 @@ impl RequestGuard {
                 Ok(true)
             }
             Err(ApiError::Refused {
-                refusal: Refusal::NotAuthorized | Refusal::Banned,
+                kind: Refusal::NotAuthorized | Refusal::Banned,
                 ..
             }) => Ok(false),
             Err(error) => Err(error),

@@ -233,7 +233,7 @@ pub struct PendingDenials {
 
 impl PendingDenials {
     /// How to repeat a denial in this state.
-    pub fn repeat(
+    pub fn replay_step(
         &mut self,
         denial: &LostDenial,
         state: &State,

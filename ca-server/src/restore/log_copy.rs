@@ -29,18 +29,20 @@ pub enum LogCopyError {
         problem: String,
     },
     /// It ends before the backup does, so it says nothing of the time that is lost.
-    #[error("the copy ends with leaf {last}, and the backup has {known} leaves already")]
+    #[error(
+        "the copy ends with leaf {last_leaf}, and the backup has {known_leaf_count} leaves already"
+    )]
     TooOld {
         /// Its last leaf.
-        last: u64,
+        last_leaf: u64,
         /// Leaves that are known without it.
-        known: u64,
+        known_leaf_count: u64,
     },
     /// Leaves are missing in it.
-    #[error("leaf {missing} is missing in the copy")]
+    #[error("leaf {first_missing_leaf} is missing in the copy")]
     Gap {
         /// The first one.
-        missing: u64,
+        first_missing_leaf: u64,
     },
     /// It is of another log.
     #[error("leaf {leaf} of the copy is not leaf {leaf} of the backup: they are of two clusters")]
@@ -256,7 +258,7 @@ pub fn read_log_copy(
 ///
 /// # Errors
 /// When the copy cannot be used, and those of `known_leaves`.
-pub async fn read_from_fork<E: From<LogCopyError>>(
+pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
     input: impl BufRead,
     mut known_leaves: impl AsyncFnMut(u64) -> Result<Option<KnownLeaf>, E>,
 ) -> Result<LostPeriod, E> {
@@ -315,11 +317,16 @@ impl LogCopyReader {
         let end = self.last.as_ref().map(|(last, _)| last.saturating_add(1));
         if end.is_none_or(|end| end < known) {
             let last = self.last.map_or(0, |(last, _)| last);
-            return Err(LogCopyError::TooOld { last, known });
+            return Err(LogCopyError::TooOld {
+                last_leaf: last,
+                known_leaf_count: known,
+            });
         }
         let mut due = (known..).zip(self.lost.keys());
         if let Some((missing, _)) = due.find(|(due, index)| due != *index) {
-            return Err(LogCopyError::Gap { missing });
+            return Err(LogCopyError::Gap {
+                first_missing_leaf: missing,
+            });
         }
         let events = self.lost.into_iter();
         Ok(LostPeriod {

@@ -221,7 +221,7 @@ impl NewEpoch {
         let wrap = |(version, key): &(u32, SealKey)| {
             let context = WrapContext {
                 cluster_id: &cluster_id,
-                version: *version,
+                data_key_version: *version,
             };
             let wrapped = self.vault.public_key().wrap(&context, key, entropy);
             Ok(WrappedDataKey {
@@ -269,7 +269,7 @@ impl NewEpoch {
             .saturating_sub(replay.leaves.len() as u64);
         leaves.append(first, replay.leaves).await?;
         leaves.flush().await?;
-        save(host, paths.state().as_path(), &state, &server).await?;
+        save(host, paths.state_file().as_path(), &state, &server).await?;
         let key = state.trust_domain_key().map(|key| key.certificate.clone());
         identity_files.save_membership(ClusterMembership::new(
             server.node_id,
@@ -284,7 +284,7 @@ impl NewEpoch {
             known_until,
             entries: state.entry_count(),
             agents: state.agent_records().len(),
-            denials: repeated,
+            replayed_denial_count: repeated,
             manual_denials: by_hand,
             pin,
         })
@@ -301,7 +301,7 @@ impl OfflineReplay {
     ) -> usize {
         let mut repeated = 0_usize;
         for denial in lost {
-            let is_repeated = match denied.repeat(denial, &self.state, self.now) {
+            let is_repeated = match denied.replay_step(denial, &self.state, self.now) {
                 DenialReplayStep::Command(body) => {
                     self.apply(body).refusal() == Refusal::Unspecified
                 }

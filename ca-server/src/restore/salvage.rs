@@ -45,9 +45,9 @@ pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), Restore
                 to.append(next, leaves).await?;
                 next = next.saturating_add(count);
             }
-            Err(ReadLeavesError::NotFetchedYet { first_absent }) if first_absent > next => {
+            Err(ReadLeavesError::NotFetchedYet { first_unreadable }) if first_unreadable > next => {
                 // `read` refuses a range that has a gap anywhere. What comes before the gap is good.
-                let leaves = from.read_raw(next, first_absent, LEAVES_BYTES).await?;
+                let leaves = from.read_raw(next, first_unreadable, LEAVES_BYTES).await?;
                 let count = leaves.len() as u64;
                 let leaves = leaves.into_iter().map(Into::into).collect();
                 to.append(next, leaves).await?;

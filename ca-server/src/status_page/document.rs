@@ -115,15 +115,15 @@ fn name_of(page_data: &PageData, node_id: u64) -> String {
 }
 
 fn numbers(html: &mut HtmlWriter, page_data: &PageData) {
-    let (agents, listening) = page_data.agents;
-    let issued = page_data.recent.issued;
+    let (agents, listening) = page_data.total_and_connected_agents;
+    let issued = page_data.recent.svids_issued_last_minute;
     let issued = issued.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let numbers = [
         ("Leader", name_of(page_data, page_data.status.leader)),
         ("SVIDs issued in the last minute", issued),
         ("Agents", agents.to_string()),
         ("Agents connected to this server", listening.to_string()),
-        ("Registration entries", page_data.entries.to_string()),
+        ("Registration entries", page_data.entry_count.to_string()),
         ("Audit leaves", page_data.status.audit_size.to_string()),
     ];
     html.markup("<dl>");

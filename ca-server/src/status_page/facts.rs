@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::state::v1::Authority;
 use super::recent::RecentActivity;
 use crate::api::cluster::ClusterService;
 use crate::server_context::ServerContext;
-use crate::state::rotation::may_need_key;
+use crate::state::rotation::is_private_key_needed;
 
 pub const TABLE_ROWS_MAX: usize = 10;
 
@@ -38,9 +38,9 @@ pub struct PageData {
     /// The authorities that are in use or will be.
     pub authorities: Vec<Authority>,
     /// How many agents there are, and how many of them listen to this server.
-    pub agents: (usize, usize),
+    pub total_and_connected_agents: (usize, usize),
     /// How many entries there are.
-    pub entries: usize,
+    pub entry_count: usize,
     /// The entries that end first.
     pub expiring_entries: Vec<ExpiringEntry>,
     /// Agents and the log.
@@ -64,11 +64,11 @@ impl PageData {
                 status,
                 unmet_readiness_checks,
                 authorities: authorities
-                    .filter(|authority| may_need_key(authority))
+                    .filter(|authority| is_private_key_needed(authority))
                     .cloned()
                     .collect(),
-                agents: (state.agent_records().len(), listening),
-                entries: state.entry_count(),
+                total_and_connected_agents: (state.agent_records().len(), listening),
+                entry_count: state.entry_count(),
                 expiring_entries: ending
                     .filter_map(|entry| {
                         Some(ExpiringEntry {

@@ -46,7 +46,7 @@ pub struct RecentActivity {
     /// Agents whose SVIDs end first: those that no longer renew are among them.
     pub agents: Vec<AgentRow>,
     /// SVIDs issued by the whole cluster in the last minute; `None` when the log cannot be read.
-    pub issued: Option<u64>,
+    pub svids_issued_last_minute: Option<u64>,
     /// The last leaves, the newest first.
     pub leaves: Vec<Leaf>,
 }
@@ -82,7 +82,7 @@ async fn look(context: &ServerContext) -> RecentActivity {
     leaves.truncate(TABLE_ROWS_MAX);
     RecentActivity {
         agents,
-        issued,
+        svids_issued_last_minute: issued,
         leaves,
     }
 }

@@ -19,8 +19,8 @@ const UNITS: [(&str, u64); 5] = [
 
 /// A length of time.
 #[must_use]
-pub fn format_duration(time: Duration) -> String {
-    let seconds = time.as_secs();
+pub fn format_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     let largest = UNITS.iter().position(|(_, unit)| seconds >= *unit);
     let mut parts = Vec::new();
     let mut rest = seconds;

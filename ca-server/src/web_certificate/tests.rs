@@ -127,7 +127,7 @@ async fn a_broken_pair_that_stays_is_told_once_and_is_a_trouble_until_it_is_mend
     let (log, _guard) = CapturedLog::start();
     let options = WebCertificateOptions {
         files: files(),
-        host: None,
+        public_hostname: None,
         job: ServerJob::OpenIdListener,
     };
     let certificate = spawn_web_certificate(context, options);

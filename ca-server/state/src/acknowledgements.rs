@@ -88,11 +88,13 @@ impl State {
     pub fn may_skip_acks_after_server_removal(
         &self,
         kind: AuthorityKind,
-        missing: &[String],
+        missing_acks: &[String],
     ) -> bool {
         let active = self.authorities.active(kind);
         active.is_some_and(|active| self.may_authority_key_be_exposed(active))
-            && missing.iter().all(|party| party.starts_with("server/"))
+            && missing_acks
+                .iter()
+                .all(|party| party.starts_with("server/"))
     }
 
     pub(super) fn activate_authority(
@@ -177,7 +179,11 @@ impl State {
             Ground::Acknowledged => {
                 let detail = format!("{} parties have not acknowledged the bundle", missing.len());
                 Err(CommandRefusal {
-                    missing: missing.iter().take(MISSING_NAMES_MAX).cloned().collect(),
+                    missing_acknowledgements: missing
+                        .iter()
+                        .take(MISSING_NAMES_MAX)
+                        .cloned()
+                        .collect(),
                     ..CommandRefusal::new(Refusal::NotAcknowledged, detail)
                 })
             }

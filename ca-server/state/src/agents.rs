@@ -489,7 +489,7 @@ fn node_selectors(body: &AttestNode) -> Decision<Selectors> {
         return Err(CommandRefusal::too_many_selectors(NODE_SELECTORS_MAX));
     }
     selectors_from_state("selectors", &body.selectors)
-        .map_err(|error| CommandRefusal::invalid(error.explain()))
+        .map_err(|error| CommandRefusal::invalid(error.full_message()))
 }
 
 fn resume_method() -> Attestation {

@@ -37,8 +37,8 @@ impl State {
         self.check_governance_enabled()?;
         let wire = body.key.as_ref();
         let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no key"))?;
-        let mut key =
-            ApiKey::try_from(wire).map_err(|error| CommandRefusal::invalid(error.explain()))?;
+        let mut key = ApiKey::try_from(wire)
+            .map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         for secret in &mut key.secrets {
             secret.created_at = context.now;
         }
@@ -67,7 +67,7 @@ impl State {
         let wire = body.secret.as_ref();
         let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no secret"))?;
         let secret = HashedSecret::try_from(wire);
-        let secret = secret.map_err(|error| CommandRefusal::invalid(error.explain()))?;
+        let secret = secret.map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         let next = HashedSecret {
             created_at: context.now,
             ..secret

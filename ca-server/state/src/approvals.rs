@@ -36,7 +36,7 @@ pub(super) use self::authenticators::authenticator_leaf_subject;
 pub use self::authenticators::{AUTHENTICATORS_MAX, AUTHENTICATORS_PER_OPERATOR_MAX};
 pub use self::critical::{CommandClass, command_class};
 pub use self::policy::POLICY_BYTES_MAX;
-pub use self::requests::{ACTION_BYTES_MAX, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_PARTY_MAX};
+pub use self::requests::{ACTION_BYTES_MAX, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_REQUESTER_MAX};
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
@@ -163,7 +163,7 @@ impl Approvals {
     }
 
     /// Makes requests and what was allowed by them worthless.
-    pub(super) fn void_all(&mut self, now: Timestamp) {
+    pub(super) fn void_all_requests(&mut self, now: Timestamp) {
         for request in self.requests.values_mut() {
             if is_pending(request) {
                 end(request, RequestState::Void, now);
@@ -236,7 +236,7 @@ impl State {
             }
         }
         // They were made for another rule.
-        self.approvals.void_all(context.now);
+        self.approvals.void_all_requests(context.now);
         self.approvals.rule = body.rule;
         self.approvals.page = page.map(|page| page.to_string()).unwrap_or_default();
         let leaf = leaf_with_subject(context, "approvals.change", rule_subject(body));
@@ -363,7 +363,7 @@ impl State {
 
     /// Emergencies that nobody has confirmed yet: how many, and of these how many are overdue.
     #[must_use]
-    pub fn unconfirmed_emergencies(&self) -> (usize, usize) {
+    pub fn unconfirmed_and_overdue_emergencies(&self) -> (usize, usize) {
         let waiting = || self.action_requests().filter(|one| one.confirm_by_ms != 0);
         (
             waiting().count(),
@@ -434,7 +434,7 @@ pub fn decode_action(action: &[u8]) -> Option<Body> {
 /// Whether an operator is somebody whom the identity provider knows. A tool cannot approve: whoever has its key may be
 /// whoever asks.
 fn is_person(operator: &Operator) -> bool {
-    operator.key.is_some() && operator.person_selector().is_some()
+    operator.session_key_sha256.is_some() && operator.person_selector().is_some()
 }
 
 /// What the log calls an action that is allowed once, and what that is about.

@@ -118,7 +118,7 @@ impl State {
         if !command_refusal.is_audited() {
             return 0;
         }
-        self.append_leaf(context, into_denial_leaf(leaf, command_refusal.refusal))
+        self.append_leaf(context, into_denial_leaf(leaf, command_refusal.code))
     }
 
     /// A join token is a secret until it is consumed, and its agent's path
@@ -140,9 +140,9 @@ impl State {
 }
 
 /// The leaf as a denial with this reason.
-pub(super) fn into_denial_leaf(mut leaf: Leaf, refusal: Refusal) -> Leaf {
+pub(super) fn into_denial_leaf(mut leaf: Leaf, kind: Refusal) -> Leaf {
     leaf.decision = DECISION_DENIED.to_owned();
-    leaf.reason = refusal_code(refusal).to_owned();
+    leaf.reason = refusal_code(kind).to_owned();
     leaf
 }
 

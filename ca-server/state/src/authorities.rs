@@ -60,7 +60,7 @@ impl Authorities {
     }
 
     /// A time for what is to count from `now` on, later than every authority was prepared: command time may stand still.
-    pub(super) fn time_later_than_all_prepared_ms(&self, now: Timestamp) -> i64 {
+    pub(super) fn time_after_last_prepared_ms(&self, now: Timestamp) -> i64 {
         let prepared = self.iter().map(|one| one.prepared_at_ms);
         let newest = prepared.max().unwrap_or_default();
         now.unix_millis().max(newest.saturating_add(1))
@@ -89,14 +89,14 @@ impl Authorities {
     }
 
     /// Remembers until when something that it signed is valid.
-    pub(super) fn record_signed_until(&mut self, id: &str, not_after_ms: i64) {
+    pub(super) fn record_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
         if let Some(authority) = self.by_id.get_mut(id) {
             authority.last_svid_not_after_ms = authority.last_svid_not_after_ms.max(not_after_ms);
         }
     }
 
     /// The same of what Kubernetes writes into the files of pods.
-    pub(super) fn record_pod_signed_until(&mut self, id: &str, not_after_ms: i64) {
+    pub(super) fn record_pod_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
         if let Some(authority) = self.by_id.get_mut(id) {
             let last = &mut authority.last_pod_svid_not_after_ms;
             *last = (*last).max(not_after_ms);
@@ -314,7 +314,7 @@ impl State {
         let mut authority = self.require_authority(&body.authority_id)?;
         if authority.tainted || !is_pending_or_in_bundle(&authority) {
             return Err(CommandRefusal {
-                refusal: Refusal::AuthorityState,
+                code: Refusal::AuthorityState,
                 ..wrong_state(&authority, "tainted")
             });
         }
@@ -397,7 +397,7 @@ impl State {
         context: &ApplyContext<'_>,
         id: &str,
         action: &str,
-        from: &str,
+        previous_state: &str,
         reason: &str,
     ) -> Leaf {
         let mut foreign = self.authorities.foreign();
@@ -406,7 +406,7 @@ impl State {
         let change = authority.map(|authority| AuthorityChange {
             authority_id: id.to_owned(),
             kind: authority_kind_name(authority.kind()).to_owned(),
-            from: from.to_owned(),
+            from: previous_state.to_owned(),
             to: authority_state_name(authority).to_owned(),
             public_key_sha256: Sha256::digest(&authority.public_key_spki).to_vec(),
             bundle_sequence: self.bundle_sequence(),
@@ -470,7 +470,7 @@ fn check_revocable(authority: &Authority) -> Decision<()> {
     let state = authority_state_name(authority);
     if !is_pending_or_in_bundle(authority) {
         Err(CommandRefusal {
-            refusal: Refusal::AuthorityState,
+            code: Refusal::AuthorityState,
             ..wrong_state(authority, "revoked")
         })
     } else if !authority.tainted {

@@ -87,10 +87,10 @@ impl State {
         &self,
         agent: &SpiffeId,
         entry: &RegistrationEntry,
-        at: Option<Timestamp>,
+        live_at: Option<Timestamp>,
     ) -> bool {
         let node = self.nodes.get_active(agent);
-        node.is_some_and(|node| self.is_entry_under_node(agent, &node.selectors, entry, at))
+        node.is_some_and(|node| self.is_entry_under_node(agent, &node.selectors, entry, live_at))
     }
 
     /// The same for the node of this agent, whether the agent runs or not.
@@ -99,18 +99,18 @@ impl State {
         agent: &SpiffeId,
         node_selectors: &Selectors,
         entry: &RegistrationEntry,
-        at: Option<Timestamp>,
+        live_at: Option<Timestamp>,
     ) -> bool {
         let covers = |alias: &RegistrationEntry| {
-            let leads = at.is_none_or(|at| alias.is_live(at));
+            let leads = live_at.is_none_or(|live_at| alias.is_live(live_at));
             leads && alias.parent_id.is_server() && alias.matches(node_selectors)
         };
-        self.walk_up(&entry.parent_id, at, |parent| {
+        self.walk_up(&entry.parent_id, live_at, |parent| {
             parent == agent || self.entries.with_spiffe_id(parent).any(covers)
         })
     }
 
-    /// Whether this agent may have served something under `parent` before `removed` went. Of what is
+    /// Whether this agent may have served something under `parent` before `removed_links` went. Of what is
     /// gone only the links are left; they are followed beside those that are there now, so this errs
     /// to the side of yes.
     #[must_use]
@@ -118,7 +118,7 @@ impl State {
         &self,
         agent: &SpiffeId,
         parent: &SpiffeId,
-        removed: &RemovedParentLinks,
+        removed_links: &RemovedParentLinks,
     ) -> bool {
         let none = Selectors::new();
         let have = self.nodes.get(agent).map_or(&none, |node| &node.selectors);
@@ -131,7 +131,10 @@ impl State {
             if level.contains(&agent) {
                 return true;
             }
-            let above = level.iter().copied().flat_map(|id| self.links(id, removed));
+            let above = level
+                .iter()
+                .copied()
+                .flat_map(|id| self.links(id, removed_links));
             let above: Vec<_> = above.collect();
             if above.iter().any(covers) {
                 return true;
@@ -198,7 +201,7 @@ impl State {
         let node = self.nodes.get(agent).into_iter();
         let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
         let aliases = aliases.map(|alias| &alias.spiffe_id);
-        aliases.chain(self.joined_node_names(agent))
+        aliases.chain(self.node_names_of_agent(agent))
     }
 
     /// Node aliases that cover a node with these selectors.

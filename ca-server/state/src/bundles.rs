@@ -104,8 +104,9 @@ fn sequence(epoch: u64, counter: u64) -> u64 {
 /// Checks that an authority can stand in a bundle: its certificate is a signing
 /// certificate for its key, or its key signs tokens.
 pub(super) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
-    let refuse =
-        |error: mintmark_proto::convert::ConvertError| CommandRefusal::invalid(error.explain());
+    let refuse = |error: mintmark_proto::convert::ConvertError| {
+        CommandRefusal::invalid(error.full_message())
+    };
     if authority.kind() != AuthorityKind::X509 {
         return JwtAuthority::try_from(authority).map(drop).map_err(refuse);
     }
@@ -122,7 +123,7 @@ pub(super) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
 
 impl State {
     /// The trust bundle of this trust domain, which workloads get; `None` before initialisation. It lets nobody in:
-    /// [`Self::cluster_trust`] does.
+    /// [`Self::cluster_authorities`] does.
     #[must_use]
     pub fn trust_bundle(&self) -> Option<Arc<Bundle>> {
         let cluster = self.cluster.as_ref()?;
@@ -132,7 +133,7 @@ impl State {
     /// Whom this cluster obeys: those whose SVIDs one of its own authorities signed that is not revoked. It is made
     /// again with every change. `None` before initialisation.
     #[must_use]
-    pub fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
+    pub fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
         let cluster = self.cluster.as_ref()?;
         Some(Arc::clone(&cluster.bundle.trust))
     }
@@ -164,7 +165,7 @@ impl State {
     /// The bundle document for those who obey the cluster. It lists whom they have to, once every server tells them.
     #[must_use]
     pub fn bundle_document(&self) -> Option<Vec<u8>> {
-        let trust = self.cluster_trust()?;
+        let trust = self.cluster_authorities()?;
         Some(match self.format_version() >= FORMAT_WITHDRAWALS {
             true => trust.to_document(),
             false => trust.bundle().to_document(),

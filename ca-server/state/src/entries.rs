@@ -140,9 +140,9 @@ impl RegistrationEntries {
     /// Node aliases whose first selector is this one.
     pub(super) fn aliases_by_first_selector(
         &self,
-        first: &Selector,
+        selector: &Selector,
     ) -> impl Iterator<Item = &RegistrationEntry> {
-        self.aliases.get(first).filter_map(|id| self.get(id))
+        self.aliases.get(selector).filter_map(|id| self.get(id))
     }
 
     /// Entries marked `admin` or `downstream`.
@@ -330,12 +330,12 @@ impl State {
 
     fn checked_entry(&self, wire: &Entry) -> Decision<RegistrationEntry> {
         let mut entry = RegistrationEntry::try_from(wire)
-            .map_err(|error| CommandRefusal::invalid(error.explain()))?;
+            .map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         self.use_current_agent_ids(&mut entry);
         entry
             .validate(self.require_trust_domain()?)
             .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-        self.check_token_entry(&entry)?;
+        self.check_token_exchange_entry(&entry)?;
         Ok(entry)
     }
 

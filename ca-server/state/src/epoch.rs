@@ -82,8 +82,8 @@ impl State {
 
     /// Refuses the serial number of a known SVID. Another server may have issued it in the meantime, and the one
     /// that asks hears of it later.
-    pub(super) fn check_serial_is_unknown(&self, bytes: &[u8]) -> Decision<()> {
-        match self.serials.contains(&serial(bytes)?) {
+    pub(super) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
+        match self.serials.contains(&serial(serial_bytes)?) {
             true => Err(CommandRefusal::svid_known()),
             false => Ok(()),
         }
@@ -125,11 +125,11 @@ impl State {
         self.vault.put_record(record);
         // The new log has checkpoints of its own, under its own name and key.
         self.audit.last_checkpoint = None;
-        self.witnesses.restart(context.now, None);
+        self.witnesses.reset(context.now, None);
         // These may have been used, ended or answered differently in the time that is lost.
         self.tokens = super::join_tokens::JoinTokens::default();
         self.end_all_sessions(context.now);
-        self.approvals.void_all(context.now);
+        self.approvals.void_all_requests(context.now);
         self.idempotency = super::idempotency::RememberedResults::default();
         if let Some(server) = only_server {
             self.abandon_trust_domain_key_change();
@@ -305,7 +305,7 @@ impl State {
     /// Authorities and data keys of the epoch before are replaced at once, as when a server was removed: nobody knows who else
     /// has a copy of what this state was made from.
     fn mistrust_keys(&mut self, now: Timestamp) {
-        self.servers.last_departure_ms = self.authorities.time_later_than_all_prepared_ms(now);
+        self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(now);
         let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
         self.vault.exposed_data_key_version = data_key
             .unwrap_or(0)

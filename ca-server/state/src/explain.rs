@@ -44,13 +44,13 @@ impl State {
     }
 
     /// Entries that `passes` lets through and `have` matches, or matches but for at
-    /// most `missing_max` selectors; the nearest first.
+    /// most `missing_selectors_max` selectors; the nearest first.
     #[must_use]
     pub fn explain_selectors(
         &self,
         workload_selectors: &Selectors,
         is_visible: impl Fn(&RegistrationEntry) -> bool,
-        missing_max: usize,
+        missing_selectors_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'_>> {
         let mut seen = BTreeSet::new();
@@ -59,19 +59,19 @@ impl State {
             .flat_map(|selector| self.entries.with_selector(selector))
             .take(EXAMINED_ENTRIES_MAX)
             .filter(|entry| is_visible(entry) && seen.insert(&entry.id));
-        self.nearest(candidates, workload_selectors, missing_max, limit)
+        self.nearest(candidates, workload_selectors, missing_selectors_max, limit)
     }
 
     fn nearest<'a>(
         &'a self,
         entries: impl Iterator<Item = &'a RegistrationEntry>,
         workload_selectors: &Selectors,
-        missing_max: usize,
+        missing_selectors_max: usize,
         limit: usize,
     ) -> Vec<NearMatch<'a>> {
         let mut found: Vec<_> = entries
             .map(|entry| (entry.missing_selectors(workload_selectors), entry))
-            .filter(|(missing, _)| missing.len() <= missing_max)
+            .filter(|(missing, _)| missing.len() <= missing_selectors_max)
             .collect();
         found.sort_by_key(|(missing, entry)| (missing.len(), &entry.id));
         found.truncate(limit);

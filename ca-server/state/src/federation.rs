@@ -2,7 +2,7 @@
 //!
 //! Responsible for: where each bundle is fetched, the last one, and how fetching goes.
 //! Always holds: such a bundle tells workloads whom to trust, and gives nobody a right in this cluster
-//! ([`State::cluster_trust`] has none of them); an older bundle takes the place of a newer one only if an operator says so;
+//! ([`State::cluster_authorities`] has none of them); an older bundle takes the place of a newer one only if an operator says so;
 //! once an operator has ended a federation, nobody but an operator begins it again.
 //! Not here: fetching (`ca-server`), and which agent gets which bundle (`fanout`).
 
@@ -31,7 +31,7 @@ use super::refusals::{CommandRefusal, Decision};
 /// Trust domains that one can federate with at the same time.
 pub const FEDERATED_DOMAINS_MAX: usize = 500;
 /// Bytes of one bundle: dozens of authorities.
-pub const FEDERATED_BUNDLE_MAX: usize = 256 * 1024;
+pub const FEDERATED_BUNDLE_BYTES_MAX: usize = 256 * 1024;
 /// Bytes of all bundles. An agent may get them all in one message.
 const FEDERATED_BUNDLES_MAX: usize = 8 * 1024 * 1024;
 /// Ended federations that are remembered, the last ones.
@@ -197,8 +197,8 @@ impl FederatedDomains {
 
     /// Whether there is room for a bundle of this size.
     fn check_bundle_size(&self, domain: &TrustDomain, size: usize) -> Decision<()> {
-        if size > FEDERATED_BUNDLE_MAX {
-            let most = FEDERATED_BUNDLE_MAX;
+        if size > FEDERATED_BUNDLE_BYTES_MAX {
+            let most = FEDERATED_BUNDLE_BYTES_MAX;
             return Err(CommandRefusal::federated_bundle_too_large(
                 domain, size, most,
             ));
@@ -235,7 +235,7 @@ impl State {
         let domain = self.parse_foreign_domain(&body.trust_domain)?;
         let endpoint = body.endpoint.as_ref().map(BundleEndpoint::try_from);
         let endpoint = endpoint.transpose();
-        let endpoint = endpoint.map_err(|error| CommandRefusal::invalid(error.explain()))?;
+        let endpoint = endpoint.map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         let domains = &self.federation;
         domains.check_condition(&domain, body.condition())?;
         domains.check_manager(&domain, &body.managed_by)?;

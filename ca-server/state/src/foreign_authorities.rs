@@ -65,10 +65,10 @@ impl State {
     #[must_use]
     pub fn new_foreign_authorities(
         &self,
-        offered: Vec<Authority>,
+        candidates: Vec<Authority>,
         now: Timestamp,
     ) -> Vec<Authority> {
-        let mut new = offered;
+        let mut new = candidates;
         new.retain(|one| {
             let is_same = |known: &Authority| {
                 known.id == one.id || known.public_key_spki == one.public_key_spki

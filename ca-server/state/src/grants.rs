@@ -37,7 +37,7 @@ pub(super) struct Grants {
     /// Each under its first selector only: who shows them all shows that one.
     by_first: SortedMultimap<Selector, GrantId>,
     /// When governance was enabled.
-    pub(super) enabled_at: Option<Timestamp>,
+    pub(super) governance_enabled_at: Option<Timestamp>,
 }
 
 impl Grants {
@@ -96,7 +96,7 @@ impl State {
         body: &EnableGovernance,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_GRANTS)?;
-        if self.grants.enabled_at.is_some() {
+        if self.grants.governance_enabled_at.is_some() {
             return Err(CommandRefusal::governance_enabled());
         }
         let mut first = self.acceptable_grant(context, body.first.as_ref())?;
@@ -106,7 +106,7 @@ impl State {
             ));
         }
         first.created_at = context.now;
-        self.grants.enabled_at = Some(context.now);
+        self.grants.governance_enabled_at = Some(context.now);
         self.store_grant(context, "governance.enable", first);
         Ok(CommandResult::default())
     }
@@ -210,11 +210,14 @@ impl State {
     ) -> Decision<Grant> {
         let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no grant"))?;
         let grant =
-            Grant::try_from(wire).map_err(|error| CommandRefusal::invalid(error.explain()))?;
+            Grant::try_from(wire).map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         let checked = grant.validate();
         checked.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let domain = self.require_trust_domain()?;
-        if let Some(id) = grant.named_ids().find(|id| !id.is_member_of(domain)) {
+        if let Some(id) = grant
+            .holder_spiffe_ids()
+            .find(|id| !id.is_member_of(domain))
+        {
             let detail = format!("{id} is not in trust domain {domain}");
             return Err(CommandRefusal::invalid(detail));
         }
@@ -254,7 +257,7 @@ impl State {
     /// Refuses what has no meaning before somebody has a role by a grant.
     pub(super) fn check_governance_enabled(&self) -> Decision<()> {
         self.check_format(FORMAT_GRANTS)?;
-        if self.grants.enabled_at.is_some() {
+        if self.grants.governance_enabled_at.is_some() {
             return Ok(());
         }
         Err(CommandRefusal::not_governed())
@@ -285,7 +288,7 @@ impl State {
     /// When governance was enabled; `None`: nobody has a role by a grant.
     #[must_use]
     pub fn governance_enabled_at(&self) -> Option<Timestamp> {
-        self.grants.enabled_at
+        self.grants.governance_enabled_at
     }
 
     /// The grant with this id.

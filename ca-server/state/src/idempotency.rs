@@ -46,7 +46,7 @@ impl RememberedResults {
     pub(super) fn find(
         &self,
         key: &IdempotencyKey,
-        request: &[u8; 32],
+        request_sha256: &[u8; 32],
         now: Timestamp,
     ) -> Decision<Option<CommandResult>> {
         let Some(record) = self.by_key.get(key) else {
@@ -55,7 +55,7 @@ impl RememberedResults {
         if record.expires_at_ms <= now.unix_millis() {
             return Ok(None);
         }
-        if record.request_sha256 != *request {
+        if record.request_sha256 != *request_sha256 {
             let detail = "the idempotency key belongs to another request";
             return Err(CommandRefusal::new(Refusal::Conflict, detail));
         }

@@ -55,7 +55,7 @@ impl NotificationDuty {
 
     /// The time that it leaves, if that is always the same.
     #[must_use]
-    pub const fn period(self) -> Option<Duration> {
+    pub const fn notification_period(self) -> Option<Duration> {
         match self {
             Self::Gdpr | Self::Cndp => Some(Duration::from_hours(72)),
             Self::Hipaa => Some(Duration::from_hours(60 * 24)),

@@ -37,12 +37,12 @@ pub const SERIAL_LENGTH: usize = 16;
 
 /// Serial numbers of SVIDs that have not expired.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct LiveSerials {
+pub(super) struct UnexpiredSerials {
     by_serial: BTreeMap<[u8; SERIAL_LENGTH], i64>,
     by_expiry: BTreeSet<(i64, [u8; SERIAL_LENGTH])>,
 }
 
-impl LiveSerials {
+impl UnexpiredSerials {
     pub(super) fn contains(&self, serial: &[u8; SERIAL_LENGTH]) -> bool {
         self.by_serial.contains_key(serial)
     }
@@ -127,7 +127,7 @@ impl State {
                 }
             }
             // Every agent asks for all of its SVIDs again and again: leaves of that would fill the log.
-            Err(refused) if refused.refusal == Refusal::Unwitnessed => refused.into_item_result(0),
+            Err(refused) if refused.code == Refusal::Unwitnessed => refused.into_item_result(0),
             Err(refused) => {
                 let leaf_index = self.append_denial(context, leaf, &refused);
                 refused.into_item_result(leaf_index)
@@ -223,8 +223,8 @@ impl State {
         self.check_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         let mut ttl_max = match intent.kind() {
-            Kind::X509 => policy.x509_svid_for(entry.x509_svid_ttl),
-            _ => policy.jwt_svid_for(entry.jwt_svid_ttl),
+            Kind::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),
+            _ => policy.jwt_svid_ttl_for(entry.jwt_svid_ttl),
         };
         if !intent.on_behalf_of.is_empty() {
             self.check_delegation(now, intent, &entry.spiffe_id)?;
@@ -364,14 +364,14 @@ impl State {
             self.serials.insert(serial, intent.not_after_ms);
         }
         self.authorities
-            .record_signed_until(&intent.authority_id, intent.not_after_ms);
+            .record_svid_expiry(&intent.authority_id, intent.not_after_ms);
         if let Some(Subject::Entry(subject)) = &intent.subject {
             self.witnesses.remove_unwitnessed_entry(&subject.id);
         }
         if let Some(Subject::Pod(subject)) = &intent.subject {
             self.witnesses.remove_unwitnessed_entry(&subject.entry_id);
             self.authorities
-                .record_pod_signed_until(&intent.authority_id, intent.not_after_ms);
+                .record_pod_svid_expiry(&intent.authority_id, intent.not_after_ms);
         }
         if let Some(id) = self
             .entry_of_token_intent(intent)

@@ -75,9 +75,9 @@ impl JoinTokens {
     }
 
     /// Binds a token to its key.
-    pub(super) fn consume(&mut self, hash: &[u8; 32], key: &[u8; 32], by: &str) {
+    pub(super) fn consume(&mut self, hash: &[u8; 32], spki_sha256: &[u8; 32], by: &str) {
         if let Some(token) = self.by_hash.get_mut(hash) {
-            token.consumed_by_spki_sha256 = key.to_vec();
+            token.consumed_by_spki_sha256 = spki_sha256.to_vec();
             token.agent_id = by.to_owned();
         }
     }
@@ -90,8 +90,8 @@ impl JoinTokens {
     }
 
     /// Ends the tokens that this party joined with, as [`JoinTokens::consume`] names it.
-    pub(super) fn expire_consumed_by(&mut self, consumer: &str, now: Timestamp) {
-        let is_its = |token: &JoinToken| token.agent_id == consumer;
+    pub(super) fn expire_consumed_by(&mut self, consumer_id: &str, now: Timestamp) {
+        let is_its = |token: &JoinToken| token.agent_id == consumer_id;
         let hashes = self.by_hash.iter().filter(|(_, token)| is_its(token));
         for hash in hashes.map(|(hash, _)| *hash).collect::<Vec<_>>() {
             self.end_one(&hash, now);
@@ -250,7 +250,7 @@ impl State {
         &self,
         agent: &SpiffeId,
         body: &AttestNode,
-        key: &[u8; 32],
+        spki_sha256: &[u8; 32],
         now: Timestamp,
     ) -> Decision<()> {
         if body.attestation_type != JOIN_TOKEN_METHOD {
@@ -267,7 +267,7 @@ impl State {
                 "the agent's path does not end in the token",
             ));
         }
-        let token = self.require_usable_token(&hash, key, now)?;
+        let token = self.require_usable_token(&hash, spki_sha256, now)?;
         if self.is_server_token(token) {
             return Err(CommandRefusal::token_for_server());
         }
@@ -279,7 +279,7 @@ impl State {
     pub(super) fn require_usable_token(
         &self,
         hash: &[u8; 32],
-        key: &[u8; 32],
+        spki_sha256: &[u8; 32],
         now: Timestamp,
     ) -> Decision<&JoinToken> {
         let alive = |token: &&JoinToken| token.expires_at_ms > now.unix_millis();
@@ -287,7 +287,7 @@ impl State {
             return Err(CommandRefusal::token_unknown());
         };
         let consumed_by = &token.consumed_by_spki_sha256;
-        if !consumed_by.is_empty() && consumed_by != key {
+        if !consumed_by.is_empty() && consumed_by != spki_sha256 {
             return Err(CommandRefusal::token_used());
         }
         if consumed_by.is_empty() && !token.created_by.is_empty() {
@@ -310,13 +310,13 @@ impl State {
         &mut self,
         agent: &SpiffeId,
         body: &AttestNode,
-        key: &[u8; 32],
+        spki_sha256: &[u8; 32],
     ) -> Option<Entry> {
         let hash = <[u8; 32]>::try_from(&*body.join_token_sha256).ok()?;
         let token = self.tokens.get(&hash)?;
         let first_use = token.consumed_by_spki_sha256.is_empty();
         let alias = token.alias_spiffe_id.clone();
-        self.tokens.consume(&hash, key, agent.as_str());
+        self.tokens.consume(&hash, spki_sha256, agent.as_str());
         (first_use && !alias.is_empty()).then(|| alias_entry(agent, &alias, &hash))
     }
 

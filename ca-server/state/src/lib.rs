@@ -88,8 +88,8 @@ pub use apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 pub use approvals::{
     ACTION_BYTES_MAX, APPROVAL_DELAY_RANGE, APPROVALS_MAX, AUTHENTICATORS_MAX,
     AUTHENTICATORS_PER_OPERATOR_MAX, CommandClass, EMERGENCY_CONFIRMATION_TIMEOUT,
-    OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_PARTY_MAX, POLICY_BYTES_MAX, REQUEST_TTL, command_class,
-    decode_action, encode_action,
+    OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_REQUESTER_MAX, POLICY_BYTES_MAX, REQUEST_TTL,
+    command_class, decode_action, encode_action,
 };
 pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
 pub use authorities::authority_kind_name;
@@ -104,7 +104,7 @@ pub use epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
 pub use event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
 pub use evictions::EVICTIONS_MAX;
 pub use explain::NearMatch;
-pub use federation::{FEDERATED_BUNDLE_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain};
+pub use federation::{FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain};
 pub use foreign_authorities::FOREIGN_AUTHORITIES_MAX;
 pub use format::{
     FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS, FORMAT_FIRST, FORMAT_GRANTS,
@@ -120,7 +120,7 @@ pub use jwt_keys::JWT_KEY_LEAD_TIME;
 pub use node_names::NodeNameConflict;
 pub use operators::OPERATORS_MAX;
 pub use pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
-pub use pods::PodOnNode;
+pub use pods::ScheduledPod;
 pub use refusals::{newer_format_needed_message, refusal_code};
 pub use replacement_progress::{AuthorityKindProgress, ReplacementPhase};
 pub use reports::report_leaf_subject;
@@ -134,7 +134,7 @@ pub use token_exchanges::{
 };
 pub use unknown_agents::UnknownAgentAction;
 pub use witnesses::{
-    DEFAULT_QUORUM_OUTAGE_MAX, MissingQuorumEffect, RENEWAL_GRACE, witness_mode_name,
+    DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, MissingQuorumEffect, witness_mode_name,
 };
 
 use apply_context::ApplyContext;
@@ -165,7 +165,7 @@ pub struct State {
     entries: entries::RegistrationEntries,
     nodes: agents::AttestedAgents,
     tokens: join_tokens::JoinTokens,
-    serials: issuance::LiveSerials,
+    serials: issuance::UnexpiredSerials,
     authorities: authorities::Authorities,
     servers: servers::Servers,
     vault: vault::SealedVault,
@@ -596,7 +596,7 @@ impl State {
 
     /// How many serial numbers are taken.
     #[must_use]
-    pub fn live_serial_count(&self) -> usize {
+    pub fn unexpired_serial_count(&self) -> usize {
         self.serials.len()
     }
 }

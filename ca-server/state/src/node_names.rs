@@ -25,7 +25,7 @@ pub struct NodeNameConflict {
 
 impl State {
     /// The names that an agent's node joined with.
-    pub fn joined_node_names(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
+    pub fn node_names_of_agent(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
         self.own_names(agent).map(|entry| &entry.spiffe_id)
     }
 
@@ -44,7 +44,7 @@ impl State {
         if !is_live(agent) {
             return BTreeSet::new();
         }
-        let same = self.joined_node_names(agent);
+        let same = self.node_names_of_agent(agent);
         let same = same.flat_map(|name| self.entries.with_spiffe_id(name));
         same.filter(|entry| entry.parent_id != *agent && names_its_parent(entry))
             .filter(|entry| is_live(&entry.parent_id))

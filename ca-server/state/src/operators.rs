@@ -36,7 +36,8 @@ impl State {
     ) -> Decision<CommandResult> {
         let mut operator = self.check_sign_in(body, context.now)?;
         let old = self.operators.get(&operator.id);
-        if let Some(old) = old.filter(|old| old.key.is_none() && operator.key.is_none())
+        if let Some(old) = old
+            .filter(|old| old.session_key_sha256.is_none() && operator.session_key_sha256.is_none())
             && self.format_version() >= FORMAT_WITHDRAWALS
         {
             // Another job with the same API key may have a secret that lasts longer.
@@ -58,8 +59,8 @@ impl State {
         self.check_governance_enabled()?;
         let wire = body.operator.as_ref();
         let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no operator"))?;
-        let operator =
-            Operator::try_from(wire).map_err(|error| CommandRefusal::invalid(error.explain()))?;
+        let operator = Operator::try_from(wire)
+            .map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         let operator = Operator {
             suspended: false,
             ..operator
@@ -136,7 +137,7 @@ impl State {
     }
 
     /// Has everybody sign in again whom an identity provider knows.
-    pub(super) fn end_sessions_of_people(&mut self, now: Timestamp) {
+    pub(super) fn end_sso_sessions(&mut self, now: Timestamp) {
         let operators = self.operators.values_mut();
         for operator in operators.filter(|one| one.person_selector().is_some()) {
             operator.session_until = operator.session_until.min(now);

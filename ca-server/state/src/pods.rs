@@ -28,7 +28,7 @@ const POD_BUNDLE_LEAD_TIME: Duration = Duration::from_secs(180);
 
 /// What Kubernetes says about a pod and the node that it runs on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodOnNode {
+pub struct ScheduledPod {
     /// What is true of the pod.
     pub selectors: Selectors,
     /// The ID that the node's agent has, or would have.
@@ -40,7 +40,7 @@ pub struct PodOnNode {
 impl State {
     /// The entry that gives a pod its identity: of several, the one that an agent would name first.
     #[must_use]
-    pub fn entry_for_pod(&self, pod: &PodOnNode, now: Timestamp) -> Option<&RegistrationEntry> {
+    pub fn entry_for_pod(&self, pod: &ScheduledPod, now: Timestamp) -> Option<&RegistrationEntry> {
         let with_first = |first| {
             let entries = self.entries.with_selector(first);
             entries.filter(move |entry| entry.selectors.first() == Some(first))
@@ -90,7 +90,7 @@ impl State {
         }
         self.check_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
-        Ok((entry, policy.x509_svid_for(entry.x509_svid_ttl)))
+        Ok((entry, policy.x509_svid_ttl_for(entry.x509_svid_ttl)))
     }
 
     /// From when on `next_authority` may sign in the place of the active authority, as far as the files of pods are concerned.

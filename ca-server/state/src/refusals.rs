@@ -15,13 +15,13 @@ use super::format::FORMAT_WITHDRAWALS;
 /// A decision not to do what was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CommandRefusal {
-    pub(super) refusal: Refusal,
+    pub(super) code: Refusal,
     /// Its sentence, for the state.
     pub(super) reason: Option<Reason>,
     /// Its text, if it has no such sentence.
     pub(super) detail: String,
     /// Activation only: who had not acknowledged.
-    pub(super) missing: Vec<String>,
+    pub(super) missing_acknowledgements: Vec<String>,
 }
 
 /// Outcome of a decision.
@@ -337,12 +337,12 @@ fn duration(seconds: &str) -> DurationText {
 impl CommandRefusal {
     /// A refusal whose text is never stored, because nobody gets it as the answer to a repeated command: it is about an
     /// intent, or the repeated command is judged again.
-    pub(super) fn new(refusal: Refusal, detail: impl Into<String>) -> Self {
+    pub(super) fn new(code: Refusal, detail: impl Into<String>) -> Self {
         Self {
-            refusal,
+            code,
             reason: None,
             detail: detail.into(),
-            missing: Vec::new(),
+            missing_acknowledgements: Vec::new(),
         }
     }
 
@@ -364,12 +364,12 @@ impl CommandRefusal {
     /// is rebuilt and tried again: the retry leaves the leaf. While issuing is held, one leaf says so.
     pub(super) fn is_audited(&self) -> bool {
         use Refusal::{Held, NotInitialized, Stale};
-        !matches!(self.refusal, Stale | NotInitialized | Held)
+        !matches!(self.code, Stale | NotInitialized | Held)
     }
 
     pub(super) fn into_item_result(self, leaf_index: u64) -> ItemResult {
         ItemResult {
-            refusal: self.refusal.into(),
+            refusal: self.code.into(),
             detail: self.detail,
             leaf_index,
             entry: None,
@@ -379,9 +379,9 @@ impl CommandRefusal {
 
     pub(super) fn into_command_result(self) -> CommandResult {
         CommandResult {
-            refusal: self.refusal.into(),
+            refusal: self.code.into(),
             detail: self.detail,
-            missing: self.missing,
+            missing: self.missing_acknowledgements,
             reason: self.reason,
             ..CommandResult::default()
         }

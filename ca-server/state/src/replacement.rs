@@ -43,9 +43,7 @@ impl State {
         }
         let replacement = Replacement {
             kinds: kinds.into_iter().map(i32::from).collect(),
-            started_at_ms: self
-                .authorities
-                .time_later_than_all_prepared_ms(context.now),
+            started_at_ms: self.authorities.time_after_last_prepared_ms(context.now),
             keep_old: body.keep_old,
             ..Replacement::default()
         };
@@ -155,7 +153,7 @@ impl State {
 
     /// Where in the log the latest authority that is still in use was tainted; 0 when none is.
     #[must_use]
-    pub fn latest_taint_index(&self) -> u64 {
+    pub fn latest_taint_log_index(&self) -> u64 {
         let used = self
             .authorities
             .iter()

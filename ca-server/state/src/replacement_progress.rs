@@ -46,9 +46,9 @@ pub struct AuthorityKindProgress {
     /// The authority that takes over, once it is made.
     pub successor: Option<String>,
     /// Authorities that are still to go.
-    pub replaced: Vec<String>,
+    pub outgoing_authority_ids: Vec<String>,
     /// Agents that count in this phase.
-    pub agents: usize,
+    pub agents_total: usize,
     /// Those of them that have done their part.
     pub agents_done: usize,
     /// Agents and servers that have not, the first of them.
@@ -101,8 +101,8 @@ impl State {
             kind,
             phase: scene.phase,
             successor: scene.successor.map(|one| one.id.clone()),
-            replaced: scene.older.iter().map(|one| one.id.clone()).collect(),
-            agents,
+            outgoing_authority_ids: scene.older.iter().map(|one| one.id.clone()).collect(),
+            agents_total: agents,
             agents_done: agents.saturating_sub(silent),
             waiting_for: names.take(AWAITED_NAMES_MAX).collect(),
             expected_completion,

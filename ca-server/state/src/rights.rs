@@ -54,11 +54,11 @@ impl State {
     pub fn roles_by_svid(
         &self,
         id: &SpiffeId,
-        key: Option<&[u8; 32]>,
+        spki_sha256: Option<&[u8; 32]>,
         now: Timestamp,
     ) -> ScopedRoles {
         let operator = id.operator().and_then(|id| self.operators.get(&id));
-        match operator.is_none_or(|operator| operator.is_session_key(key)) {
+        match operator.is_none_or(|operator| operator.is_session_key(spki_sha256)) {
             true => self.roles_by_id(id, now),
             false => ScopedRoles::default(),
         }
@@ -66,7 +66,7 @@ impl State {
 
     /// The same, even if the operator is not signed in now: work that is under way continues.
     pub(super) fn roles_ignoring_session(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
-        if self.grants.enabled_at.is_none() || id.is_reserved() {
+        if self.grants.governance_enabled_at.is_none() || id.is_reserved() {
             return ScopedRoles::default();
         }
         let shown: Selectors = match id.operator() {
@@ -169,12 +169,12 @@ impl State {
         self.format_version() >= FORMAT_GRANTS && id.is_for_operators()
     }
 
-    /// Whether the actor may create this entry, or change `current` into it.
+    /// Whether the actor may create this entry, or change `existing` into it.
     pub(super) fn check_may_register(
         &self,
         context: &ApplyContext<'_>,
         entry: &RegistrationEntry,
-        current: Option<&RegistrationEntry>,
+        existing: Option<&RegistrationEntry>,
     ) -> Decision<()> {
         if context
             .roles
@@ -184,7 +184,7 @@ impl State {
             return Ok(());
         }
         let trial_end = context.now.saturating_add(TRIAL_ENTRY_TTL_MAX);
-        let is_trial = current.is_none() && entry.expires_at.is_some_and(|end| end <= trial_end);
+        let is_trial = existing.is_none() && entry.expires_at.is_some_and(|end| end <= trial_end);
         let act = if is_trial {
             Permission::RegisterTemporarily
         } else {
@@ -192,26 +192,26 @@ impl State {
         };
         let reach = context.roles.scopes_for(act);
         let allows = |entry| self.allows_entry(&reach, entry);
-        if !allows(entry) || current.is_some_and(|current| !allows(current)) {
+        if !allows(entry) || existing.is_some_and(|existing| !allows(existing)) {
             return Err(match is_trial {
                 true => CommandRefusal::trial_outside_scope(&entry.spiffe_id, &entry.parent_id),
                 false => CommandRefusal::outside_scope(&entry.spiffe_id, &entry.parent_id),
             });
         }
-        if current.is_none() && self.entries.len() >= ENTRIES_MAX_FOR_SCOPED_ROLES {
+        if existing.is_none() && self.entries.len() >= ENTRIES_MAX_FOR_SCOPED_ROLES {
             return Err(CommandRefusal::only_admin_adds_entries(
                 ENTRIES_MAX_FOR_SCOPED_ROLES,
             ));
         }
-        if let Some(current) = current {
-            self.check_no_out_of_scope_secret(&context.roles, &current.id)?;
+        if let Some(existing) = existing {
+            self.check_no_out_of_scope_secret(&context.roles, &existing.id)?;
         }
         let none = Vec::new();
-        let names = current.map_or(&none, |current| &current.dns_names);
+        let names = existing.map_or(&none, |existing| &existing.dns_names);
         if entry.dns_names.iter().any(|name| !names.contains(name)) {
             return Err(CommandRefusal::dns_names());
         }
-        for one in [Some(entry), current].into_iter().flatten() {
+        for one in [Some(entry), existing].into_iter().flatten() {
             self.check_harmless(context, one)?;
         }
         Ok(())
@@ -340,7 +340,7 @@ impl State {
             .entries
             .admin_or_downstream()
             .map(|entry| entry.spiffe_id.clone());
-        let granted = self.grants.iter().flat_map(Grant::named_ids);
+        let granted = self.grants.iter().flat_map(Grant::holder_spiffe_ids);
         self.with_ancestors(marked.chain(granted).collect())
     }
 

@@ -28,7 +28,7 @@ pub const ROTATED_KINDS: [AuthorityKind; 2] = [AuthorityKind::X509, AuthorityKin
 pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 
 /// Agents spread the replacement of what a tainted authority signed over at least this time.
-pub const TAINTED_SVID_REPLACEMENT_MIN: Duration = Duration::from_secs(10);
+pub const TAINTED_SVID_SPREAD_MIN: Duration = Duration::from_secs(10);
 
 /// SVIDs that the cluster replaces in a second beside its other work: a third of what one small server signs.
 const REPLACED_PER_SECOND: u64 = 400;
@@ -83,7 +83,7 @@ pub enum RotationStep {
 
 /// Whether its key may still be needed here.
 #[must_use]
-pub fn may_need_key(authority: &Authority) -> bool {
+pub fn is_private_key_needed(authority: &Authority) -> bool {
     use AuthorityState::{Active, Old, Prepared, Published};
     matches!(authority.state(), Prepared | Published | Active | Old)
 }
@@ -97,7 +97,7 @@ fn is_on_its_way(authority: &Authority) -> bool {
 
 /// Authorities that this server has yet to show it can use.
 #[must_use]
-pub fn unproven_authorities(state: &State, node_id: u64) -> Vec<Authority> {
+pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authority> {
     // Nobody waits for a leaving server, but it may be the only one there for now.
     let own = state.server(node_id);
     let mine = own.is_some_and(|server| server.issuing || server.leaving);
@@ -219,19 +219,18 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
 /// than it would take anyway.
 #[must_use]
 pub fn tainted_svid_replacement_period(state: &State) -> Duration {
-    let valid = u64::try_from(state.live_serial_count()).unwrap_or(u64::MAX);
+    let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
     let half_life = state
         .settings()
         .map_or(0, |settings| settings.x509_svid_ttl_seconds / 2);
     let wanted = Duration::from_secs((valid / REPLACED_PER_SECOND).min(half_life));
-    wanted.max(TAINTED_SVID_REPLACEMENT_MIN)
+    wanted.max(TAINTED_SVID_SPREAD_MIN)
 }
 
 /// From when on a tainted authority may be revoked, if nobody holds anything that it signed.
 #[must_use]
 pub fn revocable_from(authority: &Authority) -> Timestamp {
-    let spread =
-        Duration::from_secs(authority.taint_spread_seconds).max(TAINTED_SVID_REPLACEMENT_MIN);
+    let spread = Duration::from_secs(authority.taint_spread_seconds).max(TAINTED_SVID_SPREAD_MIN);
     Timestamp::from_unix_millis(authority.tainted_at_ms)
         .saturating_add(spread)
         .saturating_add(REVOCATION_GRACE)
@@ -330,7 +329,7 @@ fn plan_published(
 
 /// When another one replaces this authority at the latest, if the cluster works.
 #[must_use]
-pub fn latest_replacement_time(authority: &Authority) -> Timestamp {
+pub fn replacement_deadline(authority: &Authority) -> Timestamp {
     activation_forced_at(authority_validity(authority))
 }
 

@@ -14,7 +14,7 @@ use mintmark_identity::permitted_scopes::ScopedRoles;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::workload_secret::{
-    SECRET_ENTRIES_MAX, SecretName, WorkloadSecret, secret_vault_record_name,
+    ENTRIES_PER_SECRET_MAX, SecretName, WorkloadSecret, secret_vault_record_name,
 };
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
@@ -106,7 +106,7 @@ impl State {
             version: 1,
             changed_at: context.now,
             entry_ids: BTreeSet::new(),
-            ..asked.map_err(|error| CommandRefusal::invalid(error.explain()))?
+            ..asked.map_err(|error| CommandRefusal::invalid(error.full_message()))?
         };
         check_secret(&secret)?;
         check_secret_right(&context.roles, Permission::Register, &secret)?;
@@ -230,10 +230,10 @@ impl State {
         if entry.parent_id.is_server() || entry.parent_id.token_issuer().is_some() {
             return Err(CommandRefusal::entry_without_agent(id));
         }
-        if secret.entry_ids.len() >= SECRET_ENTRIES_MAX && !secret.entry_ids.contains(id) {
+        if secret.entry_ids.len() >= ENTRIES_PER_SECRET_MAX && !secret.entry_ids.contains(id) {
             return Err(CommandRefusal::secret_entries_full(
                 &secret.name,
-                SECRET_ENTRIES_MAX,
+                ENTRIES_PER_SECRET_MAX,
             ));
         }
         Ok(())

@@ -265,9 +265,7 @@ impl State {
         }
         let removed = self.servers.by_id.remove(&id);
         let is_compromised = removed.is_some_and(|server| server.compromised);
-        self.servers.last_departure_ms = self
-            .authorities
-            .time_later_than_all_prepared_ms(context.now);
+        self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(context.now);
         if self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT {
             let known = self.wrapped_data_key(id).map_or(0, |key| key.version);
             self.vault.exposed_data_key_version = self.vault.exposed_data_key_version.max(known);

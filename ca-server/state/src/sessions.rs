@@ -55,7 +55,7 @@ impl State {
         }
         let domain = self.require_trust_domain()?;
         let policy = self.require_ttl_policy()?;
-        let ttl_max = policy.x509_svid_for(Some(OPERATOR_SVID_TTL));
+        let ttl_max = policy.x509_svid_ttl_for(Some(OPERATOR_SVID_TTL));
         Ok((SpiffeId::operator_id(domain, &id), ttl_max))
     }
 
@@ -69,9 +69,9 @@ impl State {
             Ordering::Less => false,
             Ordering::Equal => {
                 old.session_until < operator.session_until
-                    && old.is_session_key(operator.key.as_ref())
+                    && old.is_session_key(operator.session_key_sha256.as_ref())
             }
-            Ordering::Greater => old.key.is_some(),
+            Ordering::Greater => old.session_key_sha256.is_some(),
         };
         match is_over {
             true => Err(CommandRefusal::signed_out()),
@@ -92,7 +92,7 @@ impl State {
         let operator = operator.filter(|operator| operator.is_session_key(key.as_ref()));
         let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
         // Jobs with one API key share a session, and none may end it for the others.
-        if operator.key.is_some() || ends_for_all {
+        if operator.session_key_sha256.is_some() || ends_for_all {
             operator.session_until = operator.session_until.min(context.now);
         }
         let leaf = leaf_with_subject(

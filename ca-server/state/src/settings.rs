@@ -8,9 +8,8 @@
 
 use std::time::Duration;
 
-use mintmark_identity::clock::Timestamp;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_identity::validity::{TtlPolicy, TtlRequest};
+use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
 use mintmark_proto::mintmark::raft::v1::{
     ChangeSettings, CommandResult, InitializeCluster, Refusal,
 };
@@ -137,8 +136,8 @@ impl State {
             && old.is_some_and(|old| is_other_provider(old, settings.provider.as_ref()))
         {
             // The next provider has other names for the same people: nobody is to be two.
-            self.end_sessions_of_people(context.now);
-            self.approvals.void_all(context.now);
+            self.end_sso_sessions(context.now);
+            self.approvals.void_all_requests(context.now);
         }
         if let Some(cluster) = &mut self.cluster {
             cluster.settings = settings;
@@ -234,12 +233,12 @@ pub(super) fn check_settings(settings: &Settings) -> Decision<TtlPolicy> {
         0 => Err(CommandRefusal::invalid(format!("{name} is not set"))),
         _ => Ok(Some(Duration::from_secs(seconds))),
     };
-    let request = TtlRequest {
+    let request = RequestedTtls {
         ca: ttl("ca_ttl_seconds", settings.ca_ttl_seconds)?,
         x509_svid: ttl("x509_svid_ttl_seconds", settings.x509_svid_ttl_seconds)?,
         jwt_svid: ttl("jwt_svid_ttl_seconds", settings.jwt_svid_ttl_seconds)?,
         agent_svid: ttl("agent_svid_ttl_seconds", settings.agent_svid_ttl_seconds)?,
-        upstream_remaining: None,
+        upstream_remaining_ttl: None,
     };
     if PqMode::try_from(settings.pq).is_err() {
         return Err(CommandRefusal::invalid("the post-quantum mode is unknown"));
@@ -370,11 +369,5 @@ impl State {
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
-    }
-
-    /// The greatest command time seen.
-    #[must_use]
-    pub fn command_time(&self) -> Timestamp {
-        self.now
     }
 }

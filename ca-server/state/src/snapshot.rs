@@ -87,7 +87,10 @@ impl State {
             operators: self.operators().map(Into::into).collect(),
             grants: self.grants().map(Into::into).collect(),
             api_keys: self.api_keys().map(Into::into).collect(),
-            governed_since_ms: self.grants.enabled_at.map_or(0, Timestamp::unix_millis),
+            governed_since_ms: self
+                .grants
+                .governance_enabled_at
+                .map_or(0, Timestamp::unix_millis),
             witnessing: self.witnesses.encode(),
             evictions: self.evictions.as_ref().map(Evictions::encode),
             approvals: self.approvals.encode(),
@@ -339,7 +342,8 @@ impl State {
         let approvals = Approvals::decode(snapshot.approvals.as_ref());
         self.approvals = approvals.ok_or(SnapshotError::InvalidRecord("request"))?;
         let since_ms = snapshot.governed_since_ms;
-        self.grants.enabled_at = (since_ms != 0).then(|| Timestamp::from_unix_millis(since_ms));
+        self.grants.governance_enabled_at =
+            (since_ms != 0).then(|| Timestamp::from_unix_millis(since_ms));
         Ok(())
     }
 

@@ -128,7 +128,7 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let asked = body.issuer.clone().unwrap_or_default();
         let issuer = TokenIssuer::try_from(&asked)
-            .map_err(|error| CommandRefusal::invalid(error.explain()))?;
+            .map_err(|error| CommandRefusal::invalid(error.full_message()))?;
         issuer
             .validate()
             .map_err(|error| CommandRefusal::invalid(error.to_string()))?;
@@ -187,7 +187,7 @@ impl State {
     }
 
     /// Refuses an entry for an issuer's tokens that does not say whose.
-    pub(super) fn check_token_entry(&self, entry: &RegistrationEntry) -> Decision<()> {
+    pub(super) fn check_token_exchange_entry(&self, entry: &RegistrationEntry) -> Decision<()> {
         let issuer = entry.parent_id.token_issuer();
         let Some(name) = issuer.filter(|_| self.format_version() >= FORMAT_WITHDRAWALS) else {
             return Ok(());
@@ -198,9 +198,10 @@ impl State {
             TokenEntryError::MissingOwnerSelector { owner_selectors } => {
                 CommandRefusal::unbound_entry(name, owner_selectors)
             }
-            TokenEntryError::UnknownSelector { selector, known } => {
-                CommandRefusal::foreign_selector(selector, known)
-            }
+            TokenEntryError::UnknownSelector {
+                selector,
+                known_selectors,
+            } => CommandRefusal::foreign_selector(selector, known_selectors),
             other => CommandRefusal::invalid(other.to_string()),
         })
     }
@@ -324,8 +325,8 @@ impl State {
         self.check_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         let ttl = match intent.kind() {
-            Kind::X509 => policy.x509_svid_for(entry.x509_svid_ttl),
-            _ => policy.jwt_svid_for(entry.jwt_svid_ttl),
+            Kind::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),
+            _ => policy.jwt_svid_ttl_for(entry.jwt_svid_ttl),
         };
         Ok((entry.spiffe_id.clone(), ttl.min(EXCHANGED_SVID_TTL_MAX)))
     }

@@ -220,12 +220,12 @@ impl State {
         let pin = self
             .trust_domain_key()
             .map(|key| key.spki_sha256.as_slice());
-        self.agents_with_pin()
+        self.agents_pinning_a_key()
             .filter(move |node| pin.is_some_and(|pin| pin != node.configured_pin))
     }
 
     /// Agents whose configuration pins a trust-domain key.
-    pub fn agents_with_pin(&self) -> impl Iterator<Item = &AttestedNode> {
+    pub fn agents_pinning_a_key(&self) -> impl Iterator<Item = &AttestedNode> {
         self.agent_records()
             .filter(|node| !node.banned && !node.configured_pin.is_empty())
     }

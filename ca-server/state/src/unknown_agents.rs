@@ -23,7 +23,7 @@ pub enum UnknownAgentAction {
     /// It is taken back: it got the SVID in the time that a restore has lost.
     Readmit,
     /// It asks again once an operator has confirmed the restore.
-    RetryAfterConfirmation,
+    AwaitRestoreConfirmation,
     /// Issuing is held: the SVID proves that a part of the past is missing.
     HoldIssuance,
 }
@@ -38,7 +38,7 @@ impl State {
         let (checked, answer) = if self.epochs.hold.is_some() {
             (
                 self.check_issued_during_data_loss(svid, now),
-                UnknownAgentAction::RetryAfterConfirmation,
+                UnknownAgentAction::AwaitRestoreConfirmation,
             )
         } else if self.epochs.rebirth.is_some() {
             // The first of the two is all that formats before the present one look at.

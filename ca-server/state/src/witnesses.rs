@@ -19,7 +19,7 @@ use mintmark_proto::mintmark::state::v1::{
     Checkpoint, WitnessMode, WitnessReport, WitnessSettings, Witnessing,
 };
 use mintmark_tlog::note::SignedNote;
-use mintmark_tlog::witness_policy::{PolicyError, PolicyResult, WitnessPolicy};
+use mintmark_tlog::witness_policy::{PolicyError, PolicyEvaluation, WitnessPolicy};
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
@@ -30,7 +30,7 @@ use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 /// How long a quorum may be missing unless operators say otherwise.
 pub const DEFAULT_QUORUM_OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How much longer SVIDs are renewed in mode `strict` unless operators say otherwise.
-pub const RENEWAL_GRACE: Duration = Duration::from_secs(24 * 3_600);
+pub const DEFAULT_RENEWAL_GRACE: Duration = Duration::from_secs(24 * 3_600);
 
 /// What the limit may be: long enough for a few attempts.
 const MISSING_QUORUM_LIMIT_RANGE: std::ops::RangeInclusive<u64> = 10..=86_400;
@@ -60,7 +60,7 @@ pub enum MissingQuorumEffect {
     /// Nothing: a quorum cosigns, or the mode is not `strict`.
     AllowAll,
     /// Identities that the witnesses have not seen yet.
-    RefuseNew,
+    RefuseNewIdentities,
     /// SVIDs for workloads and agents, renewals included.
     RefuseAll,
 }
@@ -115,13 +115,13 @@ impl WitnessStatus {
             .saturating_add(settings.grace_seconds);
         match missing {
             missing if missing > last => MissingQuorumEffect::RefuseAll,
-            missing if missing > settings.limit_seconds => MissingQuorumEffect::RefuseNew,
+            missing if missing > settings.limit_seconds => MissingQuorumEffect::RefuseNewIdentities,
             _ => MissingQuorumEffect::AllowAll,
         }
     }
 
     /// Starts again, for another policy or another log, which has this checkpoint.
-    pub(super) fn restart(&mut self, now: Timestamp, last_checkpoint: Option<&Checkpoint>) {
+    pub(super) fn reset(&mut self, now: Timestamp, last_checkpoint: Option<&Checkpoint>) {
         if self.record.settings.is_none() {
             return;
         }
@@ -168,9 +168,9 @@ impl WitnessStatus {
         self.new_entries.remove(id);
     }
 
-    fn report(&mut self, judgement: &PolicyResult, absences: &BTreeMap<&str, &str>, size: u64) {
+    fn report(&mut self, judgement: &PolicyEvaluation, absences: &BTreeMap<&str, &str>, size: u64) {
         let reports = self.record.witnesses.iter_mut();
-        for (report, cosigned) in reports.zip(&judgement.cosigned) {
+        for (report, cosigned) in reports.zip(&judgement.cosignature_times) {
             if let Some(time) = cosigned {
                 let millis = i64::try_from(time.saturating_mul(1_000));
                 report.cosigned_at_ms = millis.unwrap_or(i64::MAX);
@@ -209,7 +209,7 @@ impl State {
         let before = self.witnesses.record.settings.clone();
         let before = before.unwrap_or_else(|| WitnessSettings {
             limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
-            grace_seconds: RENEWAL_GRACE.as_secs(),
+            grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
             ..WitnessSettings::default()
         });
         // An operator who names witnesses wants them to be asked.
@@ -230,7 +230,7 @@ impl State {
         self.witnesses.policy = policy;
         if mode == WitnessMode::Off || is_asked_anew {
             let last = self.audit.last_checkpoint.as_ref();
-            self.witnesses.restart(context.now, last);
+            self.witnesses.reset(context.now, last);
         }
         if mode != WitnessMode::Strict {
             self.witnesses.new_entries.clear();
@@ -264,7 +264,7 @@ impl State {
         // Servers of earlier releases know only keys with Ed25519.
         let read: fn(&[u8]) -> _ = match self.format_version() >= FORMAT_WITHDRAWALS {
             true => WitnessPolicy::parse,
-            false => WitnessPolicy::parse_ed25519,
+            false => WitnessPolicy::parse_ed25519_only,
         };
         let policy = parse(after, read)?;
         if after.policy != before.policy {
@@ -324,14 +324,14 @@ impl State {
         let record = &mut self.witnesses.record;
         let is_newer = record.shown.as_ref().is_none_or(|shown| {
             let has_quorum = record.quorum_at_ms > 0 && record.quorum_size == shown.size;
-            size > shown.size || (size == shown.size && (judgement.is_quorum || !has_quorum))
+            size > shown.size || (size == shown.size && (judgement.meets_quorum || !has_quorum))
         });
-        if judgement.is_quorum {
+        if judgement.meets_quorum {
             record.quorum_at_ms = context.now.unix_millis();
             record.quorum_size = size;
             self.witnesses.new_entries.clear();
         }
-        if is_newer && (judgement.is_quorum || was_missing > PUBLISH_WITHOUT_QUORUM_AFTER) {
+        if is_newer && (judgement.meets_quorum || was_missing > PUBLISH_WITHOUT_QUORUM_AFTER) {
             record.shown = Some(checkpoint);
             context.emit(Event::CheckpointSigned);
         }
@@ -343,7 +343,7 @@ impl State {
         &self,
         now: Timestamp,
         body: &RecordCosignatures,
-    ) -> Decision<(Checkpoint, PolicyResult)> {
+    ) -> Decision<(Checkpoint, PolicyEvaluation)> {
         let policy = match (self.witnesses.mode(), &self.witnesses.policy) {
             (WitnessMode::Observe | WitnessMode::Strict, Some(policy)) => policy,
             // Somebody has changed that while witnesses were asked.
@@ -364,7 +364,7 @@ impl State {
             return Err(CommandRefusal::new(Refusal::Stale, detail));
         }
         let note = SignedNote::parse(&body.note).ok().and_then(|note| {
-            note.with_signatures(|line| {
+            note.filter_signatures(|line| {
                 let is_log = line.name == verifier.name() && line.key_id == verifier.key_id();
                 let mut witnesses = policy.witnesses().iter();
                 is_log || witnesses.any(|witness| witness.key.matches_name_and_key_id(line))
@@ -384,7 +384,7 @@ impl State {
 
     /// Refuses, in mode `strict`, what gives an identity to somebody new while a quorum is missing.
     pub(super) fn check_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
-        self.refuse_from(MissingQuorumEffect::RefuseNew, now)
+        self.refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
     }
 
     /// The same for somebody who has an SVID already.

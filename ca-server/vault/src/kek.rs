@@ -43,7 +43,7 @@ pub enum KekSource {
     InMemory {
         secret: SecretBytes,
         /// File that the bytes were read from, for error messages.
-        from: PathBuf,
+        source_path: PathBuf,
     },
     /// A passphrase, stretched by Argon2id.
     Passphrase {
@@ -107,7 +107,7 @@ pub enum KekError {
     Write { path: PathBuf, source: io::Error },
     /// The key file does not hold 32 bytes.
     #[error("{} holds neither 32 bytes nor 64 hexadecimal digits", path.display())]
-    KeyLength { path: PathBuf },
+    WrongKeyLength { path: PathBuf },
     /// Others than its owner may read the key file.
     #[error("{} has mode {mode:o}; a secret must be readable by its owner only: chmod 600 it", path.display())]
     InsecurePermissions {
@@ -125,13 +125,13 @@ pub enum KekError {
     #[error("the key-encryption key is not the one that sealed {}", path.display())]
     WrongKey { path: PathBuf },
     /// A file made from key bytes is opened with a passphrase, or the other way round.
-    #[error("{} was sealed under a {sealed_with}, but a {configured} is configured", path.display())]
+    #[error("{} was sealed under a {sealed_kek_kind}, but a {configured_kek_kind} is configured", path.display())]
     SourceKindMismatch {
         path: PathBuf,
         /// Kind of KEK that sealed the file.
-        sealed_with: &'static str,
+        sealed_kek_kind: &'static str,
         /// What the configuration names.
-        configured: &'static str,
+        configured_kek_kind: &'static str,
     },
     /// The cryptographic library failed.
     #[error("the cryptographic library failed")]
@@ -160,9 +160,14 @@ impl KekSource {
         let (secret, passphrase) = match self {
             Self::File(path) => (read_key(disk, path, true)?, None),
             Self::SystemdCredential(path) => (read_key(disk, path, false)?, None),
-            Self::InMemory { secret, from } => {
+            Self::InMemory {
+                secret,
+                source_path,
+            } => {
                 let key = parse_key(secret.expose());
-                let key = key.ok_or_else(|| KekError::KeyLength { path: from.clone() })?;
+                let key = key.ok_or_else(|| KekError::WrongKeyLength {
+                    path: source_path.clone(),
+                })?;
                 (Some(key), None)
             }
             Self::Passphrase { source, cost } => match read_passphrase(disk, source)? {
@@ -223,7 +228,7 @@ fn read_key(
     if check_mode {
         check_private(disk, path)?;
     }
-    let key = parse_key(&bytes).ok_or_else(|| KekError::KeyLength {
+    let key = parse_key(&bytes).ok_or_else(|| KekError::WrongKeyLength {
         path: path.to_owned(),
     });
     key.map(Some)
@@ -392,12 +397,12 @@ impl SealedKeyPair {
         if material.passphrase.is_some() != self.cost.is_some() {
             return Err(KekError::SourceKindMismatch {
                 path: self.path.clone(),
-                sealed_with: if self.cost.is_some() {
+                sealed_kek_kind: if self.cost.is_some() {
                     "passphrase"
                 } else {
                     "key file"
                 },
-                configured: material.kind(),
+                configured_kek_kind: material.kind(),
             });
         }
         let (kek, check) = derive(&material, self.cost, &self.salt)?;

@@ -134,7 +134,7 @@ impl Keyring {
 
     /// An authority's key, if it is open already.
     #[must_use]
-    pub fn opened_authority_key(&self, authority_id: &str) -> Option<Arc<AuthorityKey>> {
+    pub fn cached_authority_key(&self, authority_id: &str) -> Option<Arc<AuthorityKey>> {
         self.lock().get(authority_id).cloned()
     }
 
@@ -147,7 +147,7 @@ impl Keyring {
         authority_id: &str,
         sealed: &SealedRecord,
     ) -> Result<Arc<AuthorityKey>, KeyringError> {
-        if let Some(key) = self.opened_authority_key(authority_id) {
+        if let Some(key) = self.cached_authority_key(authority_id) {
             return Ok(key);
         }
         let bytes = sealed.open(&self.vault)?;

@@ -149,7 +149,7 @@ impl Vault {
         let pair = opened.pair.clone().ok_or(VaultError::Sealed)?;
         let context = WrapContext {
             cluster_id,
-            version: wrapped.version,
+            data_key_version: wrapped.version,
         };
         let key = pair
             .unwrap(&context, &wrapped.wrapped)

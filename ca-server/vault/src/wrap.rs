@@ -58,7 +58,7 @@ pub struct WrapContext<'a> {
     /// 16 bytes that name the cluster.
     pub cluster_id: &'a [u8],
     /// The version of the data key.
-    pub version: u32,
+    pub data_key_version: u32,
 }
 
 /// A public vault key, checked.
@@ -256,7 +256,7 @@ impl fmt::Debug for VaultKeyPair {
 fn seal_context<'a>(context: &WrapContext<'a>) -> SealContext<'a> {
     SealContext {
         cluster_id: context.cluster_id,
-        version: context.version,
+        version: context.data_key_version,
         name: RECORD_NAME,
     }
 }
@@ -283,7 +283,7 @@ fn combine(
     secret.extend_from_slice(x_secret);
     secret.extend_from_slice(kem_secret);
     let prk = Salt::new(HKDF_SHA256, HKDF_SALT).extract(&secret);
-    let version = context.version.to_be_bytes();
+    let version = context.data_key_version.to_be_bytes();
     let info = [transcript, recipient, context.cluster_id, &version];
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     prk.expand(&info, HKDF_SHA256)
@@ -302,7 +302,7 @@ mod tests {
 
     const CONTEXT: WrapContext<'static> = WrapContext {
         cluster_id: &[9; 16],
-        version: 1,
+        data_key_version: 1,
     };
 
     #[test]
@@ -336,7 +336,7 @@ mod tests {
             Some(WrapError::WrongRecipient)
         );
         let version = WrapContext {
-            version: 2,
+            data_key_version: 2,
             ..CONTEXT
         };
         assert_eq!(

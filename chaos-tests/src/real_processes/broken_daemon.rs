@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use mintmark_runtime::Host;
 use mintmark_runtime::drain::{DrainTrigger, drain};
 use mintmark_runtime::grpc::GrpcServer;
-use mintmark_runtime::network::UnixMode;
+use mintmark_runtime::network::SocketPermissions;
 use mintmark_runtime::task::Tasks;
 use tonic::Code;
 use tonic::service::Routes;
@@ -39,7 +39,7 @@ impl BrokenDaemon {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("daemon.sock");
         let host = Host::os();
-        let listening = host.network.listen_unix(&path, UnixMode::PRIVATE);
+        let listening = host.network.listen_unix(&path, SocketPermissions::PRIVATE);
         let listener = listening.await.unwrap();
         let answer = Arc::new(answer);
         let router = Router::new().fallback(move |uri: Uri| {

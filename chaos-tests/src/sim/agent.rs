@@ -56,7 +56,7 @@ impl ProcessInfo for SimProc {
         Ok(OverflowIds::default())
     }
 
-    fn program(&self, _pid: u32) -> io::Result<Executable> {
+    fn executable(&self, _pid: u32) -> io::Result<Executable> {
         Err(io::ErrorKind::PermissionDenied.into())
     }
 
@@ -134,7 +134,7 @@ pub async fn run_agent(world: SharedWorld, name: String, shape: RunParameters) -
         inner.agents.insert(name.clone(), agent.watch_state());
         inner
             .kept
-            .insert(name.clone(), agent.watch_saved_position());
+            .insert(name.clone(), agent.watch_saved_cache_position());
     }
     let users = if name.starts_with(RACER_PREFIX) {
         0

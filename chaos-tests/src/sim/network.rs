@@ -13,7 +13,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
-use mintmark_runtime::network::{Address, BoxStream, ConnectionPeer, Listener, Network, UnixMode};
+use mintmark_runtime::network::{
+    Address, BoxStream, ConnectionPeer, Listener, Network, SocketPermissions,
+};
 use mintmark_runtime::testing::MemoryNetwork;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use turmoil::net::TcpStream;
@@ -80,7 +82,11 @@ impl Network for SimNetwork {
         Ok(self.powered(stream, path.display()))
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         Ok(self.listener(self.sockets.listen_unix(path, mode).await?))
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ca_server::server_context::ServerContext;
 use mintmark_identity::key_manager::SigningKey;
-use node_agent::cache::cache_file::SavedPosition;
+use node_agent::cache::cache_file::SavedCachePosition;
 use node_agent::cache::state::AgentState;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -39,7 +39,7 @@ pub struct WorldState {
     /// Agents that run, by machine: what they serve from.
     pub agents: BTreeMap<String, watch::Receiver<Arc<AgentState>>>,
     /// What the latest agent of each machine has on disk of that.
-    pub kept: BTreeMap<String, watch::Receiver<Option<SavedPosition>>>,
+    pub kept: BTreeMap<String, watch::Receiver<Option<SavedCachePosition>>>,
     /// What the latest process of each machine runs on.
     pub runtimes: BTreeMap<String, Handle>,
     /// Tokens of agents, by machine, once they are made.

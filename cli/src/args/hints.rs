@@ -51,7 +51,7 @@ const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
 ];
 
 /// Puts what was probably meant into an error, in the place of words that only look alike.
-pub fn add(error: &mut clap::Error, command_line: &[OsString]) {
+pub fn add_suggestions(error: &mut clap::Error, command_line: &[OsString]) {
     let words: Vec<&str> = command_line
         .iter()
         .skip(1)
@@ -197,7 +197,7 @@ mod tests {
             let words = std::iter::once("mintmark").chain(line.split(' '));
             let words: Vec<_> = words.map(std::ffi::OsString::from).collect();
             let mut error = args::command().try_get_matches_from(&words).unwrap_err();
-            super::add(&mut error, &words);
+            super::add_suggestions(&mut error, &words);
             let text = error.to_string();
             assert!(text.contains(says), "{text}");
             assert_eq!(text.matches("tip:").count(), 1, "{text}");
@@ -208,7 +208,7 @@ mod tests {
     fn a_flag_that_has_only_some_letters_in_common_is_not_suggested() {
         let words = ["mintmark", "entry", "list", "--since", "5m"].map(std::ffi::OsString::from);
         let mut error = args::command().try_get_matches_from(&words).unwrap_err();
-        super::add(&mut error, &words);
+        super::add_suggestions(&mut error, &words);
         let text = error.to_string();
         assert!(text.contains("'--since'"), "{text}");
         assert!(!text.contains("tip:"), "{text}");

@@ -38,14 +38,14 @@ const COMMAND_TERMINATORS: [&str; 13] = [
 
 /// A command as it stands somewhere.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Mention {
+struct CommandMention {
     place: String,
     words: Vec<String>,
     /// Whether it is one of `kubectl mintmark`.
     is_of_plugin: bool,
 }
 
-impl Mention {
+impl CommandMention {
     fn parse(&self) -> Result<(), clap::Error> {
         let line = std::iter::once("mintmark").chain(self.words.iter().map(String::as_str));
         match self.is_of_plugin {
@@ -79,7 +79,7 @@ impl Mention {
 }
 
 /// All commands in a text. A line that ends in a backslash goes on.
-fn mentions(place: &str, text: &str) -> Vec<Mention> {
+fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
     let mut joined = String::new();
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
@@ -110,7 +110,7 @@ fn mentions(place: &str, text: &str) -> Vec<Mention> {
             .then(|| (words(rest), joined[..at].ends_with("kubectl ")))
     });
     commands
-        .map(|(words, is_of_plugin)| Mention {
+        .map(|(words, is_of_plugin)| CommandMention {
             place: place.to_owned(),
             words,
             is_of_plugin,

@@ -37,7 +37,7 @@ fn unregistered_broker(status: &Status) -> Option<Finding> {
 }
 
 /// Whether it has what it attests with, if that is not a join token.
-pub async fn check_evidence(attestor: &dyn NodeAttestor) -> Finding {
+pub async fn check_attestation_evidence(attestor: &dyn NodeAttestor) -> Finding {
     let method = attestor.method();
     match attestor.payload().await {
         Ok(_) => Finding::ok(

@@ -97,7 +97,7 @@ fn vault(status: &Status, key: &str) -> Finding {
     if !status.sealed {
         return Finding::ok("vault", "the key-encryption key is there");
     }
-    members::sealed_finding().fix(key)
+    members::sealed_vault_finding().fix(key)
 }
 
 fn states(status: &Status) -> Finding {
@@ -253,7 +253,7 @@ fn pins(status: &Status) -> Finding {
 fn upgrade(status: &Status) -> Finding {
     match UpgradeProgress::from_status(status) {
         UpgradeProgress::Finished => Finding::ok("upgrade", "no upgrade is under way"),
-        UpgradeProgress::ReadyForFormat(_) => Finding::new("upgrade", Severity::Info, "an upgrade is not finished")
+        UpgradeProgress::ReadyForFormatVersion(_) => Finding::new("upgrade", Severity::Info, "an upgrade is not finished")
             .with_reason("that happens by itself a day after the last server was upgraded; until then you can go back")
             .fix("mintmark cluster finish-upgrade"),
         UpgradeProgress::WaitingForServers(servers) => {

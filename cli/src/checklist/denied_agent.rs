@@ -22,27 +22,27 @@ const DENIALS: [(&str, &str); 2] = [
 ];
 
 /// What to say of the agent with this configuration, which does not run, if it was denied.
-pub fn finding(config: &Path, host: &Host) -> Option<Finding> {
-    let folder = config.parent()?;
+pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
+    let folder = config_path.parent()?;
     let site = folder
         .parent()
         .and_then(|root| ExistingDevCluster::find(root, host));
     let own = Installation::find(folder, &*host.disk);
     let log = match (&site, &own) {
-        (Some(site), _) => Some(site.layout.log(AGENT_NAME)),
-        (None, Some(own)) => Some(own.agent().log()),
+        (Some(site), _) => Some(site.layout.log_path(AGENT_NAME)),
+        (None, Some(own)) => Some(own.agent_paths().log_file()),
         _ => None,
     };
     let reason = match log {
         Some(log) => denial(&read_exit_message(&log, &*host.disk))?,
-        None if is_systemd_service(config)
+        None if is_systemd_service(config_path)
             && DaemonRole::Agent.last_exit_code() == Some(EXIT_DENIED) =>
         {
             "it was banned or evicted"
         }
         None => return None,
     };
-    let start = DaemonRole::Agent.start_command(config);
+    let start = DaemonRole::Agent.start_command(config_path);
     let fix = match site {
         Some(site) if site.is_supervisor_running(host) => site.new_token_command(),
         Some(site) => format!("{} && {start}", site.new_token_command()),

@@ -66,7 +66,7 @@ pub async fn check_disk(folder: &Path, disk: &Arc<dyn Disk>, start_command: &str
     let timed = timed_writes(disk, &file).await;
     // What could not be written whole is not there.
     let _ = disk.remove_file(&file);
-    let little = members::check_disk_space(space.free, space.size);
+    let little = members::check_disk_space(space.free_bytes, space.total_bytes);
     let is_refused = matches!(&timed, Err(error) if is_disk_full(error));
     if is_refused
         || little

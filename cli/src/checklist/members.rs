@@ -45,7 +45,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
     // The status of the server that answers has its backups (`notices`).
     let troubles = health.troubles.iter();
     let troubles = troubles.filter(|trouble| !is_own || trouble.id != "backup");
-    let mut found: Vec<Finding> = troubles.map(trouble).collect();
+    let mut found: Vec<Finding> = troubles.map(failed_job_finding).collect();
     found.extend(check_disk_space(
         health.disk_free_bytes,
         health.disk_size_bytes,
@@ -54,7 +54,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
         return found;
     }
     if health.sealed {
-        found.push(sealed_finding().fix(KEK_LOCATION_HINT));
+        found.push(sealed_vault_finding().fix(KEK_LOCATION_HINT));
     }
     if health.clock == "skewed" {
         let found_here = wrong_clock_finding(health.clock_offset_ms);
@@ -65,7 +65,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
 }
 
 /// A server without its key-encryption key.
-pub fn sealed_finding() -> Finding {
+pub fn sealed_vault_finding() -> Finding {
     let what = "the key-encryption key is missing";
     Finding::new("vault", Severity::Critical, what)
         .with_reason("this server replicates the log, but issues nothing")
@@ -121,7 +121,7 @@ pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
 }
 
 /// What a job of a server could not do.
-pub fn trouble(trouble: &Trouble) -> Finding {
+pub fn failed_job_finding(trouble: &Trouble) -> Finding {
     let what = trouble.what.as_str();
     let (id, severity, why, fix) = match trouble.id.as_str() {
         "audit-sink" => (

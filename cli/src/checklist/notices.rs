@@ -11,7 +11,7 @@ const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];
 const RUNBOOK: &str = "docs/runbooks/split-cluster.md";
 
 /// Adds them to what else was found. `stop_command` is the command that stops the server that was asked.
-pub fn add_notices(findings: &mut Vec<Finding>, status: &Status, stop_command: &str) {
+pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_command: &str) {
     if let Some(part) = status.other_parts.first() {
         findings.retain(|finding| !MISLEADING_DURING_SPLIT.contains(&finding.id));
         findings.push(split(part, status, stop_command));
@@ -105,7 +105,7 @@ mod tests {
                 ..Status::default()
             };
             let mut findings = Vec::new();
-            add_notices(&mut findings, &status, "");
+            add_cluster_notices(&mut findings, &status, "");
             findings.first().map(|finding| finding.severity)
         };
         assert_eq!(found(0, 0), None);
@@ -127,7 +127,7 @@ mod tests {
             };
             let remove = "mintmark cluster remove 2";
             let mut findings = vec![Finding::new("quorum", Severity::Warning, "").fix(remove)];
-            add_notices(&mut findings, &status, "systemctl stop this");
+            add_cluster_notices(&mut findings, &status, "systemctl stop this");
             assert_eq!(findings.len(), 1, "nothing else is advised");
             findings.remove(0).fix
         };

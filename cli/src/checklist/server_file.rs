@@ -13,7 +13,7 @@ use mintmark_runtime::kubernetes::KubernetesAccess;
 use mintmark_vault::kek::{KekSource, PassphraseSource};
 
 use super::{Finding, Severity};
-use crate::service::{DaemonRole, is_systemd_service, writable_folders};
+use crate::service::{DaemonRole, is_systemd_service, systemd_read_write_paths};
 use crate::shell::{quote, quote_path};
 
 /// Each point that can be seen in the file alone.
@@ -78,7 +78,9 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
             )
         }
         KekSource::SystemdCredential(name)
-        | KekSource::InMemory { from: name, .. }
+        | KekSource::InMemory {
+            source_path: name, ..
+        }
         | KekSource::Passphrase {
             source: PassphraseSource::SystemdCredential(name),
             ..
@@ -265,7 +267,9 @@ fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Findin
     let state = config.data_dir.parent()?;
     let is_refused = if is_systemd_service(path) {
         // The unit shows the server everything else as read-only.
-        let mut open = writable_folders().into_iter().chain([state.to_owned()]);
+        let mut open = systemd_read_write_paths()
+            .into_iter()
+            .chain([state.to_owned()]);
         !open.any(|open| folder.starts_with(open)) || belongs_to_others(folder, config, disk)
     } else {
         belongs_to_others(folder, config, disk)
@@ -293,19 +297,19 @@ fn belongs_to_others(folder: &Path, config: &Config, disk: &dyn Disk) -> bool {
     let mut there = folder.ancestors();
     let there = there.find(|folder| disk.exists(folder).unwrap_or(false));
     let found =
-        there.and_then(|there| Some((disk.owner(there).ok()?, disk.metadata_mode(there).ok()?)));
+        there.and_then(|there| Some((disk.owner(there).ok()?, disk.permission_bits(there).ok()?)));
     // Before the first start nobody knows the user.
     let (Some((owner, mode)), Ok(server)) = (found, disk.owner(&config.data_dir)) else {
         return false;
     };
-    let may_write = if owner.user == server.user {
+    let may_write = if owner.uid == server.uid {
         mode & 0o200 != 0
-    } else if owner.group == server.group {
+    } else if owner.gid == server.gid {
         mode & 0o020 != 0
     } else {
         mode & 0o002 != 0
     };
-    server.user != 0 && !may_write
+    server.uid != 0 && !may_write
 }
 
 fn address(config: &Config) -> Finding {
@@ -395,8 +399,8 @@ mod tests {
         let state = folder.path().join("state");
         OsDisk.create_dir_all(&state.join("data"), 0o700).unwrap();
         let service = mintmark_runtime::disk::FileOwner {
-            user: 62_000,
-            group: 62_000,
+            uid: 62_000,
+            gid: 62_000,
         };
         OsDisk.change_owner(&state, service).unwrap();
         let file = folder.path().join("server.toml");

@@ -6,7 +6,7 @@
 use ca_server::authority::upstream::watch::expires_soon;
 use ca_server::authority::upstream::{UpstreamAuthority, UpstreamSetting, sign_trial_authority};
 use ca_server::config::Config;
-use ca_server::config::checked::UpstreamChoice;
+use ca_server::config::checked::UpstreamConfig;
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::cluster::v1::Trouble;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -16,7 +16,7 @@ use super::{Finding, Severity, members};
 
 /// What is found about it, if there is one whose key this user may read.
 pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {
-    let UpstreamChoice::Disk(files) = &config.upstream else {
+    let UpstreamConfig::Disk(files) = &config.upstream else {
         return None;
     };
     let UpstreamSetting::Authority(upstream) = config.upstream(host) else {
@@ -27,12 +27,12 @@ pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {
         return None;
     }
     let found = look(config, host, &*upstream).await;
-    Some(found.unwrap_or_else(|what| trouble("upstream", what)))
+    Some(found.unwrap_or_else(|what| failed_job_finding("upstream", what)))
 }
 
-fn trouble(id: &str, what: String) -> Finding {
+fn failed_job_finding(id: &str, what: String) -> Finding {
     let id = id.to_owned();
-    members::trouble(&Trouble { id, what })
+    members::failed_job_finding(&Trouble { id, what })
 }
 
 async fn look(
@@ -60,7 +60,7 @@ async fn look(
     if let Some(first) = above.iter().find(|one| expires_soon(one.validity(), now)) {
         let end = first.validity().not_after;
         let what = format!("a certificate of the upstream authority {name} expires at {end}");
-        return Ok(trouble("upstream-ends", what));
+        return Ok(failed_job_finding("upstream-ends", what));
     }
     Ok(Finding::ok("upstream", format!("{name} can sign")))
 }

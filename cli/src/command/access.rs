@@ -107,7 +107,7 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
         basis: grant.basis.clone(),
     });
     let documents: Vec<_> = documents.collect();
-    context.output.list(&documents, "grants to review")?;
+    context.output.print_list(&documents, "grants to review")?;
     if !documents.is_empty() && !context.output.is_machine_readable() {
         print_note(
             "Confirm them with `mintmark access confirm`, or end them with `mintmark grant delete`.",
@@ -144,7 +144,9 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
         let call = async |asked| client.confirm_grant(asked).await;
         let confirmed = send_with_approval(context, "confirm the grant", asked, call).await;
         let confirmed = confirmed.map_err(|failure| match failure.exit() {
-            Exit::NotFound => failure.next("see what there is with `mintmark access review --all`"),
+            Exit::NotFound => {
+                failure.with_next_step("see what there is with `mintmark access review --all`")
+            }
             _ => failure,
         })?;
         documents.push(grant::to_document(confirmed.grant.as_ref(), context)?);
@@ -153,7 +155,7 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
 }
 
 impl TableRow for ReviewDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "ROLE", "SCOPE", "WHO", "REVIEW", "REVIEW BY"];
         titles.extend(wide.then_some("BASIS"));
         titles

@@ -184,7 +184,7 @@ impl TableRow for AgentDocument {
         true
     }
 
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "STATE", "NAME", "HOST", "LAST SEEN"];
         titles.extend(["ATTESTED BY", "SVID EXPIRES"]);
         if wide {
@@ -237,7 +237,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
         AgentCommand::List(freshness) => {
             let agents = list(&mut client, freshness.consistency, None, context).await?;
             let agents = with_sights(agents, &channel).await;
-            context.output.list(&agents, "agents")?;
+            context.output.print_list(&agents, "agents")?;
             tell_shared_names(&agents);
             Ok(())
         }

@@ -35,11 +35,11 @@ mod web_log;
 mod who_held;
 mod witness_quorum;
 
-pub use export::{IncidentEvidence, export_incident};
+pub use export::{IncidentExport, export_incident};
 pub use log_args::LogKeyArgs;
-pub use offline::INCIDENT_KIND;
+pub use offline::INCIDENT_REPORT_KIND;
 pub use prove::prove_leaf;
-pub use search::{CHANGE_ACTIONS, SearchStart, parse_serial, read_leaves_between, search_leaves};
+pub use search::{CHANGE_ACTIONS, DateOrAge, parse_serial, read_leaves_between, search_leaves};
 pub use signed_log::tampered_log_error;
 use witness_quorum::{Cosigner, WitnessQuorum, cosigner_field};
 
@@ -455,7 +455,7 @@ fn partial() -> Failure {
 }
 
 fn broken(what: &str) -> Failure {
-    Failure::new("MM-3501", Exit::Unhealthy, what).next(
+    Failure::new("MM-3501", Exit::Unhealthy, what).with_next_step(
         "keep a copy of the server's data before anything else, and compare with other servers",
     )
 }

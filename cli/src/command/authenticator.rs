@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ca_server::code;
 use clap::{Args, Subcommand};
 use mintmark_identity::entropy::draw_bytes;
-use mintmark_identity::webauthn::to_fixed_signature;
+use mintmark_identity::webauthn::der_to_fixed_width_signature;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use serde::Serialize;
 
@@ -116,7 +116,7 @@ impl AuthenticatorDocument {
 }
 
 impl TableRow for AuthenticatorDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "NAME", "STATE", "ADDED"];
         titles.extend(wide.then_some("OPERATOR"));
         titles
@@ -144,7 +144,7 @@ pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(),
             let found = send_request("list the authenticators", asked).await?;
             let all = found.authenticators.into_iter();
             let all: Vec<AuthenticatorDocument> = all.map(Into::into).collect();
-            context.output.list(&all, "authenticators")
+            context.output.print_list(&all, "authenticators")
         }
         AuthenticatorCommand::Withdraw { id } => {
             let mut client = connect_approvals(context).await?;
@@ -168,7 +168,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let url = format!(
         "{page}/authenticator?{}#{}&{}",
         query("operator", &operator),
-        query("back", &callback.address()),
+        query("back", &callback.redirect_uri()),
         query("state", &state)
     );
     open_or_print_url(&url, !args.no_browser);
@@ -225,7 +225,7 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
 /// Without a page, no authenticator can sign.
 pub fn no_signing_page_error() -> Failure {
     let what = "this cluster has no page where authenticators sign";
-    Failure::new("MM-3720", Exit::NotFound, what).next(
+    Failure::new("MM-3720", Exit::NotFound, what).with_next_step(
         "an admin says where it is: `mintmark governance approvals --page https://approvals.example.org`",
     )
 }
@@ -257,7 +257,7 @@ fn parse_answer(name: String, answer: &str) -> Option<wire::NewAuthenticator> {
             credential_id,
             authenticator_data,
             client_data,
-            signature: to_fixed_signature(&signature)?,
+            signature: der_to_fixed_width_signature(&signature)?,
         }),
     })
 }

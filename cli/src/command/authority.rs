@@ -111,7 +111,7 @@ struct AuthorityDocument {
 }
 
 impl TableRow for AuthorityDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "KIND", "STATE", "NOT AFTER"];
         if wide {
             titles.extend(["NOT BEFORE", "HYBRID", "SEQUENCE", "LAST SVID UNTIL"]);
@@ -234,7 +234,7 @@ pub(super) async fn list_authorities(
         .await?;
     let all = listed.authorities.iter();
     let authorities: Vec<_> = all.map(AuthorityDocument::from_wire).collect();
-    context.output.list(&authorities, "authorities")
+    context.output.print_list(&authorities, "authorities")
 }
 
 async fn prepare(

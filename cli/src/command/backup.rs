@@ -99,10 +99,10 @@ pub async fn run(command: BackupCommand, context: &Context) -> Result<(), Failur
             create::create(&file, &recipients, context).await
         }
         BackupCommand::Verify(opening) => {
-            let examined = opening.unlock(context)?.verify().await?;
+            let examined = opening.load_keys(context)?.verify().await?;
             print_verified(&examined.verified, context)
         }
-        BackupCommand::Entries(args) => entries::entries(args, context).await,
+        BackupCommand::Entries(args) => entries::run(args, context).await,
         BackupCommand::Restore(args) => restore::restore(args, context).await,
     }
 }

@@ -426,7 +426,7 @@ fn split_line(status: &StatusDocument) -> Option<String> {
 fn upgrade_line(status: &StatusDocument) -> Option<String> {
     match &status.upgrade {
         UpgradeProgress::Finished => None,
-        UpgradeProgress::ReadyForFormat(format) => Some(format!(
+        UpgradeProgress::ReadyForFormatVersion(format) => Some(format!(
             "every server can read format {format}; the cluster changes to it from {} within a day, or now with `mintmark \
              cluster finish-upgrade`",
             status.format

@@ -183,7 +183,7 @@ fn kind_of(
             let what = format!("{} may be a server's or an agent's", path.display());
             Err(Failure::new("MM-3521", Exit::Usage, what)
                 .with_reason("it has no key that only one of them knows")
-                .next("say which with --kind server or --kind agent"))
+                .with_next_step("say which with --kind server or --kind agent"))
         }
     }
 }

@@ -103,7 +103,7 @@ impl ContextDocument {
 }
 
 impl TableRow for ContextDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["NAME", "CURRENT", "TRUST DOMAIN", "SERVERS"];
         if wide {
             titles.extend(["IDENTITY", "PIN"]);
@@ -148,7 +148,7 @@ pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failu
                 let cluster = contexts.get(&name)?;
                 documents.push(ContextDocument::new(&name, &cluster, &contexts));
             }
-            context.output.list(&documents, "contexts")
+            context.output.print_list(&documents, "contexts")
         }
         ContextCommand::Remove { name } => {
             let contexts = Contexts::require_for_user(&context.host)?;
@@ -185,7 +185,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let contexts = Contexts::require_for_user(host)?;
     let given = RemoteCluster::from_addresses(connect)?.ok_or_else(|| {
         let what = "no server of the cluster is named";
-        Failure::new("MM-3621", Exit::Usage, what).next(
+        Failure::new("MM-3621", Exit::Usage, what).with_next_step(
             "add --server HOST:PORT; on a server, `mintmark context invite` prints the whole line",
         )
     })?;
@@ -251,12 +251,16 @@ async fn recognised(
         let what = "the cluster cannot be recognised without a pin";
         Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(failure.reason())
-            .next("on a server, run `mintmark context invite`, and paste the line that it prints")
+            .with_next_step(
+                "on a server, run `mintmark context invite`, and paste the line that it prints",
+            )
     })?;
     let trust_domain = bundle.trust_domain.clone();
     let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
-    let channel = given.connect_trusted(Some(&own), &trust, host).await?;
-    let statement = trust::fetch_pin(channel, &trust_domain, host).await?;
+    let channel = given
+        .connect_with_authorities(Some(&own), &trust, host)
+        .await?;
+    let statement = trust::fetch_unpinned_statement(channel, &trust_domain, host).await?;
     Ok((trust_domain, statement))
 }
 

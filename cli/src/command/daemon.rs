@@ -6,7 +6,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use mintmark_runtime::daemon::{ParentProcess, log_format};
+use mintmark_runtime::daemon::{ParentProcess, log_format_from_file};
 use mintmark_runtime::telemetry::LogFormat;
 
 use crate::context::Context;
@@ -58,7 +58,7 @@ impl RunArgs {
     /// Tells an error with its causes, as the daemon writes its log, and returns the exit code.
     fn complain(&self, error: &dyn Error, exit: u8, context: &Context) -> u8 {
         let failure = Failure::from_daemon_error(DAEMON_FAILED, error);
-        match log_format(&*context.host.disk, &self.config) {
+        match log_format_from_file(&*context.host.disk, &self.config) {
             LogFormat::Text => print_note(&failure.to_string()),
             LogFormat::Json => print_note(&failure.log_line(context.now())),
         }

@@ -68,7 +68,7 @@ impl From<wire::Delegation> for DelegationDocument {
 }
 
 impl TableRow for DelegationDocument {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["PROGRAM", "AUDIENCE", "UNTIL"]
     }
 
@@ -106,7 +106,7 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             let listed = listed.map_err(name_sign_in)?;
             let documents = listed.delegations.into_iter().map(Into::into);
             let documents: Vec<DelegationDocument> = documents.collect();
-            context.output.list(&documents, "delegations")
+            context.output.print_list(&documents, "delegations")
         }
         DelegationCommand::End { program, audience } => {
             #[derive(Serialize)]
@@ -130,7 +130,7 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
 fn name_sign_in(failure: Failure) -> Failure {
     match failure.reason().starts_with("MM-1102") {
         true => failure
-            .next("sign in with `mintmark login`, and name that cluster with --context if you have several"),
+            .with_next_step("sign in with `mintmark login`, and name that cluster with --context if you have several"),
         false => failure,
     }
 }

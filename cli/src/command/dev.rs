@@ -40,7 +40,7 @@ use bundle_file::BundleFile;
 use cluster_options::PostQuantumMode;
 use endpoints::{Endpoints, ServerEndpoint};
 use interrupts::Interrupts;
-use layout::{AGENT_NAME, DevClusterSpec, DevDirectory, PlannedServer};
+use layout::{AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec};
 use running::RunningDaemons;
 
 /// How long the cluster may take to serve its first SVID before `dev` gives up.
@@ -95,7 +95,7 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     let layout = DevDirectory::new(root)?;
     // Looked at once more when the directory is ours; here nothing is touched yet.
     let disk = &*context.host.disk;
-    let is_new = requested_cluster::load_earlier_spec(&args, &layout, disk)?.is_none();
+    let is_new = requested_cluster::load_existing_spec(&args, &layout, disk)?.is_none();
     if is_new
         && disk
             .list(layout.root())
@@ -147,7 +147,7 @@ async fn cluster(
         running.print_log_paths(layout);
     }
     running.stop().await;
-    let _ = disk.remove_file(&layout.endpoints());
+    let _ = disk.remove_file(&layout.endpoints_path());
     outcome
 }
 
@@ -166,7 +166,7 @@ async fn start_and_stay(
         signal = interrupts.wait_for_signal() => return Ok(ended(args, signal)),
     };
     let endpoints = ready.endpoints(layout, &plan, running);
-    layout::write_json(&*context.host.disk, &layout.endpoints(), &endpoints)?;
+    layout::write_json(&*context.host.disk, &layout.endpoints_path(), &endpoints)?;
     let elapsed = started.elapsed().as_millis();
     let staying = async {
         if args.exec {
@@ -196,7 +196,7 @@ async fn start_and_stay(
             }
         }
         tokio::select! {
-            outcome = running.run_until_unusable(layout, &ready, &*context.host.disk) => outcome,
+            outcome = running.supervise(layout, &ready, &*context.host.disk) => outcome,
             signal = interrupts.wait_for_signal() => Ok(ended(args, signal)),
         }
     };
@@ -243,10 +243,10 @@ fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let failure = Failure::new("MM-3120", Exit::Timeout, what);
     let limit = format!("not within {} s", START_TIMEOUT.as_secs());
     match running.awaited_external_servers() {
-        Some(missing) => failure.with_reason(format!("{limit}: {missing}")).next(
+        Some(missing) => failure.with_reason(format!("{limit}: {missing}")).with_next_step(
             "start them again (`mintmark server run --config FILE`), then this cluster; or begin a new one with another --dir",
         ),
-        None => failure.with_reason(limit).next(format!(
+        None => failure.with_reason(limit).with_next_step(format!(
             "look at {}",
             layout.root().join(layout::LOGS_DIRECTORY).display()
         )),
@@ -286,7 +286,7 @@ impl DevWorkload {
             trust_domain: plan.trust_domain.clone(),
             workload_socket: format!("unix://{}", layout.workload_socket().display()),
             agent_admin_socket: layout.admin_socket(AGENT_NAME),
-            bundle: layout.bundle(),
+            bundle: layout.bundle_path(),
             workload_spiffe_id: self.workload_spiffe_id.clone(),
             node_alias: self.node_alias.clone(),
             agent_pid: pid(AGENT_NAME),
@@ -341,7 +341,7 @@ async fn plan(
     layout: &DevDirectory,
     host: &Host,
 ) -> Result<DevClusterSpec, Failure> {
-    if let Some(plan) = requested_cluster::load_earlier_spec(args, layout, &*host.disk)? {
+    if let Some(plan) = requested_cluster::load_existing_spec(args, layout, &*host.disk)? {
         return Ok(plan);
     }
     let trust_domain = match &args.trust_domain {
@@ -357,7 +357,7 @@ async fn plan(
         .into_iter();
     let mut next = || ports.next().unwrap_or_default();
     let servers = (1..=count)
-        .map(|n| PlannedServer {
+        .map(|n| DevServerSpec {
             name: format!("server-{n}"),
             api: next(),
             peer: next(),
@@ -388,7 +388,7 @@ fn held(path: &Path) -> Failure {
     let what = format!("cannot use {}", path.display());
     Failure::new("MM-3100", Exit::Failure, what)
         .with_reason("another `mintmark dev` is using it")
-        .next("stop that one first, or choose another directory with --dir")
+        .with_next_step("stop that one first, or choose another directory with --dir")
 }
 
 /// Removes a directory that is ours, because we made it; the logs stay if an error speaks of them.

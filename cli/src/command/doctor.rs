@@ -133,8 +133,8 @@ fn configs(context: &Context) -> Vec<(DaemonRole, PathBuf)> {
         _ => Installation::new(None),
     };
     let mut configs = vec![
-        (DaemonRole::Server, installed.server().config),
-        (DaemonRole::Agent, installed.agent().config),
+        (DaemonRole::Server, installed.server_paths().config),
+        (DaemonRole::Agent, installed.agent_paths().config),
     ];
     configs.retain(|(_, config)| disk.exists(config).unwrap_or(false));
     configs
@@ -164,8 +164,8 @@ fn print_findings(findings: &[Finding], context: &Context) -> Result<(), Failure
     match context.output.format() {
         OutputFormat::Table | OutputFormat::Wide => {
             let lines: Vec<String> = findings.iter().map(Finding::text).collect();
-            context.output.lines(&lines.join("\n"))
+            context.output.print_lines(&lines.join("\n"))
         }
-        _ => context.output.list(findings, "findings"),
+        _ => context.output.print_list(findings, "findings"),
     }
 }

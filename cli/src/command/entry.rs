@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::convert::entry::ALL_FIELDS;
+use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::types;
@@ -236,7 +236,7 @@ pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure
         }
         EntryCommand::List(filter) => {
             let entries = list(&mut client, &filter).await?;
-            context.output.list(&entries, "entries")?;
+            context.output.print_list(&entries, "entries")?;
             if context.output.format() == OutputFormat::Table
                 && advice::has_indistinguishable_rows(&entries)
             {
@@ -267,7 +267,7 @@ async fn create(
         .map(EntryDocument::to_wire)
         .collect::<Result<Vec<_>, _>>()?;
     let outcomes = requests::create(client, entries, None, context).await;
-    let printed = EntryLayout::of(file);
+    let printed = OneOrList::of(file);
     let made = report(outcomes, &documents, "create", printed, context);
     lifetimes::warn_about_shortened_ttls(&documents, context).await;
     parents::warn_about_unknown_parents(&made.entries, context).await;
@@ -284,7 +284,7 @@ async fn update(
         (Some(path), _) => {
             let text = context.read_text(path)?;
             let documents = document::parse_entries(&path.display().to_string(), &text)?;
-            (documents, ALL_FIELDS)
+            (documents, FULL_ENTRY_MASK)
         }
         (None, Some(id)) => {
             let id = resolve_entry_id(client, id.clone()).await?;
@@ -298,17 +298,17 @@ async fn update(
             args.fields.change(&mut entry, context.now());
             (vec![entry], mask)
         }
-        (None, None) => (Vec::new(), ALL_FIELDS),
+        (None, None) => (Vec::new(), FULL_ENTRY_MASK),
     };
     if mask.selectors {
         documents.iter().try_for_each(advice::check_selectors)?;
     }
     let entries = documents
         .iter()
-        .map(|entry| entry.to_update(entry.revision))
+        .map(|entry| entry.to_wire_at_revision(entry.revision))
         .collect::<Result<Vec<_>, _>>()?;
     let outcomes = requests::update(client, entries, mask, context).await;
-    let printed = EntryLayout::of(args.file.as_deref());
+    let printed = OneOrList::of(args.file.as_deref());
     let changed = report(outcomes, &documents, "update", printed, context);
     lifetimes::warn_about_shortened_ttls(&documents, context).await;
     if mask.selectors {
@@ -319,12 +319,12 @@ async fn update(
 
 /// How entries are printed: what comes from a file is a list, however many stand in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EntryLayout {
+enum OneOrList {
     One,
     List,
 }
 
-impl EntryLayout {
+impl OneOrList {
     fn of(file: Option<&Path>) -> Self {
         file.map_or(Self::One, |_| Self::List)
     }
@@ -341,15 +341,15 @@ fn report(
     outcomes: BatchOutcomes,
     asked: &[EntryDocument],
     verb: &str,
-    printed: EntryLayout,
+    printed: OneOrList,
     context: &Context,
 ) -> CommandReport {
     let mut failure = None;
     let entries = requests::collect_results(outcomes, asked, verb, &mut failure);
     let shown = match (entries.as_slice(), printed) {
-        ([entry], EntryLayout::One) => context.output.print_item(entry, &entry.fields()),
+        ([entry], OneOrList::One) => context.output.print_item(entry, &entry.fields()),
         ([], _) => Ok(()),
-        (entries, _) => context.output.list(entries, "entries"),
+        (entries, _) => context.output.print_list(entries, "entries"),
     };
     advice::print_advice(&entries);
     CommandReport {
@@ -381,7 +381,7 @@ pub async fn resolve_entry_id(
     if found.is_empty() && is_spiffe_id {
         let what = format!("no entry gives {id_or_spiffe_id}");
         return Err(Failure::new("MM-3010", Exit::NotFound, what)
-            .next("see which there are with `mintmark entry list`"));
+            .with_next_step("see which there are with `mintmark entry list`"));
     }
     resolve_unique_id(&id_or_spiffe_id, &found)
 }
@@ -393,7 +393,7 @@ fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
     let what = format!("{} entries give {spiffe_id}", described.len());
     Failure::new("MM-3210", Exit::Usage, what)
         .with_reason(described.join("\n"))
-        .next("give the identifier of the one that you mean")
+        .with_next_step("give the identifier of the one that you mean")
 }
 
 async fn get(
@@ -454,7 +454,7 @@ async fn delete(
     let what = format!("{} entries that name a node were not deleted", kept.len());
     let refused = Failure::new("MM-3211", Exit::Usage, what)
         .with_reason("without them, the entries below these nodes would give nobody an identity")
-        .next(format!(
+        .with_next_step(format!(
             "if no entry needs the node, delete its name alone: mintmark entry delete {first}"
         ));
     failure.and(Err(refused))
@@ -514,7 +514,7 @@ impl FieldArgs {
         if !missing.is_empty() {
             let what = format!("an entry also needs {}", missing.join(", "));
             return Err(Failure::new("MM-3205", Exit::Usage, what)
-                .next("see `mintmark entry create --help`, or give a file with --file"));
+                .with_next_step("see `mintmark entry create --help`, or give a file with --file"));
         }
         let mut entry = EntryDocument {
             id: id.unwrap_or_default(),

@@ -29,7 +29,7 @@ use self::svid_folder::{ExchangedSvid, SvidFolder};
 use self::token_source::TokenSource;
 use super::backup::parse_pin;
 use super::bundle::fetch_bundle;
-use crate::connect::{address, send_request};
+use crate::connect::{parse_address_flag, send_request};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::remote::RemoteCluster;
@@ -141,7 +141,7 @@ impl ExchangeArgs {
                 Some(remote) if remote.cluster.is_some() => remote.connect_as(None, host).await,
                 Some(_) => {
                     let what = "nothing says which servers belong to the cluster";
-                    Err(Failure::new("MM-3670", Exit::Usage, what).next(
+                    Err(Failure::new("MM-3670", Exit::Usage, what).with_next_step(
                         "add --trust-domain and --pin, as in the line that `mintmark context invite` prints on a server",
                     ))
                 }
@@ -149,12 +149,12 @@ impl ExchangeArgs {
             };
         };
         let servers = context.args.servers.iter().filter(|text| !text.is_empty());
-        let servers = servers.map(|text| address("--server", text, DEFAULT_API_PORT));
+        let servers = servers.map(|text| parse_address_flag("--server", text, DEFAULT_API_PORT));
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let Some(remote) = RemoteCluster::from_addresses(&context.args)? else {
             let what = "there is no server to ask";
             return Err(Failure::new("MM-3670", Exit::Usage, what)
-                .next("name one with --server HOST:PORT, or set MINTMARK_SERVER"));
+                .with_next_step("name one with --server HOST:PORT, or set MINTMARK_SERVER"));
         };
         let asked = BundleStatementRequest {
             servers: &servers,
@@ -163,7 +163,9 @@ impl ExchangeArgs {
             min_position: (0, 0),
         };
         let statement = asked.send(host).await?;
-        let channel = remote.connect_trusted(None, &statement.trust, host).await;
+        let channel = remote
+            .connect_with_authorities(None, &statement.trust, host)
+            .await;
         Ok(channel?)
     }
 }
@@ -210,7 +212,7 @@ impl TokenExchange<'_> {
         if !self.source.is_refreshable() {
             return std::future::pending().await;
         }
-        let mut until = first.earliest_expiry;
+        let mut until = first.svid_or_token_expiry;
         let mut complaints = crate::output::RetryWarnings::default();
         loop {
             let left = until.since(self.context.now());
@@ -218,7 +220,7 @@ impl TokenExchange<'_> {
             let renewed = self.run().await;
             match renewed.and_then(|svid| folder.write(&svid).map(|_| svid)) {
                 Ok(svid) => {
-                    until = svid.earliest_expiry;
+                    until = svid.svid_or_token_expiry;
                     complaints.reset();
                 }
                 Err(failure) => {

@@ -80,7 +80,7 @@ impl ExpiringItem {
 }
 
 impl TableRow for ExpiringItem {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["KIND", "NAME", "EXPIRES", "THEN"];
         titles.extend(wide.then_some("ID"));
         titles
@@ -116,7 +116,9 @@ pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let consistency = args.consistency.consistency;
     let found = list_expiring(&channel, args.limit, consistency, context.now()).await?;
-    context.output.list(&found.items, "things that expire")?;
+    context
+        .output
+        .print_list(&found.items, "things that expire")?;
     if found.is_partial {
         print_note("Your role does not show you authorities, grants and API keys.");
     }

@@ -63,7 +63,7 @@ fn uid(text: &str) -> Result<u32, String> {
 
 /// Who is asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Subject {
+pub enum ExplainSubject {
     /// A process on the agent's machine.
     Process(i32),
     /// Any process of a user there.
@@ -76,7 +76,7 @@ pub enum Subject {
     Pod(agent::PodContainer),
 }
 
-impl From<ExplainArgs> for Subject {
+impl From<ExplainArgs> for ExplainSubject {
     fn from(args: ExplainArgs) -> Self {
         match (args.pid, args.uid, args.spiffe_id) {
             (Some(pid), _, _) => Self::Process(pid),
@@ -89,12 +89,12 @@ impl From<ExplainArgs> for Subject {
 
 /// Runs `mintmark explain`.
 pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
-    let subject = Subject::from(args);
+    let subject = ExplainSubject::from(args);
     let explanation = explain(&subject, context).await?;
     print(&explanation, context)?;
     // That a node serves an identity does not say whether a program there gets it.
     let mut matches = explanation.matches.iter();
-    if matches!(subject, Subject::Identity(_))
+    if matches!(subject, ExplainSubject::Identity(_))
         && matches.any(|found| found.withheld.is_none())
         && context.output.format() == OutputFormat::Table
     {
@@ -106,7 +106,7 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
 /// Prints an explanation, in a few lines if it is for a person.
 pub fn print(explanation: &Explanation, context: &Context) -> Result<(), Failure> {
     let fields = match context.output.format() {
-        OutputFormat::Table => explanation.short_fields(),
+        OutputFormat::Table => explanation.summary_fields(),
         _ => explanation.fields(),
     };
     let fields = fields.into_iter();
@@ -118,18 +118,18 @@ pub fn print(explanation: &Explanation, context: &Context) -> Result<(), Failure
 }
 
 /// Asks the agent of this machine, if it can know, and a server.
-pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation, Failure> {
+pub async fn explain(subject: &ExplainSubject, context: &Context) -> Result<Explanation, Failure> {
     let target = match subject {
-        Subject::Process(pid) => Target::Pid(*pid),
-        Subject::User(uid) => Target::Uid(*uid),
-        Subject::Identity(id) => Target::SpiffeId(id.to_string()),
-        Subject::Pod(pod) => Target::Pod(pod.clone()),
-        Subject::Selectors(selectors) => return explain_selectors(selectors, context).await,
+        ExplainSubject::Process(pid) => Target::Pid(*pid),
+        ExplainSubject::User(uid) => Target::Uid(*uid),
+        ExplainSubject::Identity(id) => Target::SpiffeId(id.to_string()),
+        ExplainSubject::Pod(pod) => Target::Pod(pod.clone()),
+        ExplainSubject::Selectors(selectors) => return explain_selectors(selectors, context).await,
     };
     let mut explanation = Explanation::default();
     let local = match (subject, ask_agent(target, context).await) {
         // A server does not know what is in a pod.
-        (Subject::Pod(_), Err(failure)) => return Err(failure),
+        (ExplainSubject::Pod(_), Err(failure)) => return Err(failure),
         (_, local) => local,
     };
     let selectors = match &local {
@@ -140,7 +140,7 @@ pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation
         Err(_) => Vec::new(),
     };
     let spiffe_id = match subject {
-        Subject::Identity(id) => id.to_string(),
+        ExplainSubject::Identity(id) => id.to_string(),
         _ => String::new(),
     };
     let asked = cluster::ExplainEntriesRequest {
@@ -151,7 +151,7 @@ pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation
     if let Ok(central) = &central {
         explanation.merge_server_response(central);
     }
-    if let (Subject::Process(pid), Err(failure)) = (subject, &local)
+    if let (ExplainSubject::Process(pid), Err(failure)) = (subject, &local)
         && failure.exit() == Exit::NotFound
     {
         let failed = |what| Failure::new("MM-3017", Exit::NotFound, what);
@@ -167,7 +167,7 @@ pub async fn explain(subject: &Subject, context: &Context) -> Result<Explanation
         return Err(agent);
     }
     explanation.verdict = explanation.verdict();
-    if let Subject::Identity(id) = subject {
+    if let ExplainSubject::Identity(id) = subject {
         Box::pin(explanation.add_doubt(id, context)).await;
     }
     Ok(explanation)

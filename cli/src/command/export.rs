@@ -210,7 +210,7 @@ fn late(limit: Seconds) -> Failure {
     let (what, uid) = ("the files were not written", Uid::effective());
     Failure::new("MM-3434", Exit::Timeout, what)
         .with_reason(format!("the identity did not arrive within {limit}"))
-        .next(format!(
+        .with_next_step(format!(
             "see the lines above, or what this user gets: mintmark explain --uid {uid}"
         ))
 }
@@ -245,7 +245,7 @@ fn report(
 /// What is wrong with an export.
 fn wrong(what: &str) -> Failure {
     Failure::new("MM-3435", Exit::Usage, format!("{what} cannot be used"))
-        .next("see `mintmark export --help`")
+        .with_next_step("see `mintmark export --help`")
 }
 
 /// Two exports in one directory would remove each other's files.
@@ -286,8 +286,8 @@ impl SvidFileExportSpec {
         let file_options = FileOptions {
             key_mode: self.mode.as_deref().map(key_mode).transpose()?,
             owner: self.owner.as_deref().map(owner).transpose()?,
-            combined: self.combined,
-            pkcs12: self.password(context)?,
+            write_combined_pem: self.combined,
+            pkcs12_password: self.password(context)?,
         };
         Ok(ExportTarget {
             directory,
@@ -313,9 +313,8 @@ impl SvidFileExportSpec {
         }
         let text = context.read_text(path)?;
         if matches!(context.host.disk.mode_if_exposed(path), Ok(Some(_))) {
-            return Err(
-                unusable("others may read it").next(format!("chmod 600 {}", quote_path(path)))
-            );
+            return Err(unusable("others may read it")
+                .with_next_step(format!("chmod 600 {}", quote_path(path))));
         }
         let password = text.trim_end_matches(['\r', '\n']);
         if password.is_empty() || !password.is_ascii() {
@@ -399,8 +398,8 @@ fn owner(text: &str) -> Result<FileOwner, Failure> {
     let group =
         group.ok_or_else(|| unknown(&format!("user {user}, whose group would be taken")))?;
     Ok(FileOwner {
-        user: number,
-        group,
+        uid: number,
+        gid: group,
     })
 }
 
@@ -454,10 +453,10 @@ mod tests {
         };
         assert_eq!(*choice, IdentityChoice::Hint("db".to_owned()));
         assert_eq!(
-            (file_options.key_mode, file_options.combined),
+            (file_options.key_mode, file_options.write_combined_pem),
             (Some(0o640), true)
         );
-        assert_eq!(file_options.owner, Some(FileOwner { user: 0, group: 0 }));
+        assert_eq!(file_options.owner, Some(FileOwner { uid: 0, gid: 0 }));
         assert!(matches!(
             db.reload_action,
             Some(ReloadAction::Signal {

@@ -19,8 +19,8 @@ use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use self::accept::{AcceptArgs, write_accept_command};
-use self::document::DomainDocument;
+use self::accept::{AcceptArgs, format_accept_command};
+use self::document::FederatedDomainDocument;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
@@ -107,8 +107,8 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
         }
         FederationCommand::List(freshness) => {
             let domains = list_domains(channel, freshness.consistency).await?;
-            let documents: Vec<_> = domains.iter().map(DomainDocument::new).collect();
-            context.output.list(&documents, "federations")
+            let documents: Vec<_> = domains.iter().map(FederatedDomainDocument::new).collect();
+            context.output.print_list(&documents, "federations")
         }
         FederationCommand::Show {
             trust_domain,
@@ -142,7 +142,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     let invitation = send_request("make an invitation", asked).await?;
     let valid_until = Some(invitation.valid_until_ms).filter(|end| *end > 0);
     let document = InvitationDocument {
-        command: write_accept_command(&invitation),
+        command: format_accept_command(&invitation),
         trust_domain: invitation.trust_domain,
         valid_until: valid_until.map(|end| Timestamp::from_unix_millis(end).to_string()),
     };
@@ -151,7 +151,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
             .output
             .print_item(&document, &[("command", document.command.clone())]);
     }
-    context.output.lines(&document.command)?;
+    context.output.print_lines(&document.command)?;
     let until = document.valid_until.as_ref();
     let until = until.map_or_else(String::new, |end| format!(" The line works until {end}."));
     print_note(&format!(
@@ -200,7 +200,7 @@ async fn show(
         let what = format!("there is no federation with {trust_domain}");
         return Err(Failure::new("MM-3660", Exit::NotFound, what));
     };
-    let document = DomainDocument::new(domain);
+    let document = FederatedDomainDocument::new(domain);
     context.output.print_item(&document, &document.fields())
 }
 

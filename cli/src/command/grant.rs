@@ -128,7 +128,7 @@ impl GrantDocument {
 }
 
 impl TableRow for GrantDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "ROLE", "SCOPE", "WHO", "STATE", "UNTIL"];
         if wide {
             titles.extend(["REVIEW BY", "BASIS", "CREATED"]);
@@ -177,7 +177,7 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
                 .iter()
                 .map(|grant| GrantDocument::new(grant, now))
                 .collect();
-            context.output.list(&documents, "grants")
+            context.output.print_list(&documents, "grants")
         }
         GrantCommand::Show { id, freshness } => {
             let mut client = connect_governance(context).await?;
@@ -219,7 +219,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
 pub(super) fn print_grants(grants: &[GrantDocument], context: &Context) -> Result<(), Failure> {
     match grants {
         [only] => context.output.print_item(only, &only.fields()),
-        all => context.output.list(all, "grants"),
+        all => context.output.print_list(all, "grants"),
     }
 }
 

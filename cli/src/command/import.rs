@@ -102,7 +102,7 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
     let channel = context.args.connect_server(&context.host).await?;
     let own = fetch_bundle(channel.clone()).await?;
     let records = match args.files.is_empty() {
-        true => source::read_server(&args.spire_socket, context).await?,
+        true => source::fetch_from_spire_server(&args.spire_socket, context).await?,
         false => source::read_files(&args.files, &own.trust_domain, context)?,
     };
     records.check_trust_domain(&own.trust_domain)?;
@@ -205,7 +205,7 @@ impl Importer<'_> {
             let operation = "add this cluster's authorities to SPIRE's bundle";
             append(spire, &missing, operation, self.context).await?;
         }
-        report.given_authorities = missing.names();
+        report.authorities_added_to_spire = missing.names();
         Ok(())
     }
 
@@ -228,7 +228,7 @@ impl Importer<'_> {
                 Some(Some(url)) if is_same_url(url, &wanted.bundle_endpoint_url) => {
                     report.unchanged += 1;
                 }
-                Some(_) => report.record_difference(format!(
+                Some(_) => report.record_conflict(format!(
                     "federation with {domain}: SPIRE fetches the bundle from {}",
                     wanted.bundle_endpoint_url
                 )),
@@ -309,7 +309,7 @@ impl Importer<'_> {
             let fields = update.fields.iter();
             let fields = fields.map(|(name, here, there)| format!("{name}: {here} → {there}"));
             let fields = fields.collect::<Vec<_>>().join(", ");
-            report.record_difference(format!(
+            report.record_conflict(format!(
                 "{} {}: {fields}",
                 update.entry.spiffe_id, update.entry.id
             ));

@@ -19,7 +19,7 @@ use mintmark_runtime::config::DurationText;
 use prost::Message as _;
 use tonic::transport::Channel;
 
-use super::audit::{INCIDENT_KIND, IncidentEvidence, SearchStart, export_incident};
+use super::audit::{DateOrAge, INCIDENT_REPORT_KIND, IncidentExport, export_incident};
 use super::report::LogProver;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::context::Context;
@@ -118,7 +118,7 @@ pub struct ExportArgs {
     file: PathBuf,
     /// Leaves since then (default: a day before somebody noticed the incident).
     #[arg(long, value_name = "TIME")]
-    since: Option<SearchStart>,
+    since: Option<DateOrAge>,
     /// Configuration file of the server, which is added without its secrets.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -150,7 +150,7 @@ impl From<DutyArg> for NotificationDuty {
 pub enum DetectionTime {
     /// Seconds after midnight: the last time that it was so late.
     SecondsAfterMidnight(i64),
-    DateOrAge(SearchStart),
+    DateOrAge(DateOrAge),
 }
 
 impl FromStr for DetectionTime {
@@ -230,7 +230,7 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
                 .iter()
                 .map(|one| IncidentDocument::new(one, now))
                 .collect();
-            return context.output.list(&documents, "incidents");
+            return context.output.print_list(&documents, "incidents");
         }
         IncidentCommand::Export(args) => {
             let incident = find(&mut client, args.number).await?;
@@ -254,13 +254,16 @@ impl OpenArgs {
         }
         if kinds.contains(&NotificationDuty::Contract) && self.contract.is_none() {
             let what = "the duty `contract` has no time";
-            return Err(Failure::new("MM-3682", Exit::Usage, what).next("give it: --contract 24h"));
+            return Err(Failure::new("MM-3682", Exit::Usage, what)
+                .with_next_step("give it: --contract 24h"));
         }
         kinds.extend(self.contract.map(|_| NotificationDuty::Contract));
         kinds.sort_unstable();
         kinds.dedup();
         let duty = |kind: NotificationDuty| {
-            let period = kind.period().or(self.contract.map(|time| time.0));
+            let period = kind
+                .notification_period()
+                .or(self.contract.map(|time| time.0));
             IncidentDuty {
                 name: kind.name().to_owned(),
                 due_at_ms: aware_at
@@ -311,16 +314,16 @@ async fn export(
         Failure::new("MM-3002", Exit::Failure, "cannot write the incident").with_cause(&error)
     })?;
     let mut prover = LogProver::connect(channel).await?;
-    let recorded = prover.record_report(INCIDENT_KIND, &text).await?;
+    let recorded = prover.record_report(INCIDENT_REPORT_KIND, &text).await?;
     let recorded_at = Leaf::decode(recorded.extra.as_slice()).map_or(0, |leaf| leaf.time_ms);
     // The clock of the server may be ahead.
     let after = Timestamp::from_unix_millis(recorded_at.saturating_add(1));
-    let evidence = IncidentEvidence {
-        file: args.file,
+    let evidence = IncidentExport {
+        output_path: args.file,
         since,
         until: context.now().max(after),
-        config: args.config,
-        incident: text.into_bytes(),
+        config_path: args.config,
+        incident_document: text.into_bytes(),
     };
     export_incident(evidence, context).await
 }

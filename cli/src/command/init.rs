@@ -21,7 +21,7 @@ use crate::failure::{Exit, Failure};
 use crate::installation::{DaemonPaths, Installation};
 use crate::join_token;
 use crate::output::{print_error, print_note};
-use crate::service::{DaemonRole, DaemonStart, RunMode, SetupArgs, print_start_instructions};
+use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start_instructions};
 
 /// What to set up: the first server of a cluster, or one that joins.
 #[derive(Debug, Args)]
@@ -78,11 +78,11 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     args.setup.check_root_privileges()?;
     let manner = args.setup.run_mode();
     let installation = Installation::new(args.setup.dir.as_deref());
-    let places = installation.server();
+    let places = installation.server_paths();
     let is_there = context.host.disk.exists(&places.config).unwrap_or(false);
     let token = token(&args, !is_there, context)?;
     if is_there {
-        let stays = match answers::check_existing_config(&args, &places, context)? {
+        let stays = match answers::reconcile_existing_config(&args, &places, context)? {
             true => "only whom the server joins has changed in it",
             false => "stays as it is",
         };
@@ -94,7 +94,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     }
     // It can be replaced until the server has joined; afterwards nobody reads it.
     if let Some(token) = token {
-        context.write_secret(&places.state, &places.token(), &token)?;
+        context.write_secret(&places.state_dir, &places.join_token_file(), &token)?;
     }
     let report = InitReport {
         args: &args,
@@ -108,7 +108,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
         RunMode::Foreground => in_foreground(&report, &places).await,
         RunMode::Systemd | RunMode::Background => {
             let mut service =
-                DaemonStart::start(DaemonRole::Server, manner, &places, context).await?;
+                StartingDaemon::start(DaemonRole::Server, manner, &places, context).await?;
             service.wait_until_ready(args.setup.wait).await?;
             report.print_ready(service.pid()).await.map(|()| 0)
         }
@@ -138,13 +138,13 @@ async fn in_foreground(report: &InitReport<'_>, paths: &DaemonPaths) -> Result<u
     if context.host.network.connect_unix(socket).await.is_ok() {
         let what = format!("the server runs already, at {}", socket.display());
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
-            .next("stop it first, or omit --foreground"));
+            .with_next_step("stop it first, or omit --foreground"));
     }
     let run = ServerCommand::Run(RunArgs::new(paths.config.clone()));
     let mut serving = Box::pin(daemon::run(run, context));
     let telling = async {
         let manner = RunMode::Foreground;
-        let mut service = DaemonStart::start(DaemonRole::Server, manner, paths, context).await?;
+        let mut service = StartingDaemon::start(DaemonRole::Server, manner, paths, context).await?;
         service.wait_until_ready(report.args.setup.wait).await?;
         report.print_ready(None).await
     };

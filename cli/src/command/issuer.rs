@@ -95,7 +95,7 @@ impl AddArgs {
         let platform = self.platform.or(named).ok_or_else(|| {
             let what = format!("it is not clear who makes the tokens of {}", self.name);
             Failure::new("MM-3673", Exit::Usage, what)
-                .next("add --platform github, gitlab, kubernetes or other")
+                .with_next_step("add --platform github, gitlab, kubernetes or other")
         })?;
         let (kind, usual) = match platform {
             PlatformArg::Github => (wire::TokenPlatform::Github, Some(GITHUB)),
@@ -106,14 +106,14 @@ impl AddArgs {
         let url = self.url.as_deref().or(usual).ok_or_else(|| {
             let what = "the issuer has no URL";
             Failure::new("MM-3673", Exit::Usage, what)
-                .next("add --url with the claim `iss` of its tokens; for Kubernetes, `kubectl get --raw /.well-known/openid-configuration` shows it")
+                .with_next_step("add --url with the claim `iss` of its tokens; for Kubernetes, `kubectl get --raw /.well-known/openid-configuration` shows it")
         })?;
         let keys = self.keys.as_deref().map(|path| context.read_text(path));
         let is_other = platform == PlatformArg::Other;
         if !is_other && (!self.owner_claim.is_empty() || !self.claim.is_empty()) {
             let what = "the claims of this platform are known";
             return Err(Failure::new("MM-3673", Exit::Usage, what)
-                .next("leave out --claim and --owner-claim, or use --platform other"));
+                .with_next_step("leave out --claim and --owner-claim, or use --platform other"));
         }
         let owner_claims = match (is_other, self.owner_claim.is_empty()) {
             (true, true) => vec![SUBJECT.to_owned()],
@@ -174,7 +174,7 @@ impl IssuerDocument {
 }
 
 impl TableRow for IssuerDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["NAME", "PLATFORM", "URL", "AUDIENCE"];
         if wide {
             titles.extend(["KEYS", "PARENT ID"]);
@@ -237,7 +237,7 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
                 IssuerDocument::new(issuer, parent)
             };
             let documents: Vec<_> = listed.issuers.iter().map(document).collect();
-            context.output.list(&documents, "issuers")
+            context.output.print_list(&documents, "issuers")
         }
         IssuerCommand::Remove { name } => {
             #[derive(Serialize)]

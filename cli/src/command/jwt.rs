@@ -145,7 +145,7 @@ async fn fetch(
     let tokens = client
         .fetch_jwt(audience, spiffe_id)
         .await
-        .map_err(|error| token_file::token_failure(spiffe_id, &error))?;
+        .map_err(|error| token_file::token_fetch_failure(spiffe_id, &error))?;
     print(&tokens, context)
 }
 

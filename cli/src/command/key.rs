@@ -100,7 +100,7 @@ struct KeyDocument {
 }
 
 impl TableRow for KeyDocument {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["ID", "LABEL", "UNTIL", "LAST USED"]
     }
 
@@ -133,7 +133,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             let asked = client.list_keys(wire::ListKeysRequest {});
             let keys = send_request("list the keys", asked).await?.keys;
             let keys: Vec<_> = keys.into_iter().map(KeyDocument::from).collect();
-            context.output.list(&keys, "keys")
+            context.output.print_list(&keys, "keys")
         }
         KeyCommand::Rotate {
             id,

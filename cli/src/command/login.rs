@@ -31,7 +31,7 @@ use crate::remote::openid::{ProviderRefusal, ProviderTokens, TokenError, request
 use crate::remote::session::{
     RefreshCredentials, SessionKey, SignInSession, provider_unreachable_error,
 };
-use crate::remote::{NamedCluster, RemoteCluster, no_context_error};
+use crate::remote::{NamedContext, RemoteCluster, no_context_error};
 
 /// Has the provider ask who sits here, instead of remembering it.
 const PROMPT_LOGIN: &str = "login";
@@ -88,7 +88,7 @@ struct NewSession {
     given: wire::Session,
     /// What the provider calls whoever signed in.
     name: Option<String>,
-    cluster: NamedCluster,
+    cluster: NamedContext,
 }
 
 /// Signs in at the provider again, although somebody is signed in here.
@@ -131,7 +131,7 @@ async fn sign_in(
         }
         None => by_browser(args, prompt, &mut client, &key, context).await?,
     };
-    let session = key.session(&given, renewal)?;
+    let session = key.build_session(&given, renewal)?;
     session.write(&named)?;
     Ok(NewSession {
         given,
@@ -193,7 +193,7 @@ async fn by_browser(
         let what = "the identity provider did not sign you in";
         Failure::new("MM-3630", Exit::Denied, what).with_reason(refusal.to_string())
     })?;
-    let name = given.name();
+    let name = given.unverified_user_name();
     let id_token = given.id_token.ok_or_else(|| {
         let what = "the identity provider did not say who you are";
         Failure::new("MM-3630", Exit::Denied, what).with_reason(
@@ -267,7 +267,7 @@ impl OidcClient<'_> {
         let usual_port = u16::try_from(start.callback_port).unwrap_or_default();
         let port = self.port.unwrap_or(usual_port);
         let callback = BrowserCallback::listen(port, state.clone(), host).await?;
-        let redirect = callback.address();
+        let redirect = callback.redirect_uri();
         let mut url = question(start, scopes, key, &redirect, &state, &verifier);
         if let Some(prompt) = self.prompt {
             // With `max_age`, providers say when they asked.

@@ -68,7 +68,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     let issuer = settings.jwt_issuer.clone();
     if issuer.is_empty() {
         let what = "this cluster's JWT-SVIDs name no issuer, so no service outside can trust them";
-        return Err(Failure::new("MM-3674", Exit::NotFound, what).next(
+        return Err(Failure::new("MM-3674", Exit::NotFound, what).with_next_step(
             "choose an address that stays: mintmark cluster settings --jwt-issuer https://id.example.org --jwt-key rs256",
         ));
     }
@@ -77,7 +77,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
         None => {
             let what = "this service has an audience of its own";
             return Err(Failure::new("MM-3674", Exit::Usage, what)
-                .next("add --audience with the address of the realm, such as https://sso.example.org/realms/main"));
+                .with_next_step("add --audience with the address of the realm, such as https://sso.example.org/realms/main"));
         }
     };
     let facts = OidcTrustParams {

@@ -121,7 +121,7 @@ impl OperatorDocument {
 }
 
 impl TableRow for OperatorDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "NAME", "STATE", "SIGNED IN", "SESSION UNTIL"];
         titles.extend(wide.then_some("SELECTORS"));
         titles
@@ -214,7 +214,7 @@ async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Fai
     for operator in &mut operators {
         operator.name = names.remove(&operator.id).unwrap_or_default();
     }
-    context.output.list(&operators, "operators")
+    context.output.print_list(&operators, "operators")
 }
 
 #[cfg(test)]

@@ -10,16 +10,16 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use ca_server::site_policy::{
-    CURRENT_EXECUTABLE_PATH, PolicyEvaluator, PolicyEvent, PolicyQuestion, PolicyVerdict,
+    CURRENT_EXECUTABLE_PATH, PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyVerdict,
 };
 use ca_server::state::POLICY_BYTES_MAX;
 use clap::{Args, Subcommand};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::approval::v1 as wire;
-use mintmark_runtime::hardening::limit_own_process;
+use mintmark_runtime::hardening::limit_memory_and_cpu;
 use serde::Serialize;
 
-use super::audit::{SearchStart, read_leaves_between};
+use super::audit::{DateOrAge, read_leaves_between};
 use crate::approvals::{connect_approvals, send_with_approval};
 use crate::connect::send_request;
 use crate::context::Context;
@@ -75,7 +75,7 @@ pub struct TryArgs {
     file: PathBuf,
     /// Try it on actions since then: 30d, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "30d")]
-    since: SearchStart,
+    since: DateOrAge,
 }
 
 /// Runs `mintmark policy …`.
@@ -201,7 +201,7 @@ impl PolicyObjection {
 }
 
 impl TableRow for PolicyObjection {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["LEAF", "TIME", "ACTOR", "ACTION", "SUBJECT", "POLICY"]
     }
 
@@ -235,7 +235,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     .await?;
     let mut objections = Vec::new();
     for batch in events.chunks(BATCH) {
-        let question = PolicyQuestion {
+        let question = PolicyQuery {
             policy: policy.clone(),
             events: batch.iter().map(|(_, event)| event.clone()).collect(),
         };
@@ -255,7 +255,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
             objections.len()
         ),
     });
-    context.output.list(&objections, "objections")
+    context.output.print_list(&objections, "objections")
 }
 
 /// Judges what standard input says, within limits that end this process.
@@ -264,7 +264,7 @@ fn evaluate() -> Result<(), Failure> {
         let what = "the policy cannot be evaluated";
         Failure::new("MM-3711", Exit::Failure, what).with_cause(cause)
     };
-    limit_own_process(MEMORY_MAX, SECONDS_MAX).map_err(|e| failed(&e))?;
+    limit_memory_and_cpu(MEMORY_MAX, SECONDS_MAX).map_err(|e| failed(&e))?;
     let mut input = Vec::new();
     let read = std::io::stdin().take(QUESTION_MAX).read_to_end(&mut input);
     read.map_err(|e| failed(&e))?;

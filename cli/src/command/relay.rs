@@ -1,6 +1,6 @@
 //! `mintmark relay`: connects standard input and output to a private socket, for `kubectl mintmark` (`kubectl/tunnel.rs`).
 //!
-//! Always: nothing is written before the connection stands, and then [`GREETING`] comes first.
+//! Always: nothing is written before the connection stands, and then [`CONNECTED_MARKER`] comes first.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
 /// Tells the other end that everything from now on comes from the daemon.
-pub const GREETING: &[u8; 9] = b"connected";
+pub const CONNECTED_MARKER: &[u8; 9] = b"connected";
 
 #[derive(Debug, Args)]
 pub struct RelayArgs {
@@ -40,7 +40,7 @@ pub async fn run(args: RelayArgs, context: &Context) -> Result<(), Failure> {
     let (mut input, mut output) = ends().map_err(|error| failed(&error))?;
     let connected = context.host.network.connect_unix(&socket).await;
     let daemon = connected.map_err(|error| failed(&error))?;
-    let greeted = output.write_all(GREETING).await;
+    let greeted = output.write_all(CONNECTED_MARKER).await;
     greeted.map_err(|error| failed(&error))?;
     let (mut from_daemon, mut to_daemon) = split(daemon);
     let asking = async {

@@ -8,7 +8,7 @@
 use clap::{Args, Subcommand};
 use mintmark_identity::clock::Timestamp;
 
-use super::audit::SearchStart;
+use super::audit::DateOrAge;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::OutputFormat;
@@ -24,7 +24,7 @@ mod seal;
 mod state_queries;
 mod verify;
 
-use controls::{Framework, load_controls};
+use controls::{Framework, load_framework};
 use document::Report;
 use facts::ClusterFacts;
 use leaf_queries::LeafCounts;
@@ -95,10 +95,10 @@ A file can be checked on any machine: mintmark report verify FILE --vkey KEY";
 pub struct ReportArgs {
     /// Beginning of the time that the report is about: 90d, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "90d")]
-    since: SearchStart,
+    since: DateOrAge,
     /// Its end (default: now).
     #[arg(long, value_name = "TIME")]
-    until: Option<SearchStart>,
+    until: Option<DateOrAge>,
 }
 
 /// Runs `mintmark report …`.
@@ -113,7 +113,7 @@ pub async fn run(command: ReportCommand, context: &Context) -> Result<(), Failur
         ReportCommand::Crypto => return crypto::run(context).await,
         ReportCommand::Verify(args) => return verify::run(&args, context),
     };
-    let framework = load_controls(kind)?;
+    let framework = load_framework(kind)?;
     report(&framework, &args, context).await
 }
 
@@ -148,9 +148,11 @@ async fn report(
         true => (html::to_html(&report)?, seal::HTML),
         false => (report.to_json()?, seal::JSON),
     };
-    let content = form.strip_closing_text(&content);
+    let content = form.strip_document_end(&content);
     let proof = prover.record_report(&framework.kind, content).await?;
-    context.output.print_raw(&form.seal(content, &proof)?)
+    context
+        .output
+        .print_raw(&form.embed_proof(content, &proof)?)
 }
 
 /// Reads each leaf of the time once.

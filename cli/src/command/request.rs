@@ -215,7 +215,7 @@ impl RequestDocument {
 }
 
 impl TableRow for RequestDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "STATE", "ACTION", "APPROVALS", "EXPIRES"];
         if wide {
             titles.extend(["ASKED BY", "REASON"]);
@@ -273,8 +273,9 @@ fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
     lines.ok_or_else(|| {
         let what = "this version cannot tell what the request is for";
-        Failure::new("MM-3701", Exit::Usage, what)
-            .next("use the version that the servers run: `mintmark cluster status` shows it")
+        Failure::new("MM-3701", Exit::Usage, what).with_next_step(
+            "use the version that the servers run: `mintmark cluster status` shows it",
+        )
     })
 }
 
@@ -322,7 +323,7 @@ async fn list(all: bool, context: &Context) -> Result<(), Failure> {
     }
     requests.sort_by_key(|one| one.opened_at_ms);
     let documents: Vec<_> = requests.iter().map(RequestDocument::new).collect();
-    context.output.list(&documents, "requests")
+    context.output.print_list(&documents, "requests")
 }
 
 async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
@@ -436,7 +437,7 @@ fn check_consent() -> Result<(), Failure> {
     let not_approved = |why: &str| {
         Failure::new("MM-3702", Exit::Usage, "nothing was approved")
             .with_reason(why)
-            .next("to approve it without being asked, add --yes")
+            .with_next_step("to approve it without being asked, add --yes")
     };
     if !std::io::stdin().is_terminal() {
         return Err(not_approved("there is no terminal to ask at"));
@@ -461,7 +462,7 @@ async fn send_approval(
         let what = "the key of this sign-in cannot sign";
         Failure::new("MM-3631", Exit::Denied, what)
             .with_cause(cause)
-            .next("mintmark login")
+            .with_next_step("mintmark login")
     };
     let key = SigningKey::from_any_pkcs8(identity.svid.private_key().expose());
     let key = key.map_err(|e| unusable(&e))?;

@@ -148,7 +148,7 @@ fn environment_value<'a>(
         );
         return Err(Failure::new("MM-3750", Exit::Usage, what)
             .with_reason("it has a zero byte")
-            .next("use --secret-file instead of --secret"));
+            .with_next_step("use --secret-file instead of --secret"));
     }
     Ok(OsStr::from_bytes(value.expose()))
 }

@@ -189,7 +189,7 @@ impl From<wire::Secret> for SecretDocument {
 }
 
 impl TableRow for SecretDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["NAME", "SCOPE", "OWNER", "CHANGED", "ROTATION DUE"];
         titles.extend(wide.then_some("ENTRIES"));
         titles
@@ -326,7 +326,7 @@ async fn show_all(
         true => "overdue secrets",
         false => "secrets",
     };
-    context.output.list(&documents, kind)
+    context.output.print_list(&documents, kind)
 }
 
 async fn show(
@@ -339,7 +339,7 @@ async fn show(
     let found = found.ok_or_else(|| {
         let status = tonic::Status::not_found(format!("there is no secret {name}"));
         Failure::from_status("show the secret", &status)
-            .next("see which there are with `mintmark secret list`")
+            .with_next_step("see which there are with `mintmark secret list`")
     })?;
     print(Some(found), context)
 }
@@ -372,7 +372,8 @@ async fn read_value(
         });
     }
     let text = crate::context::decode_text(Path::new("the value"), &read.value);
-    let text = text.map_err(|failure| failure.next("add -o json, which has it in base64"))?;
+    let text =
+        text.map_err(|failure| failure.with_next_step("add -o json, which has it in base64"))?;
     context.output.print_raw(&text)
 }
 

@@ -153,7 +153,7 @@ fn hand_out(
         };
         let expires = Timestamp::from_unix_secs(document.expires_at).to_string();
         let mut fields = vec![("token", document.token.clone()), ("expires", expires)];
-        fields.extend(join.map(|join| ("on its machine", join.paste_text())));
+        fields.extend(join.map(|join| ("on its machine", join.text_to_paste())));
         context.output.print_item(&document, &fields)?;
         if let Some(lines) = &mut lines {
             lines.join_token = Some(document.token);
@@ -170,7 +170,7 @@ fn hand_out(
 fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
     let directory = context.args.directory.as_ref();
     let site = directory.and_then(|directory| ExistingDevCluster::find(directory, &context.host));
-    site.is_some_and(|site| site.layout.token(AGENT_NAME) == path)
+    site.is_some_and(|site| site.layout.join_token_path(AGENT_NAME) == path)
 }
 
 /// Runs `mintmark token …`.
@@ -218,7 +218,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
                 ("pin", document.pin.clone().unwrap_or_default()),
                 ("expires", expires.to_string()),
             ];
-            fields.extend(join.map(|join| ("on its machine", join.paste_text())));
+            fields.extend(join.map(|join| ("on its machine", join.text_to_paste())));
             context.output.print_item(&document, &fields)
         }
     }

@@ -25,9 +25,9 @@ use mintmark_runtime::network::Address;
 use mintmark_runtime::task::Tasks;
 use serde::Serialize;
 
-use self::access::PageAccess;
+use self::access::UiAuthenticator;
 use self::operator::OperatorConnection;
-use self::routes::{PageState, routes};
+use self::routes::{UiState, routes};
 use crate::browser;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
@@ -79,7 +79,7 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     let address = Address::new("127.0.0.1", args.port).map_err(|e| failed(&e))?;
     let listener = context.host.network.listen(&address).await;
     let listener = listener.map_err(|e| failed(&e))?;
-    let access = PageAccess::new(&*context.host.entropy);
+    let access = UiAuthenticator::new(&*context.host.entropy);
     let origin = format!("http://{}", listener.local_address());
     let printed = UiAddress {
         address: format!("{origin}{}", access.login_link()),
@@ -92,7 +92,7 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
         true => "Your browser opens it. Ctrl-C ends the page.",
         false => "Open this address in a browser on this machine. Ctrl-C ends the page.",
     });
-    let server = HttpServer::new(routes(Arc::new(PageState { access, connection })));
+    let server = HttpServer::new(routes(Arc::new(UiState { access, connection })));
     let (tasks, (_running, watch)) = (Tasks::new(), drain());
     server.serve(listener, &tasks, watch).await;
     Ok(())

@@ -74,7 +74,7 @@ pub struct RunArgs {
 struct Logging;
 
 impl DaemonConfig for Logging {
-    fn read_log_format(&self) -> LogFormat {
+    fn log_format(&self) -> LogFormat {
         LogFormat::Text
     }
 
@@ -113,7 +113,7 @@ pub async fn run(command: WitnessCommand, context: &Context) -> Result<(), Failu
     let process = DaemonProcess::prepare(&context.host, &Logging, None);
     let process = process.map_err(|error| Failure::from_daemon_error("MM-3016", &error))?;
     let url = args.url.unwrap_or_else(|| format!("http://{listen}"));
-    let keys @ [key, _] = desk.keys();
+    let keys @ [key, _] = desk.public_keys();
     let [policy, post_quantum_policy] =
         keys.map(|key| format!("witness {} {key} {url}", key.name()));
     let document = WitnessDocument {
@@ -151,7 +151,7 @@ async fn serve(
         own.wait_until_finished().await;
         tasks.shutdown(Duration::from_secs(1)).await;
     };
-    own.limit_to_outer_drain(process.drain(), ending).await;
+    own.run_within_outer_drain(process.drain(), ending).await;
     ended
 }
 

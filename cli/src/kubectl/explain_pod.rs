@@ -6,7 +6,7 @@ use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
 use super::installation::DaemonPod;
 use super::objects::{Container, EventList, Pod, Volume};
 use super::program::Kubectl;
-use crate::command::explain::{self, Subject};
+use crate::command::explain::{self, ExplainSubject};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::to_one_line;
@@ -37,7 +37,7 @@ pub struct ExplainPodArgs {
 
 impl ExplainPodArgs {
     /// The pod, as the API server knows it.
-    pub async fn get(&self, kubectl: &Kubectl) -> Result<Pod, Failure> {
+    pub async fn fetch_pod(&self, kubectl: &Kubectl) -> Result<Pod, Failure> {
         let mut arguments = vec!["pod", self.name.as_str()];
         if let Some(namespace) = &self.namespace {
             arguments.extend(["--namespace", namespace]);
@@ -57,7 +57,7 @@ impl ExplainPodArgs {
             let names: Vec<&str> = pod.spec.containers.iter().map(|one| &*one.name).collect();
             let what = format!("the pod {} has no such container", pod.metadata.name);
             let next = format!("choose one: {}", names.join(", "));
-            Failure::new("MM-3023", Exit::NotFound, what).next(next)
+            Failure::new("MM-3023", Exit::NotFound, what).with_next_step(next)
         })
     }
 }
@@ -71,7 +71,7 @@ pub async fn run(
     context: &Context,
 ) -> Result<(), Failure> {
     let container = args.container(pod)?;
-    let subject = Subject::Pod(PodContainer {
+    let subject = ExplainSubject::Pod(PodContainer {
         namespace: pod.metadata.namespace.clone(),
         pod: pod.metadata.name.clone(),
         container: container.name.clone(),
@@ -81,7 +81,7 @@ pub async fn run(
     let obstacle = obstacle.or_else(|| find_obstacle(pod, container, agent));
     let explanation = match (explained, obstacle) {
         (explained, None) => explained.map_err(|failure| match (failure.exit(), agent) {
-            (Exit::NotFound, Some(DaemonPod { namespace, name, .. })) => failure.next(format!(
+            (Exit::NotFound, Some(DaemonPod { namespace, name, .. })) => failure.with_next_step(format!(
                 "try again in a few seconds. If that does not help, see `kubectl -n {namespace} logs {name}`"
             )),
             _ => failure,

@@ -75,7 +75,7 @@ impl ClusterInstallation {
         let listed = kubectl.get(&arguments).await;
         let listed = listed.map_err(|failure| match namespace {
             None if failure.reason().contains("Forbidden") => {
-                failure.next("name the namespace of Mintmark: --installed-in NAMESPACE")
+                failure.with_next_step("name the namespace of Mintmark: --installed-in NAMESPACE")
             }
             _ => failure,
         })?;
@@ -98,7 +98,9 @@ impl ClusterInstallation {
                 "choose one: --installed-in {} or --installed-in {}",
                 first.namespace, other.namespace
             );
-            return Err(failed("Mintmark is installed more than once in this cluster").next(next));
+            return Err(
+                failed("Mintmark is installed more than once in this cluster").with_next_step(next),
+            );
         }
         let server = std::iter::once(first)
             .chain(servers)

@@ -8,13 +8,13 @@ use std::pin::Pin;
 use std::process::Stdio;
 use std::task::{Context, Poll};
 
-use mintmark_runtime::network::{Address, BoxStream, Listener, Network, UnixMode};
+use mintmark_runtime::network::{Address, BoxStream, Listener, Network, SocketPermissions};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Join, ReadBuf, join};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 
 use super::installation::DaemonPod;
 use super::program::Kubectl;
-use crate::command::relay::GREETING;
+use crate::command::relay::CONNECTED_MARKER;
 
 /// Where the chart's servers and agents have their private sockets.
 pub const SERVER_SOCKET: &str = "/var/lib/mintmark/data/private/admin.sock";
@@ -37,9 +37,9 @@ impl Kubectl {
         let (Some(stdin), Some(mut stdout), Some(mut stderr)) = pipes else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
-        let mut greeting = [0; GREETING.len()];
+        let mut greeting = [0; CONNECTED_MARKER.len()];
         let greeted = stdout.read_exact(&mut greeting).await;
-        if greeted.is_err() || greeting != *GREETING {
+        if greeted.is_err() || greeting != *CONNECTED_MARKER {
             let _ = child.start_kill();
             let mut said = String::new();
             let _ = stderr.read_to_string(&mut said).await;
@@ -80,7 +80,11 @@ impl Network for KubectlNetwork {
         Ok(Box::new(self.kubectl.connect(pod, path).await?))
     }
 
-    async fn listen_unix(&self, _path: &Path, _mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        _path: &Path,
+        _mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

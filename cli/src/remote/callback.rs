@@ -50,7 +50,7 @@ impl BrowserCallback {
     }
 
     /// Where the provider sends the browser.
-    pub fn address(&self) -> String {
+    pub fn redirect_uri(&self) -> String {
         format!("http://{}{PATH}", self.listener.local_address())
     }
 

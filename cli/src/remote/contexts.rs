@@ -41,7 +41,7 @@ impl ContextName {
             return Ok(Self(text.to_owned()));
         }
         let what = format!("a context cannot be called {text:?}");
-        Err(Failure::new("MM-3621", Exit::Usage, what).next(format!(
+        Err(Failure::new("MM-3621", Exit::Usage, what).with_next_step(format!(
             "use up to {NAME_MAX} letters, digits, dots, hyphens and underscores; {LOCAL_CONTEXT} means this machine's own server"
         )))
     }
@@ -126,8 +126,8 @@ impl Contexts {
     }
 
     /// Those in a folder for configuration files.
-    pub fn in_config_dir(config: &Path, disk: Arc<dyn Disk>) -> Self {
-        let folder = config.join("mintmark");
+    pub fn in_config_dir(config_dir: &Path, disk: Arc<dyn Disk>) -> Self {
+        let folder = config_dir.join("mintmark");
         Self { disk, folder }
     }
 
@@ -135,7 +135,7 @@ impl Contexts {
     pub fn require_for_user(host: &Host) -> Result<Self, Failure> {
         Self::for_user(host).ok_or_else(|| {
             let what = "there is nowhere to keep contexts: this user has no home directory";
-            Failure::new("MM-3621", Exit::Usage, what).next("set HOME or XDG_CONFIG_HOME")
+            Failure::new("MM-3621", Exit::Usage, what).with_next_step("set HOME or XDG_CONFIG_HOME")
         })
     }
 
@@ -216,8 +216,8 @@ impl Contexts {
     }
 
     /// Remembers what is trusted.
-    pub fn save_trust(&self, name: &ContextName, trusted: &SavedTrust) -> Result<(), Failure> {
-        self.write(&self.folder_of(name), TRUST_FILE, trusted)
+    pub fn save_trust(&self, name: &ContextName, saved_trust: &SavedTrust) -> Result<(), Failure> {
+        self.write(&self.folder_of(name), TRUST_FILE, saved_trust)
     }
 
     /// Reads a file of ours; `None` when there is none.
@@ -226,7 +226,7 @@ impl Contexts {
             let what = format!("cannot read {}", path.display());
             Failure::new("MM-3621", Exit::Usage, what)
                 .with_cause(cause)
-                .next("remove the file, then run `mintmark context add` again")
+                .with_next_step("remove the file, then run `mintmark context add` again")
         };
         match self.disk.read(path) {
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),

@@ -83,7 +83,7 @@ impl IdentitySource {
         let (from, until) = (validity.not_before, validity.not_after);
         Err(Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(format!("it is valid from {from} to {until}"))
-            .next("write a new one there with `mintmark x509 fetch --write DIR`, and check this machine's clock"))
+            .with_next_step("write a new one there with `mintmark x509 fetch --write DIR`, and check this machine's clock"))
     }
 }
 
@@ -93,7 +93,7 @@ fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, F
         let what = format!("there is no usable identity in {}", directory.display());
         Failure::new("MM-3622", Exit::Usage, what)
             .with_cause(cause)
-            .next("write one there with `mintmark x509 fetch --write DIR`, or name another directory with --identity")
+            .with_next_step("write one there with `mintmark x509 fetch --write DIR`, or name another directory with --identity")
     };
     let disk = &*host.disk;
     let is_there = |names: &&[&str; 3]| disk.exists(&directory.join(names[0])).unwrap_or(false);
@@ -155,7 +155,7 @@ async fn from_agent(
         let what = "there is no identity to show to the server";
         Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(failure.reason())
-            .next("sign in with `mintmark login`, or name a directory that has an identity with --identity DIR")
+            .with_next_step("sign in with `mintmark login`, or name a directory that has an identity with --identity DIR")
     })?;
     let chosen = choice.select(&update);
     let chosen = chosen.ok_or_else(|| choice.not_found_error(&update))?;

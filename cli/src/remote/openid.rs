@@ -37,7 +37,7 @@ pub struct ProviderTokens {
 
 impl ProviderTokens {
     /// What the provider calls whoever signed in. Nothing is verified, so this is only for that person to read.
-    pub fn name(&self) -> Option<String> {
+    pub fn unverified_user_name(&self) -> Option<String> {
         let claims = self.id_token.as_deref()?.split('.').nth(1)?;
         let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;
         let claims: Map<String, Value> = serde_json::from_slice(&claims).ok()?;
@@ -130,7 +130,7 @@ mod tests {
                 id_token: Some(format!("e30.{claims}.c2ln")),
                 refresh_token: None,
             };
-            tokens.name()
+            tokens.unverified_user_name()
         };
         let both = r#"{"sub":"1","name":" ","email":"ada@example.org"}"#;
         assert_eq!(name(both).as_deref(), Some("ada@example.org"));

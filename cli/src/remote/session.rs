@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use super::identity::{ClientIdentity, parse_svid_files};
 use super::openid::{TokenError, request_tokens};
 use super::trust::load_or_fetch_trust;
-use super::{NamedCluster, RemoteCluster, no_context_error};
+use super::{NamedContext, RemoteCluster, no_context_error};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -119,7 +119,7 @@ impl SessionKey {
     }
 
     /// The session that the servers gave for this key.
-    pub fn session(
+    pub fn build_session(
         &self,
         issued: &IssuedSession,
         renewal: Option<RefreshCredentials>,
@@ -139,22 +139,22 @@ impl SessionKey {
 
 impl SignInSession {
     /// The session of a context, if somebody signed in there.
-    pub fn read(cluster: &NamedCluster) -> Result<Option<Self>, Failure> {
+    pub fn read(cluster: &NamedContext) -> Result<Option<Self>, Failure> {
         cluster.contexts.read(&cluster.folder().join(FILE))
     }
 
     /// Saves the session.
-    pub fn write(&self, cluster: &NamedCluster) -> Result<(), Failure> {
+    pub fn write(&self, cluster: &NamedContext) -> Result<(), Failure> {
         cluster.contexts.write(&cluster.folder(), FILE, self)
     }
 
     /// Forgets the session of a context; tells whether there was one.
-    pub fn delete(cluster: &NamedCluster, host: &Host) -> bool {
+    pub fn delete(cluster: &NamedContext, host: &Host) -> bool {
         host.disk.remove_file(&cluster.folder().join(FILE)).is_ok()
     }
 
     /// The identity, as it is now.
-    pub fn identity(&self, cluster: &NamedCluster) -> Result<ClientIdentity, Failure> {
+    pub fn identity(&self, cluster: &NamedContext) -> Result<ClientIdentity, Failure> {
         let svid = parse_svid_files(self.certificate.as_bytes(), self.private_key.as_bytes());
         let svid = svid.map_err(|e| {
             let what = "the session of this context cannot be used";
@@ -167,9 +167,9 @@ impl SignInSession {
     }
 
     /// The identity with enough time left, or the last one until it ends. `remote` is where the next SVID comes from.
-    pub async fn load_fresh(
+    pub async fn load_or_renew_identity(
         remote: &RemoteCluster,
-        cluster: &NamedCluster,
+        cluster: &NamedContext,
         host: &Host,
     ) -> Result<Option<ClientIdentity>, Failure> {
         let Some(session) = Self::read(cluster)? else {
@@ -207,7 +207,7 @@ impl SignInSession {
 /// Renews the session, or takes what another command has renewed meanwhile.
 async fn renewed(
     remote: &RemoteCluster,
-    cluster: &NamedCluster,
+    cluster: &NamedContext,
     waits: u32,
     host: &Host,
 ) -> Result<SignInSession, Failure> {
@@ -254,7 +254,7 @@ async fn next(
     identity: &ClientIdentity,
     renewal: &RefreshCredentials,
     remote: &RemoteCluster,
-    named: &NamedCluster,
+    named: &NamedContext,
     host: &Host,
 ) -> Result<(IssuedSession, String), Failure> {
     let mut fields = vec![
@@ -334,7 +334,8 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
     })?;
     let session = SignInSession::read(&named)?;
     let session = session.ok_or_else(|| {
-        Failure::new("MM-3631", Exit::Denied, "nobody is signed in here").next("mintmark login")
+        Failure::new("MM-3631", Exit::Denied, "nobody is signed in here")
+            .with_next_step("mintmark login")
     })?;
     session.identity(&named)
 }
@@ -357,7 +358,7 @@ pub async fn is_session_signed_by_revoked_authority(
         return Ok(false);
     }
     let known = load_or_fetch_trust(named, &remote.servers, true, &context.host).await?;
-    Ok(known.trust.verify_own_svid(own.chain(), now).is_err())
+    Ok(known.authorities.verify_own_svid(own.chain(), now).is_err())
 }
 
 /// The session is over.
@@ -411,11 +412,11 @@ mod tests {
             spiffe_id: String::new(),
             session_until_ms: at(600).unix_millis(),
         };
-        key.session(&issued, renewal).unwrap()
+        key.build_session(&issued, renewal).unwrap()
     }
 
-    fn named(host: &Host) -> NamedCluster {
-        NamedCluster {
+    fn named(host: &Host) -> NamedContext {
+        NamedContext {
             contexts: Contexts::in_config_dir(Path::new("/home"), Arc::clone(&host.disk)),
             name: ContextName::parse("prod").unwrap(),
             cluster: ClusterContext {
@@ -439,7 +440,7 @@ mod tests {
             cluster: None,
             identity: None,
         };
-        let found = SignInSession::load_fresh(&remote, &named, &host).await?;
+        let found = SignInSession::load_or_renew_identity(&remote, &named, &host).await?;
         Ok(found.map(|identity| identity.svid.spiffe_id().clone()))
     }
 

@@ -20,7 +20,7 @@ use node_agent::statement::{self, StatementError, VerifiedStatement};
 use tonic::transport::Channel;
 
 use super::contexts::{ContextName, Contexts, SavedTrust};
-use super::{NamedCluster, no_answer};
+use super::{NamedContext, no_answer};
 use crate::connect::channel_options;
 use crate::failure::{Exit, Failure};
 
@@ -84,7 +84,7 @@ impl BundleStatementRequest<'_> {
 }
 
 /// The pin that a server shows over a connection that has verified it.
-pub async fn fetch_pin(
+pub async fn fetch_unpinned_statement(
     verified_channel: Channel,
     trust_domain: &TrustDomain,
     host: &Host,
@@ -100,19 +100,19 @@ pub async fn fetch_pin(
 /// What servers are verified with, and whether it was asked for just now.
 pub struct CurrentTrust {
     /// The authorities that the cluster obeys.
-    pub trust: Arc<ClusterAuthorities>,
+    pub authorities: Arc<ClusterAuthorities>,
     /// Asking again would say nothing new.
     pub is_fresh: bool,
 }
 
 /// The authorities of a context's cluster: those that were trusted last, or those that its servers name now.
 pub async fn load_or_fetch_trust(
-    named_cluster: &NamedCluster,
+    named_cluster: &NamedContext,
     servers: &[Address],
     force_refresh: bool,
     host: &Host,
 ) -> Result<CurrentTrust, Failure> {
-    let NamedCluster {
+    let NamedContext {
         contexts,
         name,
         cluster,
@@ -125,9 +125,12 @@ pub async fn load_or_fetch_trust(
         let read =
             ClusterAuthorities::from_document(&cluster.trust_domain, trusted.bundle.as_bytes());
         if let Ok((trust, _)) = read {
-            let trust = Arc::new(trust);
+            let authorities = Arc::new(trust);
             let is_fresh = false;
-            return Ok(CurrentTrust { trust, is_fresh });
+            return Ok(CurrentTrust {
+                authorities,
+                is_fresh,
+            });
         }
     }
     let asked = BundleStatementRequest {
@@ -140,7 +143,7 @@ pub async fn load_or_fetch_trust(
     // Where nothing can be written, the next command asks again.
     let _ = save_trust(contexts, name, &statement, now);
     Ok(CurrentTrust {
-        trust: statement.trust,
+        authorities: statement.trust,
         is_fresh: true,
     })
 }

@@ -40,9 +40,9 @@ pub struct FileOptions {
     /// The owner of the files, if not this process's user.
     pub owner: Option<FileOwner>,
     /// Write certificate and key into one file as well.
-    pub combined: bool,
+    pub write_combined_pem: bool,
     /// The password of PKCS#12 stores, if they are wanted.
-    pub pkcs12: Option<String>,
+    pub pkcs12_password: Option<String>,
 }
 
 impl FileLayout {
@@ -52,7 +52,7 @@ impl FileLayout {
             Self::Numbered => FileSetLocation {
                 directory,
                 current_link_name: ".numbered",
-                mode: MODE_DIRECTORY,
+                directory_mode: MODE_DIRECTORY,
                 owner: None,
                 is_managed_name: is_numbered,
                 removes_legacy_files: true,
@@ -60,7 +60,7 @@ impl FileLayout {
             Self::SingleIdentity { file_options, .. } => FileSetLocation {
                 directory,
                 current_link_name: ".current",
-                mode: MODE_PARENT_DIRECTORY,
+                directory_mode: MODE_PARENT_DIRECTORY,
                 owner: file_options.owner,
                 is_managed_name: is_named,
                 removes_legacy_files: false,
@@ -147,15 +147,15 @@ impl FileOptions {
     ) -> Result<Vec<FileSetEntry>, Failure> {
         let key_mode = self.key_mode.unwrap_or(MODE_SECRET);
         let mut files = Vec::from(basic(identity, "", key_mode));
-        if self.combined {
+        if self.write_combined_pem {
             let text = pem::encode_certificates(&identity.chain) + &key_pem(identity);
             files.push(file("combined.pem".to_owned(), text, key_mode));
         }
-        if let Some(password) = &self.pkcs12 {
+        if let Some(password) = &self.pkcs12_password {
             let entropy = &*context.host.entropy;
             let key = identity.private_key.expose();
-            let key = pkcs12::key_store(key, &identity.chain, password, entropy);
-            let trust = pkcs12::trust_store(&identity.bundle, password, entropy);
+            let key = pkcs12::encode_key_store(key, &identity.chain, password, entropy);
+            let trust = pkcs12::encode_trust_store(&identity.bundle, password, entropy);
             for (name, store, mode) in [
                 ("keystore.p12", key, key_mode),
                 ("truststore.p12", trust, MODE_PUBLIC),

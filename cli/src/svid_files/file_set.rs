@@ -36,7 +36,7 @@ pub struct FileSetLocation<'a> {
     /// The link that leads to the set in force. Its name also begins those of the sets' folders.
     pub current_link_name: &'static str,
     /// Mode of the directory, if it is made.
-    pub mode: u32,
+    pub directory_mode: u32,
     /// The owner of the files, if not this process's user.
     pub owner: Option<FileOwner>,
     /// Tells the names that files of such a set have.
@@ -53,7 +53,7 @@ pub fn replace_file_set(
 ) -> Result<Vec<String>, Failure> {
     let directory = location.directory;
     location.check(context)?;
-    context.make_directory(directory, location.mode)?;
+    context.make_directory(directory, location.directory_mode)?;
     // Somebody else may have made it at the same moment.
     let is_private = location.check(context)?;
     if is_private && location.in_force(context)?.is_none() {
@@ -186,7 +186,7 @@ impl FileSetLocation<'_> {
         let what = format!("cannot write to {} as root", self.directory.display());
         Err(Failure::new("MM-3436", Exit::Usage, what)
             .with_reason(why)
-            .next(next))
+            .with_next_step(next))
     }
 
     /// The folder of the set in force.
@@ -383,7 +383,7 @@ mod tests {
         FileSetLocation {
             directory,
             current_link_name: ".current",
-            mode: 0o700,
+            directory_mode: 0o700,
             owner: None,
             is_managed_name: |name| name.starts_with("svid."),
             removes_legacy_files,

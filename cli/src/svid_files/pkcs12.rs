@@ -49,7 +49,7 @@ pub enum Pkcs12Error {
 }
 
 /// A store with a private key (PKCS#8) and its certificates, leaf first.
-pub fn key_store(
+pub fn encode_key_store(
     pkcs8: &[u8],
     chain: &[Vec<u8>],
     password: &str,
@@ -88,7 +88,7 @@ pub fn key_store(
 }
 
 /// A store with authorities that are to be trusted.
-pub fn trust_store(
+pub fn encode_trust_store(
     authorities: &[Vec<u8>],
     password: &str,
     entropy: &dyn Entropy,

@@ -63,7 +63,7 @@ impl ReloadAction {
                     let what = format!("cannot send {signal} to the process of this certificate");
                     Failure::new("MM-3433", Exit::Failure, what)
                         .with_reason(why)
-                        .next(next)
+                        .with_next_step(next)
                 };
                 let is_silent = |why: String| failed((why, CHECK_RUNNING_HINT));
                 let (disk, path) = (Arc::clone(&context.host.disk), pid_file.clone());
@@ -116,11 +116,11 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     if !is_root {
         return Ok(Pid::from_raw(pid));
     }
-    if file.owner != 0 {
+    if file.owner_uid != 0 {
         let users = users_of(disk, pid)
             .ok_or_else(|| (format!("there is no process {pid}"), CHECK_RUNNING_HINT))?;
-        if !users.contains(&file.owner) {
-            let owner = file.owner;
+        if !users.contains(&file.owner_uid) {
+            let owner = file.owner_uid;
             let why = format!("{shown} belongs to user {owner}, and process {pid} to another");
             return Err((why, ALTERNATIVES_HINT));
         }
@@ -155,7 +155,7 @@ async fn run(
         let what = format!("`{line}` did not take the new certificate");
         Failure::new("MM-3432", Exit::Failure, what)
             .with_reason(why)
-            .next("run it by hand to see what is wrong")
+            .with_next_step("run it by hand to see what is wrong")
     };
     // Our own output is data, which others read.
     let output = std::io::stderr().as_fd().try_clone_to_owned();

@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What fails when the agent does.
-pub const FETCH_OPERATION: &str = "fetch X.509-SVIDs";
+pub const FETCH_OPERATION_NAME: &str = "fetch X.509-SVIDs";
 
 /// Files in a directory, and who reads them.
 #[derive(Debug, Clone)]
@@ -153,17 +153,17 @@ impl<'a> SvidFileUpdater<'a> {
             Event::Value(identities) => self.wanted_files = WantedFiles::Identities(identities),
             Event::Withdrawn(error) => {
                 self.complaints.warn_once(
-                    &workload_api_failure(FETCH_OPERATION, &error),
+                    &workload_api_failure(FETCH_OPERATION_NAME, &error),
                     "trying again",
                 );
                 self.wanted_files = WantedFiles::Removed;
             }
             Event::Trouble(error) if !error.is_retryable() => {
-                return Err(workload_api_failure(FETCH_OPERATION, &error));
+                return Err(workload_api_failure(FETCH_OPERATION_NAME, &error));
             }
             Event::Trouble(error) => {
                 self.complaints.warn_once(
-                    &workload_api_failure(FETCH_OPERATION, &error),
+                    &workload_api_failure(FETCH_OPERATION_NAME, &error),
                     "trying again",
                 );
                 return Ok(false);

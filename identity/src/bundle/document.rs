@@ -20,7 +20,7 @@ use crate::svid::x509::anchor::AnchorError;
 use crate::trust_domain::TrustDomain;
 
 /// The largest document that is read: some thousand authorities.
-pub const DOCUMENT_MAX: usize = 4 << 20;
+pub const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// The most keys that one document may hold; far beyond any trust domain, and few enough to check
 /// each of them.
 pub const DOCUMENT_KEYS_MAX: usize = 4_096;
@@ -176,7 +176,7 @@ impl Bundle {
 }
 
 pub(crate) fn parse_object(document: &[u8]) -> Result<JsonObject, DocumentError> {
-    if document.len() > DOCUMENT_MAX {
+    if document.len() > DOCUMENT_BYTES_MAX {
         return Err(DocumentError::TooLarge {
             length: document.len(),
         });

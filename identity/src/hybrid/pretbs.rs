@@ -16,7 +16,7 @@ use crate::svid::x509::structure::{TbsParts, VERSION_3, encode_element, encode_s
 ///
 /// # Errors
 /// Only if the lengths overflow.
-pub fn pre_tbs(tbs: &TbsParts<'_>) -> der::Result<Vec<u8>> {
+pub fn pre_tbs_certificate(tbs: &TbsParts<'_>) -> der::Result<Vec<u8>> {
     assemble(tbs, None, &[])
 }
 

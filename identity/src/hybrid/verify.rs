@@ -10,7 +10,7 @@
 use der::Decode as _;
 use der::asn1::{BitStringRef, ObjectIdentifier};
 
-use super::pretbs::pre_tbs;
+use super::pretbs::pre_tbs_certificate;
 use super::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, AlternativeAlgorithm, SUBJECT_ALT_PUBLIC_KEY_INFO,
 };
@@ -100,7 +100,7 @@ pub fn verify_alternative(
     if signature.len() != algorithm.signature_length() {
         return Err(malformed);
     }
-    let message = pre_tbs(&certificate.tbs).map_err(|_| malformed)?;
+    let message = pre_tbs_certificate(&certificate.tbs).map_err(|_| malformed)?;
     algorithm
         .verification_algorithm()
         .verify_signature(key.key, &message, signature)

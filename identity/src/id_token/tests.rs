@@ -13,7 +13,7 @@ use crate::jose::{attach_signature, encode_signing_input};
 use crate::testing::TokenSigner;
 
 const NOW: i64 = 1_800_000_000;
-const EXPECTED: ExpectedToken<'_> = ExpectedToken {
+const EXPECTED: ExpectedClaims<'_> = ExpectedClaims {
     issuer: "https://login.example.org",
     client_id: "mintmark",
 };
@@ -56,8 +56,8 @@ fn a_token_of_a_program_is_for_one_audience_alone() {
     };
     let good = json!({ "aud": [audience], "azp": "1234", "level": 3, "protected": true });
     let good = verify(good).unwrap();
-    assert_eq!(good.claim_values("level"), ["3"]);
-    assert_eq!(good.claim_values("protected"), ["true"]);
+    assert_eq!(good.claim_values_as_strings("level"), ["3"]);
+    assert_eq!(good.claim_values_as_strings("protected"), ["true"]);
     assert!(verify(json!({ "aud": audience })).is_ok());
     for wrong in [
         json!("wiki"),
@@ -86,9 +86,9 @@ fn a_good_token_says_who_signed_in() {
     let token = verify(&signer.sign(&claims()), &signer.key_set()).unwrap();
     assert_eq!(token.subject, "248289761001");
     assert_eq!(token.nonce.as_deref(), Some("n-1"));
-    assert_eq!(token.claim_texts("groups"), ["admins", "ops"]);
-    assert_eq!(token.claim_texts("acr"), ["2"]);
-    assert_eq!(token.claim_text("absent"), None);
+    assert_eq!(token.string_list_claim("groups"), ["admins", "ops"]);
+    assert_eq!(token.string_list_claim("acr"), ["2"]);
+    assert_eq!(token.string_claim("absent"), None);
     // Several recipients, and a name for who asked.
     let shared = with(&json!({ "aud": ["mintmark", "wiki"], "azp": "mintmark" }));
     assert!(verify(&signer.sign(&shared), &signer.key_set()).is_ok());
@@ -246,7 +246,7 @@ fn altered_and_foreign_tokens_are_refused() {
             "{token}"
         );
     }
-    let long = "a".repeat(ID_TOKEN_MAX + 1);
+    let long = "a".repeat(ID_TOKEN_BYTES_MAX + 1);
     assert!(matches!(
         verify(&long, &signer.key_set()),
         Err(IdTokenError::TooLarge { .. })

@@ -12,10 +12,11 @@ mod audience;
 mod issue;
 mod verify;
 
-pub use self::audience::{AUDIENCE_MAX, AUDIENCE_VALUE_MAX, Audience, AudienceError};
+pub use self::audience::{AUDIENCE_VALUE_BYTES_MAX, AUDIENCE_VALUES_MAX, Audience, AudienceError};
 pub use self::issue::{
     JwtClaims, JwtIssueError, JwtSigningInput, jwt_signing_input, svid_hash_of_token,
 };
 pub use self::verify::{
-    JWT_LEEWAY_MAX, JWT_SVID_MAX, JwtSvidError, UnverifiedJwtSvid, VerifiedJwtSvid, verify_jwt_svid,
+    JWT_LEEWAY_MAX, JWT_SVID_BYTES_MAX, JwtSvidError, UnverifiedJwtSvid, VerifiedJwtSvid,
+    verify_jwt_svid,
 };

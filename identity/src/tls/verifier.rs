@@ -34,7 +34,7 @@ pub enum PeerRejected {
     Svid(#[from] X509SvidError),
     /// Its chain is not that of a peer server.
     #[error("peer is not a server of this cluster")]
-    Peer(#[from] PeerCertificateError),
+    NotClusterServer(#[from] PeerCertificateError),
     /// It is who it says, and not welcome.
     #[error("{0} is not authorized here")]
     Unauthorized(SpiffeId),
@@ -72,7 +72,7 @@ impl PeerVerification {
                 (svid.spiffe_id, &trust.authorizer)
             }
             Self::Cluster(peers) => {
-                let svid = match peers.trust.cluster_trust() {
+                let svid = match peers.trust.cluster_authorities() {
                     Some(trust) => trust.verify(chain, now, usage)?,
                     None => verify_x509_svid(chain, &BundleSet::new(), now, usage)?,
                 };

@@ -5,7 +5,7 @@ use der::asn1::BitString;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::svid::x509::certificate::Certificate;
-use mintmark_identity::svid::x509::csr::{AllowedKey, CSR_MAX, CsrError, KeyNotAllowed};
+use mintmark_identity::svid::x509::csr::{AllowedKeyType, CSR_BYTES_MAX, CsrError, KeyNotAllowed};
 use mintmark_identity::svid::x509::structure::CertificateParts;
 use proptest::prelude::*;
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
@@ -60,13 +60,13 @@ impl Forgery {
 #[test]
 fn requests_with_keys_that_we_certify_are_accepted() {
     for (algorithm, expected) in [
-        (&rcgen::PKCS_ECDSA_P256_SHA256, AllowedKey::EcP256),
-        (&rcgen::PKCS_ECDSA_P384_SHA384, AllowedKey::EcP384),
-        (&rcgen::PKCS_RSA_SHA256, AllowedKey::Rsa { bits: 2_048 }),
+        (&rcgen::PKCS_ECDSA_P256_SHA256, AllowedKeyType::EcP256),
+        (&rcgen::PKCS_ECDSA_P384_SHA384, AllowedKeyType::EcP384),
+        (&rcgen::PKCS_RSA_SHA256, AllowedKeyType::Rsa { bits: 2_048 }),
     ] {
         let key = rcgen_key(algorithm);
         let csr = VerifiedCsr::verify(&request(|_| {}, &key)).unwrap();
-        assert_eq!(csr.key(), expected);
+        assert_eq!(csr.key_type(), expected);
         assert_eq!(
             csr.public_key_spki(),
             rcgen::PublicKeyData::subject_public_key_info(&key)
@@ -199,7 +199,7 @@ fn size_shape_and_number_are_limited() {
     let verdict = VerifiedCsr::verify(&forgery.sign(&key));
     assert_eq!(verdict.unwrap_err(), CsrError::TooManyAttributes);
 
-    let length = CSR_MAX + 1;
+    let length = CSR_BYTES_MAX + 1;
     let verdict = VerifiedCsr::verify(&vec![0x30; length]);
     assert_eq!(verdict.unwrap_err(), CsrError::TooLarge { length });
 
@@ -256,9 +256,9 @@ fn rsa_keys_are_measured_before_they_are_used() {
         bytes[0] = 0x80;
         bytes
     };
-    let parse = |bits, exponent: &[u8]| AllowedKey::parse(&rsa(&number(bits), exponent));
+    let parse = |bits, exponent: &[u8]| AllowedKeyType::parse(&rsa(&number(bits), exponent));
     for bits in [2_048, 3_072, 4_096] {
-        assert_eq!(parse(bits, &[1, 0, 1]), Ok(AllowedKey::Rsa { bits }));
+        assert_eq!(parse(bits, &[1, 0, 1]), Ok(AllowedKeyType::Rsa { bits }));
     }
     for bits in [1_024, 2_040, 4_104, 65_536] {
         assert_eq!(
@@ -269,7 +269,7 @@ fn rsa_keys_are_measured_before_they_are_used() {
     let mut short = number(2_048);
     short[0] = 0x7f;
     assert_eq!(
-        AllowedKey::parse(&rsa(&short, &[1, 0, 1])),
+        AllowedKeyType::parse(&rsa(&short, &[1, 0, 1])),
         Err(KeyNotAllowed::RsaSize { bits: 2_047 })
     );
     for exponent in [&[1][..], &[2], &[1, 0, 0], &[1, 0, 0, 0, 1]] {
@@ -294,12 +294,15 @@ fn points_must_be_whole_and_on_the_curve() {
         sequence(&[&sequence(&[&curve[0], &curve[1]]), &bits])
     };
     let point = key.spki_der().last_chunk::<65>().unwrap().as_slice();
-    assert_eq!(AllowedKey::parse(&parse(point)), Ok(AllowedKey::EcP256));
+    assert_eq!(
+        AllowedKeyType::parse(&parse(point)),
+        Ok(AllowedKeyType::EcP256)
+    );
     let mut compressed = vec![2];
     compressed.extend_from_slice(&point[1..33]);
     for wrong in [&point[..64], &compressed, &[0], &[]] {
         assert_eq!(
-            AllowedKey::parse(&parse(wrong)),
+            AllowedKeyType::parse(&parse(wrong)),
             Err(KeyNotAllowed::Malformed)
         );
     }
@@ -354,7 +357,7 @@ proptest! {
             let _ = certificate.is_self_issued();
         }
         if let Ok(parts) = CertificateParts::parse(&certificate) {
-            let _ = mintmark_identity::hybrid::pretbs::pre_tbs(&parts.tbs);
+            let _ = mintmark_identity::hybrid::pretbs::pre_tbs_certificate(&parts.tbs);
         }
     }
 }

@@ -4,7 +4,7 @@ use der::Encode as _;
 use der::asn1::BitString;
 use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::bundle::BundleCertificate;
-use mintmark_identity::hybrid::pretbs::{pre_tbs, without_alternative_signature};
+use mintmark_identity::hybrid::pretbs::{pre_tbs_certificate, without_alternative_signature};
 use mintmark_identity::hybrid::verify::verify_alternative;
 use mintmark_identity::hybrid::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, HybridError, SUBJECT_ALT_PUBLIC_KEY_INFO,
@@ -71,14 +71,14 @@ impl World {
         Forge::leaf("spiffe://example.org/w", &self.leaf_key).with(named(ML_DSA_65))
     }
 
-    fn pre_tbs(&self, leaf: &Forge) -> Vec<u8> {
+    fn pre_tbs_certificate(&self, leaf: &Forge) -> Vec<u8> {
         let tbs = leaf.tbs(self.authority.certificate.subject());
-        pre_tbs(&TbsParts::parse(&tbs).unwrap()).unwrap()
+        pre_tbs_certificate(&TbsParts::parse(&tbs).unwrap()).unwrap()
     }
 
     /// `leaf` with an alternative signature by `key`, natively signed by the authority.
     fn sign(&self, leaf: &Forge, key: &SigningKey) -> Vec<u8> {
-        let signature = key.sign(&self.pre_tbs(leaf)).unwrap();
+        let signature = key.sign(&self.pre_tbs_certificate(leaf)).unwrap();
         leaf.clone()
             .with(value(&signature))
             .sign_by(&self.authority)
@@ -175,7 +175,10 @@ fn a_stripped_leaf_is_refused() {
 fn an_alternative_signature_that_was_altered_and_natively_signed_again_is_refused() {
     let world = World::new();
     let leaf = world.unsigned();
-    let signature = world.alternative().sign(&world.pre_tbs(&leaf)).unwrap();
+    let signature = world
+        .alternative()
+        .sign(&world.pre_tbs_certificate(&leaf))
+        .unwrap();
     for position in [0, 1_000, signature.len() - 1] {
         let mut altered = signature.clone();
         altered[position] ^= 1;
@@ -196,7 +199,7 @@ fn an_alternative_signature_over_the_whole_tbs_is_refused() {
     let world = World::new();
     let leaf = world.unsigned();
     let tbs = leaf.tbs(world.authority.certificate.subject());
-    assert_ne!(tbs, world.pre_tbs(&leaf));
+    assert_ne!(tbs, world.pre_tbs_certificate(&leaf));
     let signature = world.alternative().sign(&tbs).unwrap();
     let der = leaf.with(value(&signature)).sign_by(&world.authority);
     world.refuses(&der, HybridError::SignatureMismatch);
@@ -230,7 +233,10 @@ fn an_alternative_signature_of_the_wrong_shape_is_refused() {
     let malformed = || HybridError::MalformedExtension {
         oid: ALT_SIGNATURE_VALUE,
     };
-    let signature = world.alternative().sign(&world.pre_tbs(&leaf)).unwrap();
+    let signature = world
+        .alternative()
+        .sign(&world.pre_tbs_certificate(&leaf))
+        .unwrap();
     let mut longer = signature.clone();
     longer.push(0);
     for wrong in [&signature[1..], &longer, &[]] {
@@ -253,7 +259,12 @@ fn an_alternative_signature_of_the_wrong_shape_is_refused() {
 fn a_doubled_alternative_signature_is_refused() {
     let world = World::new();
     let leaf = world.unsigned();
-    let signature = value(&world.alternative().sign(&world.pre_tbs(&leaf)).unwrap());
+    let signature = value(
+        &world
+            .alternative()
+            .sign(&world.pre_tbs_certificate(&leaf))
+            .unwrap(),
+    );
     let der = leaf
         .with(signature.clone())
         .with(signature)
@@ -380,12 +391,15 @@ fn a_trust_domain_can_refuse_its_classical_anchors_while_they_are_still_there() 
     let by_new = chain(&[&world.authority.issue("/w", &world.leaf_key)]);
     assert!(!judge.verify(&by_old, &world.leaf_key).unwrap().hybrid);
     assert!(judge.verify(&by_new, &world.leaf_key).unwrap().hybrid);
-    judge.policy.pq_required.insert(td("example.org"));
+    judge
+        .policy
+        .hybrid_required_domains
+        .insert(td("example.org"));
     let without = X509SvidError::Hybrid(HybridError::AnchorWithoutKey);
     assert_eq!(judge.verify(&by_old, &world.leaf_key), Err(without));
     assert!(judge.verify(&by_new, &world.leaf_key).unwrap().hybrid);
     // Other trust domains are not concerned.
-    judge.policy.pq_required = [td("other.test")].into();
+    judge.policy.hybrid_required_domains = [td("other.test")].into();
     assert!(judge.verify(&by_old, &world.leaf_key).is_ok());
 }
 
@@ -521,10 +535,10 @@ proptest! {
         request.dns_names = dns_names;
         let prepared = prepare_leaf(&request, &world.authority.certificate).unwrap();
         let committed = prepared.bytes().to_vec();
-        let signed_bytes = pre_tbs(&TbsParts::parse(&committed).unwrap()).unwrap();
+        let signed_bytes = pre_tbs_certificate(&TbsParts::parse(&committed).unwrap()).unwrap();
         let leaf = prepared.sign(&world.authority.key).unwrap();
         let parts = CertificateParts::parse(&leaf).unwrap();
-        prop_assert_eq!(pre_tbs(&parts.tbs).unwrap(), &signed_bytes[..]);
+        prop_assert_eq!(pre_tbs_certificate(&parts.tbs).unwrap(), &signed_bytes[..]);
         prop_assert_eq!(pre_tbs_again(&leaf), signed_bytes);
         prop_assert_eq!(without_alternative_signature(&parts.tbs).unwrap(), committed);
         let chain = chain(&[&leaf]);

@@ -13,7 +13,7 @@ use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::SystemEntropy;
-use mintmark_identity::hybrid::pretbs::pre_tbs;
+use mintmark_identity::hybrid::pretbs::pre_tbs_certificate;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -324,7 +324,7 @@ impl Forge {
         let algorithm = sequence(&[&oid("2.16.840.1.101.3.4.3.18").to_der().unwrap()]);
         let draft = self.clone().with(extension("2.5.29.73", false, &algorithm));
         let tbs = draft.tbs(authority.certificate.subject());
-        let message = pre_tbs(&TbsParts::parse(&tbs).unwrap()).unwrap();
+        let message = pre_tbs_certificate(&TbsParts::parse(&tbs).unwrap()).unwrap();
         let signature = authority.key.alternative().unwrap().sign(&message).unwrap();
         let bits = BitString::from_bytes(&signature).unwrap().to_der().unwrap();
         draft

@@ -72,7 +72,7 @@ impl AttemptHistory {
         jitter_seed: u64,
     ) -> Option<Duration> {
         let pause = self.backoff.next_delay(jitter_seed);
-        let failures = self.backoff.failures();
+        let failures = self.backoff.consecutive_failures();
         let asks_at_once =
             self.bundle_recheck
                 .record_failure(is_unverified_server, failures, pause);
@@ -123,7 +123,7 @@ impl AttemptFailure {
     }
 
     /// Why servers do not accept the agent, if that is how it failed.
-    pub(super) fn refusal(&self) -> Option<RefusalReason> {
+    pub(super) fn refusal_reason(&self) -> Option<RefusalReason> {
         match self {
             Self::Refused(refused) | Self::RefusedByUnverifiedServer(refused) => {
                 Some(refused.clone())

@@ -7,15 +7,15 @@
 use tonic::{Code, Status};
 
 use super::{
-    AgentSvidManager, AttemptFailure, FatalAgentError, IdentityStep, denial::denied_error,
-    store::StoredIdentity,
+    AgentSvidManager, AttemptFailure, FatalAgentError, IdentityStep,
+    denial::fatal_error_for_denial, store::StoredIdentity,
 };
 use crate::{
     attestation::{NodeAttestor, attest},
     cache::state::AgentDenial,
     code,
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, stable_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
 };
 
 /// What a server says when whoever has to confirm evidence cannot be asked.
@@ -88,7 +88,7 @@ impl AgentSvidManager {
     fn check_not_denied(&self, evidence: &str) -> Result<(), AttemptFailure> {
         let denied = self.store.load_denial()?;
         match denied.filter(|denied| denied.evidence == evidence) {
-            Some(denied) => Err(AttemptFailure::Fatal(denied_error(
+            Some(denied) => Err(AttemptFailure::Fatal(fatal_error_for_denial(
                 denied.denial(),
                 denied.agent_id,
             ))),
@@ -102,7 +102,7 @@ impl AgentSvidManager {
         if agent_denial(status) == Some(AgentDenial::Banned) {
             return self.handle_denial(AgentDenial::Banned, status).await;
         }
-        match stable_code(status).as_deref() {
+        match mintmark_error_code(status).as_deref() {
             Some(EVIDENCE_UNCONFIRMED_CODE) => {
                 AttemptFailure::EvidenceUnconfirmed(describe_with_causes(status))
             }
@@ -115,7 +115,7 @@ impl AgentSvidManager {
 
     fn nothing_to_attest_with(&self) -> FatalAgentError {
         match self.store.load_denial() {
-            Ok(Some(denied)) => denied_error(denied.denial(), denied.agent_id),
+            Ok(Some(denied)) => fatal_error_for_denial(denied.denial(), denied.agent_id),
             _ => FatalAgentError::NothingToAttestWith,
         }
     }
@@ -124,7 +124,7 @@ impl AgentSvidManager {
 /// Whether the server's refusal of evidence stands: the same evidence will not be accepted later. It
 /// does not when another server was asked too and has just accepted it.
 fn is_final(status: &Status) -> bool {
-    let code = stable_code(status);
+    let code = mintmark_error_code(status);
     let passes = |code: &str| code.starts_with("MM-13") || code == SVID_SUPERSEDED_CODE;
     matches!(
         status.code(),

@@ -38,7 +38,7 @@ impl AgentSvidManager {
         status: &Status,
     ) -> AttemptFailure {
         let reason = describe_with_causes(status);
-        let seen = self.cache.current().bundle_position();
+        let seen = self.cache.current().bundle_epoch_and_sequence();
         if self
             .pinned_trust_domain_key
             .is_server_behind(&self.servers, seen)
@@ -58,24 +58,25 @@ impl AgentSvidManager {
         stored_identity: Option<&StoredIdentity>,
     ) -> FatalAgentError {
         self.own_svid.set(None);
-        self.identity.send_replace(0);
+        self.svid_version.send_replace(0);
         self.servers.reconnect();
         let unnamed = || "of this node".to_owned();
         let agent_id = stored_identity.map_or_else(unnamed, |own| own.svid.spiffe_id().to_string());
         let note = DenialRecord {
             banned: denial == AgentDenial::Banned,
             agent_id: agent_id.clone(),
-            evidence: stored_identity.map_or_else(String::new, |own| own.evidence.clone()),
+            evidence: stored_identity
+                .map_or_else(String::new, |own| own.evidence_fingerprint.clone()),
         };
         if let Err(error) = self.store.delete(Some(&note)) {
             tracing::error!(code = %code::DISK, %error, "the denied identity cannot be removed");
         }
-        denied_error(denial, agent_id)
+        fatal_error_for_denial(denial, agent_id)
     }
 }
 
 /// What ends such an agent.
-pub(super) fn denied_error(denial: AgentDenial, agent_id: String) -> FatalAgentError {
+pub(super) fn fatal_error_for_denial(denial: AgentDenial, agent_id: String) -> FatalAgentError {
     match denial {
         AgentDenial::Banned => FatalAgentError::Banned { agent_id },
         AgentDenial::Evicted => FatalAgentError::Evicted { agent_id },

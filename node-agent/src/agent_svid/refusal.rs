@@ -30,7 +30,7 @@ impl RefusalReason {
     }
 
     /// For an agent that may need a new token.
-    pub fn for_joined_agent(reason: String, state: &AgentState, agent: &SpiffeId) -> Self {
+    pub fn with_join_token_remedy(reason: String, state: &AgentState, agent: &SpiffeId) -> Self {
         let name = permanent_name(state, agent);
         let way_back = match name {
             Some(name) => format!("mintmark token generate --spiffe-id {name}"),
@@ -43,9 +43,9 @@ impl RefusalReason {
     }
 
     /// For an agent that knows another trust-domain key than the servers have.
-    pub fn for_other_trust_domain_key(state: &AgentState, agent: &SpiffeId) -> Self {
+    pub fn trust_domain_key_mismatch(state: &AgentState, agent: &SpiffeId) -> Self {
         let reason = "the trust-domain key was replaced while this agent was away, or somebody else answers in their place";
-        Self::for_joined_agent(reason.to_owned(), state, agent)
+        Self::with_join_token_remedy(reason.to_owned(), state, agent)
     }
 }
 
@@ -69,9 +69,9 @@ impl fmt::Display for RefusalReason {
 
 /// The servers' refusal, while there is one. A clone is another handle of the same.
 #[derive(Clone, Debug, Default)]
-pub struct CurrentRefusal(Arc<ArcSwapOption<RefusalReason>>);
+pub struct CurrentServerRefusal(Arc<ArcSwapOption<RefusalReason>>);
 
-impl CurrentRefusal {
+impl CurrentServerRefusal {
     /// Notes why servers refused the last attempt, or that they did not.
     pub fn set(&self, reason: Option<RefusalReason>) {
         self.0.store(reason.map(Arc::new));

@@ -78,8 +78,10 @@ impl AgentSvidManager {
             },
         };
         let issued = issued.map_err(|error| AttemptFailure::Retryable(error.to_string()))?;
-        let fresh = self.verify_issued_chain(issued.chain, key, identity.evidence.clone())?;
-        self.log_checks.add_own_svid(&fresh.chain, issued.leaf);
+        let fresh =
+            self.verify_issued_chain(issued.chain, key, identity.evidence_fingerprint.clone())?;
+        self.audit_log_checks
+            .add_own_svid(&fresh.chain, issued.leaf);
         ensure_same_agent(identity, fresh)
     }
 
@@ -88,12 +90,13 @@ impl AgentSvidManager {
         &self,
         chain: Vec<Vec<u8>>,
         key: KeyWithCsr,
-        evidence: String,
+        evidence_fingerprint: String,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let now = self.host.clock.now();
         // The authority may have changed while this agent was away; then it asks what to trust.
-        let accepted = verify::verify_own_chain(chain, &key, &self.trust.present(), now)
-            .map_err(|error| AttemptFailure::UnverifiedServer(error.to_string()))?;
+        let accepted =
+            verify::verify_own_chain(chain, &key, &self.trust.current_authorities(), now)
+                .map_err(|error| AttemptFailure::UnverifiedServer(error.to_string()))?;
         let id = &accepted.spiffe_id;
         if !id.is_agent() || !id.is_member_of(&self.trust_domain) {
             let reason = format!("the server issued {id}, which is not an agent's identity");
@@ -106,14 +109,14 @@ impl AgentSvidManager {
             .collect();
         let svid = X509Svid::new(certificates, SecretBytes::from(key.pkcs8))
             .map_err(|error| AttemptFailure::Retryable(error.to_string()))?;
-        let draw = draw_u64(self.host.entropy.as_ref());
-        let renew_at = renewal_time_after_receipt(accepted.validity, now, draw);
+        let jitter_seed = draw_u64(self.host.entropy.as_ref());
+        let renew_at = renewal_time_after_receipt(accepted.validity, now, jitter_seed);
         let own = StoredIdentity {
             svid: Arc::new(svid),
             chain: accepted.chain,
             renew_at,
-            draw,
-            evidence,
+            jitter_seed,
+            evidence_fingerprint,
         };
         Ok(own)
     }

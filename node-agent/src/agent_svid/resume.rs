@@ -27,7 +27,7 @@ use super::{
 use crate::{
     attestation::join_token::JoinTokenAttestor,
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, stable_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
 };
 
 /// Begins what the proof signs, so that the signature fits no other protocol.
@@ -48,9 +48,13 @@ impl AgentSvidManager {
                 .call(|address| self.ask(address, identity, &last, &key));
             match asked.await {
                 Ok(issued) => {
-                    let fresh =
-                        self.verify_issued_chain(issued.chain, key, identity.evidence.clone())?;
-                    self.log_checks.add_own_svid(&fresh.chain, issued.leaf);
+                    let fresh = self.verify_issued_chain(
+                        issued.chain,
+                        key,
+                        identity.evidence_fingerprint.clone(),
+                    )?;
+                    self.audit_log_checks
+                        .add_own_svid(&fresh.chain, issued.leaf);
                     return ensure_same_agent(identity, fresh);
                 }
                 Err(status) => {
@@ -87,7 +91,7 @@ impl AgentSvidManager {
         let fresh_evidence = self
             .attestor
             .as_ref()
-            .is_some_and(|attestor| attestor.fingerprint() != identity.evidence);
+            .is_some_and(|attestor| attestor.fingerprint() != identity.evidence_fingerprint);
         let reason = if fresh_evidence {
             tracing::warn!(reason, "attesting again with a new join token");
             match self.attest(None).await {
@@ -98,7 +102,7 @@ impl AgentSvidManager {
             reason
         };
         let (state, agent) = (self.cache.current(), identity.svid.spiffe_id());
-        let refused = RefusalReason::for_joined_agent(reason, &state, agent);
+        let refused = RefusalReason::with_join_token_remedy(reason, &state, agent);
         Err(AttemptFailure::Refused(refused))
     }
 
@@ -178,7 +182,7 @@ fn prove(
 /// does not take is a lost connection, not a refusal; nor is it one that another server, which was
 /// asked too, has just resumed the agent.
 fn is_refusal(status: &Status) -> bool {
-    let code = stable_code(status);
+    let code = mintmark_error_code(status);
     let passes = matches!(code.as_deref(), Some("MM-1210" | SVID_SUPERSEDED_CODE));
     let codes = [
         Code::PermissionDenied,

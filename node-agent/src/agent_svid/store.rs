@@ -46,9 +46,9 @@ pub struct StoredIdentity {
     /// When to renew it: drawn once.
     pub renew_at: Timestamp,
     /// Spreads a forced renewal over the agents of a fleet.
-    pub draw: u64,
+    pub jitter_seed: u64,
     /// What it was attested with.
-    pub evidence: String,
+    pub evidence_fingerprint: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -215,14 +215,13 @@ impl IdentityStore {
                         self.drop_promoted()?;
                     }
                     let renew_at = Timestamp::from_unix_millis(record.renew_at_ms);
-                    let (svid, evidence) = (Arc::new(svid), record.evidence);
-                    let draw = record.draw;
+                    let svid = Arc::new(svid);
                     return Ok(Some(StoredIdentity {
                         svid,
                         chain,
                         renew_at,
-                        draw,
-                        evidence,
+                        jitter_seed: record.draw,
+                        evidence_fingerprint: record.evidence,
                     }));
                 }
                 Err(error) => problem = error.to_string(),
@@ -284,8 +283,8 @@ impl IdentityStore {
                 .map(|der| STANDARD.encode(der))
                 .collect(),
             renew_at_ms: identity.renew_at.unix_millis(),
-            draw: identity.draw,
-            evidence: identity.evidence.clone(),
+            draw: identity.jitter_seed,
+            evidence: identity.evidence_fingerprint.clone(),
         };
         let bytes =
             serde_json::to_vec_pretty(&record).map_err(|error| IdentityStoreError::Damaged {

@@ -18,13 +18,13 @@ const REPLACE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What was heard, and when it is acted upon.
 #[derive(Debug)]
-pub struct SupersededSvid {
+pub struct SupersededSvidWatch {
     rejected_version: watch::Receiver<u64>,
     pauses: Backoff,
     due: Option<(u64, Timestamp)>,
 }
 
-impl SupersededSvid {
+impl SupersededSvidWatch {
     /// Hears the number of an identity that servers do not accept.
     #[must_use]
     pub const fn new(rejected_version: watch::Receiver<u64>) -> Self {
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn only_the_identity_that_was_named_is_replaced() {
         let (tell, rejected_version) = watch::channel(0);
-        let mut superseded = SupersededSvid::new(rejected_version);
+        let mut superseded = SupersededSvidWatch::new(rejected_version);
         assert_eq!(
             superseded.replacement_time(0, at(0), 0),
             None,
@@ -98,8 +98,8 @@ mod tests {
     #[test]
     fn pauses_grow_until_an_svid_lives_as_long_as_it_should() {
         let (tell, rejected_version) = watch::channel(0);
-        let mut superseded = SupersededSvid::new(rejected_version);
-        let pause = |superseded: &mut SupersededSvid, svid_version| {
+        let mut superseded = SupersededSvidWatch::new(rejected_version);
+        let pause = |superseded: &mut SupersededSvidWatch, svid_version| {
             tell.send(svid_version).unwrap();
             superseded.replacement_time(svid_version, at(0), 0)
         };

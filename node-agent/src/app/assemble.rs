@@ -18,19 +18,19 @@ use mintmark_runtime::{
 };
 use tokio::sync::{Mutex, oneshot, watch};
 
-use super::{StartError, open::OpenedFiles};
+use super::{StartError, open::StartupResources};
 use crate::{
     agent_context::AgentContext,
     agent_svid::{
-        AgentSvidManager, FatalAgentError, refusal::CurrentRefusal, store::StoredIdentity,
-        superseded::SupersededSvid,
+        AgentSvidManager, FatalAgentError, refusal::CurrentServerRefusal, store::StoredIdentity,
+        superseded::SupersededSvidWatch,
     },
     cache::{AgentCache, jwt_svids::JwtSvidCache, state::AgentState},
     config::Config,
     health::HealthMonitor,
     issuer::{SvidIssuer, counting_issuer::CountingIssuer},
-    local_api::{LocalApi, StreamLimiter},
-    log_check::{LogCheckQueue, LogChecker, PendingLogChecks},
+    local_api::{LocalApiState, StreamLimiter},
+    log_check::{AuditLogCheckQueue, AuditLogChecker, PendingAuditLogChecks},
     metrics::Metrics,
     pinning::PinnedTrustDomainKey,
     remote_issuer::RemoteIssuer,
@@ -50,10 +50,10 @@ impl AgentContext {
     pub(super) fn new(
         host: &Host,
         config: &Config,
-        opened: &OpenedFiles,
-        workloads: WorkloadAttestors,
+        opened: &StartupResources,
+        workload_attestors: WorkloadAttestors,
         drain: DrainWatch,
-    ) -> Result<(Self, PendingLogChecks), StartError> {
+    ) -> Result<(Self, PendingAuditLogChecks), StartError> {
         let metrics = Arc::new(Metrics::default());
         let (cache, own) = (AgentCache::new(opened.state.clone()), OwnSvid::default());
         let trust: Arc<dyn ClusterAuthoritiesSource> = Arc::new(opened.trust.clone());
@@ -66,7 +66,7 @@ impl AgentContext {
             Arc::clone(&metrics),
         );
         servers.add_learned_addresses(&opened.state.defaults.servers);
-        let (audit_inclusion_check_queue, pending_log_checks) = LogCheckQueue::new(
+        let (audit_log_checks, pending_log_checks) = AuditLogCheckQueue::new(
             Arc::clone(&host.entropy),
             cache.clone(),
             Arc::clone(&metrics),
@@ -76,18 +76,18 @@ impl AgentContext {
                 servers: servers.clone(),
                 cache: cache.clone(),
                 host: host.clone(),
-                audit_inclusion_check_queue: audit_inclusion_check_queue.clone(),
+                audit_log_checks: audit_log_checks.clone(),
             },
             metrics: Arc::clone(&metrics),
         });
-        let surface = LocalApi {
+        let surface = LocalApiState {
             host: host.clone(),
             cache: cache.clone(),
             jwt_svid_cache: JwtSvidCache::new(config.limits.jwt_svids),
             issuer,
-            token_rate_limiter: Arc::new(RateLimiter::new(config.limits.new_jwt_svid_rate())),
-            caller_log: CallerLogLimiter::default(),
-            workloads,
+            token_rate_limiter: Arc::new(RateLimiter::new(config.limits.jwt_svid_issuance_rate())),
+            caller_log_limiter: CallerLogLimiter::default(),
+            workload_attestors,
             streams: StreamLimiter::new(config.limits.streams_per_uid, metrics.streams.clone()),
             push_splay: config.push_splay,
             drain,
@@ -96,14 +96,14 @@ impl AgentContext {
         let core = Self {
             local_api: surface,
             cache,
-            persisted_cache_position: opened.cache_writer.watch_saved(),
+            saved_cache_position: opened.cache_writer.watch_saved_cache_position(),
             own_svid: own,
-            refusal: CurrentRefusal::default(),
+            server_refusal: CurrentServerRefusal::default(),
             servers,
             connected: Arc::new(watch::Sender::new(false)),
             metrics,
             started_at: host.clock.now(),
-            audit_inclusion_check_queue,
+            audit_log_checks,
             tls: ClientTls(tls),
         };
         Ok((core, pending_log_checks))
@@ -112,13 +112,13 @@ impl AgentContext {
     /// Starts everything that runs beside the listeners.
     pub(super) fn start_jobs(
         &self,
-        opened: OpenedFiles,
-        pending_log_checks: PendingLogChecks,
+        opened: StartupResources,
+        pending_log_checks: PendingAuditLogChecks,
         config: &Config,
         tasks: &Tasks,
         readiness: &Readiness,
     ) -> (Box<dyn DiskLock>, oneshot::Receiver<FatalAgentError>) {
-        let OpenedFiles {
+        let StartupResources {
             lock,
             store,
             identity: own_svid,
@@ -130,28 +130,28 @@ impl AgentContext {
         } = opened;
         let host = &self.local_api.host;
         let shown = self.show_kept(own_svid.as_ref());
-        let identity = watch::Sender::new(shown);
-        let server_reached = LoopWaker::new();
-        let (superseded, heard_superseded) = watch::channel(0);
+        let svid_version = watch::Sender::new(shown);
+        let rotation_waker = LoopWaker::new();
+        let (superseded_svid_version, heard_superseded) = watch::channel(0);
         let updates = UpdateStream {
             host: host.clone(),
             trust_domain: config.trust_domain.clone(),
             cache: self.cache.clone(),
             servers: self.servers.clone(),
             own_svid: self.own_svid.clone(),
-            identity: identity.subscribe(),
-            persisted_cache_position: cache_writer.watch_saved(),
-            saved_trust_sequence: trust.watch_saved(),
-            superseded,
+            svid_version: svid_version.subscribe(),
+            saved_cache_position: cache_writer.watch_saved_cache_position(),
+            saved_bundle_sequence: trust.watch_saved_bundle_sequence(),
+            superseded_svid_version,
             trust: trust.clone(),
             pinned_trust_domain_key: pinning.clone(),
-            statement_sent_in_epoch: 0,
-            refusal: self.refusal.clone(),
-            server_reached: server_reached.clone(),
+            last_statement_sent_epoch: 0,
+            server_refusal: self.server_refusal.clone(),
+            rotation_waker: rotation_waker.clone(),
             connected: Arc::clone(&self.connected),
             metrics: Arc::clone(&self.metrics),
         };
-        let rotation = self.rotation(config, server_reached);
+        let rotation = self.rotation(config, rotation_waker);
         let cache_writer = cache_writer.run(
             self.cache.clone(),
             self.own_svid.clone(),
@@ -163,22 +163,22 @@ impl AgentContext {
             store,
             attestor,
             evidence: config.evidence.clone(),
-            refusal: self.refusal.clone(),
+            server_refusal: self.server_refusal.clone(),
             own_svid: self.own_svid.clone(),
             servers: self.servers.clone(),
             trust: trust.clone(),
             pinned_trust_domain_key: pinning.clone(),
             tls: self.tls.clone(),
             cache: self.cache.clone(),
-            identity,
-            svid_version: shown,
-            superseded: SupersededSvid::new(heard_superseded),
+            svid_version,
+            last_svid_version: shown,
+            superseded_svid_watch: SupersededSvidWatch::new(heard_superseded),
             recertified_serial: None,
-            log_checks: self.audit_inclusion_check_queue.clone(),
+            audit_log_checks: self.audit_log_checks.clone(),
             metrics: Arc::clone(&self.metrics),
         };
         let health = HealthMonitor::new(self, config.limits.x509_svids, readiness);
-        health.start(agent_svid.identity.subscribe(), tasks);
+        health.start(agent_svid.svid_version.subscribe(), tasks);
         let (failed, failure) = oneshot::channel();
         let stop = tasks.cancellation_token();
         tasks.spawn("agent svid", async move {
@@ -231,13 +231,13 @@ impl AgentContext {
     fn look_up(
         &self,
         pinned_trust_domain_key: PinnedTrustDomainKey,
-        pending_log_checks: PendingLogChecks,
+        pending_log_checks: PendingAuditLogChecks,
         tasks: &Tasks,
     ) {
-        let lookup = LogChecker {
+        let lookup = AuditLogChecker {
             servers: self.servers.clone(),
             pinned_trust_domain_key,
-            audit_inclusion_check_queue: self.audit_inclusion_check_queue.clone(),
+            audit_log_checks: self.audit_log_checks.clone(),
             log_key: Mutex::default(),
         };
         tasks.spawn(
@@ -254,7 +254,7 @@ impl AgentContext {
         u64::from(holds.is_some())
     }
 
-    fn rotation(&self, config: &Config, server_reached: LoopWaker) -> SvidRotation {
+    fn rotation(&self, config: &Config, rotation_waker: LoopWaker) -> SvidRotation {
         SvidRotation {
             host: self.local_api.host.clone(),
             cache: self.cache.clone(),
@@ -262,7 +262,7 @@ impl AgentContext {
             issuer: Arc::clone(&self.local_api.issuer),
             metrics: Arc::clone(&self.metrics),
             cache_limit: config.limits.x509_svids,
-            loop_waker: server_reached,
+            loop_waker: rotation_waker,
         }
     }
 
@@ -294,7 +294,7 @@ impl AgentContext {
                     return;
                 }
                 if let Some(server) = self.servers.current() {
-                    let seen = self.cache.current().bundle_position();
+                    let seen = self.cache.current().bundle_epoch_and_sequence();
                     pinned_trust_domain_key
                         .learn_pin(self.servers.channel(&server), seen)
                         .await;

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// What is opened before anything runs.
-pub(super) struct OpenedFiles {
+pub(super) struct StartupResources {
     pub lock: Box<dyn DiskLock>,
     pub store: IdentityStore,
     pub identity: Option<StoredIdentity>,
@@ -40,7 +40,7 @@ pub(super) struct OpenedFiles {
     pub state: AgentState,
 }
 
-pub(super) fn open_files(host: &Host, config: &Config) -> Result<OpenedFiles, StartError> {
+pub(super) fn open_files(host: &Host, config: &Config) -> Result<StartupResources, StartError> {
     let now = host.clock.now();
     let lock = lock(host, &config.data_dir)?;
     let domain = config.trust_domain.clone();
@@ -79,7 +79,7 @@ pub(super) fn open_files(host: &Host, config: &Config) -> Result<OpenedFiles, St
     let attestor = attestor(host, config, own.is_some())?;
     let (cache_writer, state) = cache_writer(host, config, own.as_ref(), now);
     trust.update_from_cache(&state);
-    Ok(OpenedFiles {
+    Ok(StartupResources {
         lock,
         store,
         identity: own,

@@ -22,7 +22,7 @@ use crate::{
 };
 
 impl DaemonConfig for Config {
-    fn read_log_format(&self) -> LogFormat {
+    fn log_format(&self) -> LogFormat {
         self.log_format
     }
 

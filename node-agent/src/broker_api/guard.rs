@@ -44,7 +44,7 @@ impl BrokerGuard {
         let by_id = brokers.map(|one| (one.spiffe_id.clone(), Arc::new(one.clone())));
         Self {
             brokers: Arc::new(by_id.collect()),
-            caller_log: context.local_api.caller_log.clone(),
+            caller_log: context.local_api.caller_log_limiter.clone(),
             metrics: Arc::clone(&context.metrics),
         }
     }

@@ -25,7 +25,7 @@ pub struct BrokerOptions {
 pub struct BrokerPermission {
     pub spiffe_id: SpiffeId,
     /// Where the identities are that it may fetch.
-    pub workloads: Vec<Scope>,
+    pub workload_scopes: Vec<Scope>,
     /// How it may name workloads.
     pub references: BTreeSet<ReferenceKind>,
 }
@@ -36,7 +36,7 @@ impl BrokerPermission {
     pub fn allows_entry(&self, entry: &RegistrationEntry) -> bool {
         let has_rights = entry.admin || entry.downstream;
         let is_in = |scope: &Scope| scope.contains_id(&entry.spiffe_id);
-        !has_rights && self.workloads.iter().any(is_in)
+        !has_rights && self.workload_scopes.iter().any(is_in)
     }
 
     /// Refuses references of a kind that is not allowed.

@@ -1,7 +1,7 @@
 //! Keeps the cache on disk, sealed, so that a restart serves the same SVIDs at once.
 //!
 //! Responsible for: reading the cache file at start, and following the state from then on by
-//! appending what changed. Always holds: [`CacheFileWriter::watch_saved`] never names a position before all
+//! appending what changed. Always holds: [`CacheFileWriter::watch_saved_cache_position`] never names a position before all
 //! that leads up to it, denials above all, is durable or nothing stale is left on disk; a
 //! damaged file costs its content and a warning, never the agent. Not here: what is in the
 //! frames (`record`), the seal (`frames`).
@@ -39,7 +39,7 @@ const COMPACT_FACTOR: usize = 4;
 
 /// Up to where the disk agrees with the cache, and the bundle that is served there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SavedPosition {
+pub struct SavedCachePosition {
     /// Position in the cluster's history up to which the file is complete.
     pub position: ServerPosition,
     pub bundle_sequence: u64,
@@ -47,7 +47,7 @@ pub struct SavedPosition {
     pub is_free_of_tainted_svids: bool,
 }
 
-impl SavedPosition {
+impl SavedCachePosition {
     fn of(state: &AgentState) -> Option<Self> {
         let bundle_sequence = state.bundle_sequence;
         state.position.map(|position| Self {
@@ -121,7 +121,7 @@ pub struct CacheFileWriter {
     /// Whose cache it is; what is sealed for one agent does not open for another.
     agent: Option<String>,
     written: Option<WrittenFile>,
-    persisted_cache_position: watch::Sender<Option<SavedPosition>>,
+    saved_cache_position: watch::Sender<Option<SavedCachePosition>>,
     empty_state: AgentState,
 }
 
@@ -134,7 +134,7 @@ impl CacheFileWriter {
             cache_file: None,
             agent: None,
             written: None,
-            persisted_cache_position: watch::Sender::new(None),
+            saved_cache_position: watch::Sender::new(None),
             empty_state,
         }
     }
@@ -175,14 +175,14 @@ impl CacheFileWriter {
                 (None, empty_state.clone())
             }
         };
-        let kept = watch::Sender::new(SavedPosition::of(&state));
+        let kept = watch::Sender::new(SavedCachePosition::of(&state));
         (
             Self {
                 host,
                 cache_file: Some(cache_file),
                 agent,
                 written,
-                persisted_cache_position: kept,
+                saved_cache_position: kept,
                 empty_state,
             },
             state,
@@ -191,8 +191,8 @@ impl CacheFileWriter {
 
     /// Follows the position up to which the disk agrees with the cache.
     #[must_use]
-    pub fn watch_saved(&self) -> watch::Receiver<Option<SavedPosition>> {
-        self.persisted_cache_position.subscribe()
+    pub fn watch_saved_cache_position(&self) -> watch::Receiver<Option<SavedCachePosition>> {
+        self.saved_cache_position.subscribe()
     }
 
     /// Follows the cache until the token is cancelled, and writes what is left then. `own_svid` tells
@@ -231,7 +231,7 @@ impl CacheFileWriter {
 
     /// Whether nothing is left to write: there is a file, or there should be none.
     fn is_settled(&self, state: &AgentState) -> bool {
-        let is_kept = self.cache_file.is_some() && self.agent.is_some() && state.denied.is_none();
+        let is_kept = self.cache_file.is_some() && self.agent.is_some() && state.denial.is_none();
         !is_kept || self.written.is_some()
     }
 
@@ -250,16 +250,16 @@ impl CacheFileWriter {
     /// no SVIDs after a restart are better than those that were taken back.
     async fn keep(&mut self, state: &AgentState) -> io::Result<()> {
         let Some(place) = &self.cache_file else {
-            self.persisted_cache_position
-                .send_replace(SavedPosition::of(state));
+            self.saved_cache_position
+                .send_replace(SavedCachePosition::of(state));
             return Ok(());
         };
-        if state.denied.is_some() {
+        if state.denial.is_some() {
             self.written = None;
             // A restart must not bring back what the trust domain has denied.
             remove_checked(&self.host, &place.file)?;
-            self.persisted_cache_position
-                .send_replace(SavedPosition::of(state));
+            self.saved_cache_position
+                .send_replace(SavedCachePosition::of(state));
             return Ok(());
         }
         let appended = match &mut self.written {
@@ -281,8 +281,8 @@ impl CacheFileWriter {
             }
             tracing::warn!(code = %code::DISK, %error, "the cache is in memory only for now");
         }
-        self.persisted_cache_position
-            .send_replace(SavedPosition::of(state));
+        self.saved_cache_position
+            .send_replace(SavedCachePosition::of(state));
         Ok(())
     }
 

@@ -160,7 +160,7 @@ impl FrameSealer {
 
 /// What a file held.
 #[derive(Debug)]
-pub struct OpenedFrames {
+pub struct DecryptedFrames {
     /// The frames, in order.
     pub frames: Vec<Zeroizing<Vec<u8>>>,
     /// Whether a torn tail was dropped.
@@ -171,7 +171,11 @@ pub struct OpenedFrames {
 ///
 /// # Errors
 /// When it is not a cache file of this version, key and context, or was altered.
-pub fn open(file: &[u8], key: &[u8; KEY_LEN], context: &[u8]) -> Result<OpenedFrames, FrameError> {
+pub fn open(
+    file: &[u8],
+    key: &[u8; KEY_LEN],
+    context: &[u8],
+) -> Result<DecryptedFrames, FrameError> {
     let (header, mut rest) = file
         .split_at_checked(HEADER_LEN)
         .ok_or(FrameError::NotACache)?;
@@ -202,7 +206,7 @@ pub fn open(file: &[u8], key: &[u8; KEY_LEN], context: &[u8]) -> Result<OpenedFr
         sealer.next = sealer.next.saturating_add(1);
         rest = after;
     }
-    Ok(OpenedFrames {
+    Ok(DecryptedFrames {
         frames,
         is_truncated: torn,
     })
@@ -257,7 +261,7 @@ mod tests {
         file
     }
 
-    fn plain(opened: &OpenedFrames) -> Vec<Vec<u8>> {
+    fn plain(opened: &DecryptedFrames) -> Vec<Vec<u8>> {
         opened.frames.iter().map(|frame| frame.to_vec()).collect()
     }
 

@@ -211,7 +211,7 @@ impl JwtSvidCache {
         let is_of_issuer = |token: &IssuedToken| issuer.is_none_or(|now| token.issuer == now);
         self.with(|inner| {
             inner.tokens.retain(|(id, _), cached| {
-                state.denied.is_none()
+                state.denial.is_none()
                     && is_of_issuer(&cached.token)
                     && now < cached.token.expires_at
                     && !state.is_jwt_authority_withdrawn(&cached.token.authority_id)

@@ -179,7 +179,7 @@ impl CacheFrame {
     }
 
     fn diff_bundles(&mut self, before: &BundleSet, now: &AgentState) {
-        let document = |bundle: &Arc<Bundle>| match &now.cluster_trust {
+        let document = |bundle: &Arc<Bundle>| match &now.cluster_authorities {
             Some(trust) if bundle.trust_domain == now.trust_domain => trust.to_document(),
             _ => bundle.to_document(),
         };
@@ -262,7 +262,7 @@ fn replay_bundles(frame: &CacheFrame, state: &mut AgentState) -> Result<(), Reco
             .map_err(|_| RecordError("bundle"))?;
         bundles.insert(Arc::clone(trust.bundle()));
         if domain == state.trust_domain {
-            state.cluster_trust = Some(Arc::new(trust));
+            state.cluster_authorities = Some(Arc::new(trust));
         }
     }
     Ok(())
@@ -330,7 +330,7 @@ impl StateMetadataRecord {
         Self {
             epoch: position.epoch,
             index: position.index,
-            last_update_ms: state.last_update.map_or(0, Timestamp::unix_millis),
+            last_update_ms: state.last_update_at.map_or(0, Timestamp::unix_millis),
             bundle_sequence: state.bundle_sequence,
             tainted_authorities: state
                 .tainted_authorities
@@ -339,7 +339,7 @@ impl StateMetadataRecord {
                 .collect(),
             x509_svid_ttl_seconds: seconds(state.defaults.x509_svid_ttl),
             jwt_svid_ttl_seconds: seconds(state.defaults.jwt_svid_ttl),
-            hybrid: state.defaults.hybrid,
+            hybrid: state.defaults.uses_hybrid_signatures,
             servers: state.defaults.servers.clone(),
             trust_domain_key_pin: state.defaults.trust_domain_key_pin.clone(),
             jwt_issuer: state.defaults.jwt_issuer.clone(),
@@ -357,7 +357,7 @@ impl StateMetadataRecord {
             epoch: self.epoch,
             index: self.index,
         });
-        state.last_update = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
+        state.last_update_at = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
         state.bundle_sequence = self.bundle_sequence;
         let tainted_authorities = self.tainted_authorities.into_iter();
         state.tainted_authorities = Arc::new(
@@ -374,7 +374,7 @@ impl StateMetadataRecord {
         state.defaults = TrustDomainDefaults {
             x509_svid_ttl: duration(self.x509_svid_ttl_seconds),
             jwt_svid_ttl: duration(self.jwt_svid_ttl_seconds),
-            hybrid: self.hybrid,
+            uses_hybrid_signatures: self.hybrid,
             servers: self.servers,
             trust_domain_key_pin: self.trust_domain_key_pin,
             jwt_issuer: self.jwt_issuer,

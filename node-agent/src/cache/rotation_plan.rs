@@ -33,7 +33,7 @@ const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
 
 /// What is under way or went wrong for one entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct IssueAttempt {
+pub struct FailedIssuance {
     /// Failures in a row, since there is an SVID or since there is none.
     pub failures: u32,
     /// Whether it was a renewal: there was an SVID already.
@@ -52,22 +52,22 @@ pub struct IssueAttempt {
 
 /// What the driver knows of running and failed attempts.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct IssueProgress {
+pub struct IssuanceProgress {
     /// Entries whose SVID is being asked for.
     pub in_flight: BTreeSet<EntryId>,
     /// Entries whose last attempt failed.
-    pub attempts: BTreeMap<EntryId, IssueAttempt>,
+    pub attempts: BTreeMap<EntryId, FailedIssuance>,
 }
 
 /// Everything the decision depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct PlanInputs<'a> {
+pub struct RotationPlanInputs<'a> {
     /// What the agent serves from.
     pub state: &'a AgentState,
     /// Entries that an open stream waits for or uses.
-    pub wanted_entries: &'a BTreeSet<EntryId>,
+    pub requested_entries: &'a BTreeSet<EntryId>,
     /// Running and failed attempts.
-    pub progress: &'a IssueProgress,
+    pub progress: &'a IssuanceProgress,
     /// How many SVIDs to hold beyond those that are wanted.
     pub cache_limit: usize,
     pub now: Timestamp,
@@ -117,9 +117,9 @@ pub struct RotationPlan {
 
 /// Decides what to do next.
 #[must_use]
-pub fn plan_rotation(inputs: &PlanInputs<'_>) -> RotationPlan {
+pub fn plan_rotation(inputs: &RotationPlanInputs<'_>) -> RotationPlan {
     let mut plan = RotationPlan::default();
-    if inputs.state.denied.is_some() {
+    if inputs.state.denial.is_some() {
         return plan;
     }
     let live = drop_ended(inputs, &mut plan);
@@ -145,7 +145,7 @@ pub fn plan_rotation(inputs: &PlanInputs<'_>) -> RotationPlan {
                 svid.validity.not_after,
                 RotationAction::Renew { entry, why },
             ));
-        } else if inputs.wanted_entries.contains(*id) {
+        } else if inputs.requested_entries.contains(*id) {
             plan.actions.push(RotationAction::Issue { entry });
         } else {
             prefetch.push(RotationAction::Issue { entry });
@@ -161,19 +161,19 @@ pub fn plan_rotation(inputs: &PlanInputs<'_>) -> RotationPlan {
 /// Whether workloads are without any valid SVID although they had some. First SVIDs that are on their way do not
 /// count. It needs the last answer (`lacked`), because expired SVIDs are dropped before the next ones arrive.
 #[must_use]
-pub fn lacks_svids(inputs: &PlanInputs<'_>, lacked_before: bool) -> bool {
+pub fn is_svid_outage(inputs: &RotationPlanInputs<'_>, was_outage: bool) -> bool {
     let svids = &inputs.state.svids;
     let holds = |svid: &CachedSvid| inputs.now <= svid.validity.not_after;
     if svids.values().any(|svid| holds(svid)) {
         return false;
     }
-    (lacked_before || !svids.is_empty()) && !kept_fresh(inputs, &LiveSvids::new()).is_empty()
+    (was_outage || !svids.is_empty()) && !kept_fresh(inputs, &LiveSvids::new()).is_empty()
 }
 
 type LiveSvids<'a> = BTreeMap<&'a EntryId, &'a CachedSvid>;
 
 /// Plans to drop what time has ended, and returns the SVIDs that remain.
-fn drop_ended<'a>(inputs: &PlanInputs<'a>, plan: &mut RotationPlan) -> LiveSvids<'a> {
+fn drop_ended<'a>(inputs: &RotationPlanInputs<'a>, plan: &mut RotationPlan) -> LiveSvids<'a> {
     let mut live = LiveSvids::new();
     for (id, svid) in inputs.state.svids.iter() {
         let served = inputs
@@ -207,7 +207,7 @@ fn drop_ended<'a>(inputs: &PlanInputs<'a>, plan: &mut RotationPlan) -> LiveSvids
 /// The entries whose SVIDs are kept valid: the wanted ones, then, while there is room, those that have one already,
 /// then the oldest of the rest.
 fn kept_fresh<'a>(
-    inputs: &PlanInputs<'a>,
+    inputs: &RotationPlanInputs<'a>,
     live: &LiveSvids<'a>,
 ) -> BTreeMap<&'a EntryId, &'a CachedEntry> {
     let served = inputs
@@ -215,9 +215,9 @@ fn kept_fresh<'a>(
         .entries
         .iter()
         .filter(|held| held.is_served(inputs.now));
-    let (wanted_entries, mut rest): (Vec<&CachedEntry>, Vec<&CachedEntry>) =
-        served.partition(|held| inputs.wanted_entries.contains(&held.entry.id));
-    let room = inputs.cache_limit.saturating_sub(wanted_entries.len());
+    let (requested_entries, mut rest): (Vec<&CachedEntry>, Vec<&CachedEntry>) =
+        served.partition(|held| inputs.requested_entries.contains(&held.entry.id));
+    let room = inputs.cache_limit.saturating_sub(requested_entries.len());
     rest.retain(|held| !held.entry.disable_x509_svid_prefetch);
     if rest.len() > room {
         let rank = |held: &CachedEntry| (!live.contains_key(&held.entry.id), held.entry.created_at);
@@ -228,7 +228,7 @@ fn kept_fresh<'a>(
         });
         rest.truncate(room);
     }
-    wanted_entries
+    requested_entries
         .into_iter()
         .chain(rest)
         .map(|held| (&held.entry.id, held))
@@ -238,7 +238,7 @@ fn kept_fresh<'a>(
 /// An SVID that is not kept fresh stays for a caller who comes back, but only until it would
 /// have to be renewed and while the cache has room; the soonest to expire go first.
 fn drop_unused(
-    inputs: &PlanInputs<'_>,
+    inputs: &RotationPlanInputs<'_>,
     live: &LiveSvids<'_>,
     fresh: &BTreeMap<&EntryId, &CachedEntry>,
     plan: &mut RotationPlan,
@@ -276,8 +276,8 @@ fn drop_unused(
 
 /// Streams have to look again when an entry has expired, and when the clock was set back, which makes expired
 /// entries valid again.
-fn tell_ends(inputs: &PlanInputs<'_>, plan: &mut RotationPlan) {
-    let told = inputs.state.expiry_notified_until;
+fn tell_ends(inputs: &RotationPlanInputs<'_>, plan: &mut RotationPlan) {
+    let told = inputs.state.entry_expiry_notified_until;
     if told > inputs.now || inputs.state.entries.expired_between(told, inputs.now) {
         plan.actions.push(RotationAction::NotifyStreams);
     }
@@ -288,7 +288,7 @@ fn tell_ends(inputs: &PlanInputs<'_>, plan: &mut RotationPlan) {
 
 /// A time in the future was noted while the clock was ahead. What follows from it is due now, not when that hour
 /// comes.
-fn heard(inputs: &PlanInputs<'_>, at: Timestamp) -> Timestamp {
+fn heard(inputs: &RotationPlanInputs<'_>, at: Timestamp) -> Timestamp {
     match at.since(inputs.now) {
         ahead if ahead > TAINT_RENEWAL_WINDOW => Timestamp::UNIX_EPOCH,
         _ => at,
@@ -296,7 +296,7 @@ fn heard(inputs: &PlanInputs<'_>, at: Timestamp) -> Timestamp {
 }
 
 /// When an SVID of a tainted authority is to be replaced.
-fn replaced_at(inputs: &PlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> {
+fn replaced_at(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> {
     let since = *inputs.state.tainted_authorities.get(&svid.authority_id)?;
     if heard(inputs, since) != since {
         return Some(Timestamp::UNIX_EPOCH);
@@ -308,7 +308,7 @@ fn replaced_at(inputs: &PlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> 
 
 /// When this SVID is to be renewed, and why then.
 fn next_renewal(
-    inputs: &PlanInputs<'_>,
+    inputs: &RotationPlanInputs<'_>,
     entry: &CachedEntry,
     svid: &CachedSvid,
 ) -> (Timestamp, RenewReason) {
@@ -325,7 +325,7 @@ fn next_renewal(
 /// No new attempt before this time. A failure counts only for the same arrival of the entry. It does not count if
 /// the clock was set back since, or the pause could last for hours, nor if it was a renewal of an SVID that has
 /// expired.
-fn not_before(inputs: &PlanInputs<'_>, entry: &CachedEntry, has_svid: bool) -> Timestamp {
+fn not_before(inputs: &RotationPlanInputs<'_>, entry: &CachedEntry, has_svid: bool) -> Timestamp {
     inputs
         .progress
         .attempts
@@ -356,7 +356,7 @@ pub fn retry_at(
     let step = RETRY_WAIT_FIRST.saturating_mul(factor).min(RETRY_WAIT_MAX);
     let end = not_after.filter(|end| *end > now);
     let rest = end.map_or(Duration::MAX, |end| {
-        renewal_pause_max(now, end, RETRY_WAIT_FIRST)
+        max_renewal_retry_delay(now, end, RETRY_WAIT_FIRST)
     });
     let half = step.min(rest) / 2;
     let wait = half.saturating_add(random_fraction(half, jitter_seed));
@@ -367,7 +367,11 @@ pub fn retry_at(
 /// The longest pause before the next attempt to renew what ends then: a quarter of what is left of
 /// it, but no less than `min_pause`.
 #[must_use]
-pub fn renewal_pause_max(now: Timestamp, expires_at: Timestamp, min_pause: Duration) -> Duration {
+pub fn max_renewal_retry_delay(
+    now: Timestamp,
+    expires_at: Timestamp,
+    min_pause: Duration,
+) -> Duration {
     (expires_at.since(now) / RETRIES_BEFORE_EXPIRY_MIN).max(min_pause)
 }
 

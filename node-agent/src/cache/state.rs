@@ -100,7 +100,7 @@ pub struct TrustDomainDefaults {
     /// Lifetime of JWT-SVIDs whose entry says nothing.
     pub jwt_svid_ttl: Option<Duration>,
     /// Whether certificates carry the alternative signature.
-    pub hybrid: bool,
+    pub uses_hybrid_signatures: bool,
     /// API addresses of the servers, to fail over to.
     pub servers: Vec<String>,
     /// The hash of the trust-domain key; empty when no server has said it.
@@ -149,7 +149,7 @@ pub struct ServerUpdate {
     /// New and changed bundles.
     pub bundles: Vec<BundleChange>,
     /// The authorities that the cluster obeys, if the own bundle changed. Servers of release 0.2 do not send them.
-    pub cluster_trust: Option<Arc<ClusterAuthorities>>,
+    pub cluster_authorities: Option<Arc<ClusterAuthorities>>,
     /// Trust domains whose bundle is gone.
     pub removed_bundles: Vec<TrustDomain>,
     pub tainted_authorities: BTreeSet<String>,
@@ -188,13 +188,13 @@ pub struct AgentState {
     /// Up to where it knows the trust domain's history; `None` before the first update.
     pub position: Option<ServerPosition>,
     /// When the last update came.
-    pub last_update: Option<Timestamp>,
+    pub last_update_at: Option<Timestamp>,
     /// The entries it may serve.
     pub entries: Arc<CachedEntries>,
     /// Bundles, the own and the foreign.
     pub bundles: Arc<BundleSet>,
     /// Whom the cluster obeys, as servers said with the own bundle.
-    pub cluster_trust: Option<Arc<ClusterAuthorities>>,
+    pub cluster_authorities: Option<Arc<ClusterAuthorities>>,
     pub bundle_sequence: u64,
     /// Tainted authorities, and when the agent learned of each.
     pub tainted_authorities: Arc<BTreeMap<String, Timestamp>>,
@@ -207,9 +207,9 @@ pub struct AgentState {
     /// X.509-SVIDs by entry.
     pub svids: Arc<BTreeMap<EntryId, Arc<CachedSvid>>>,
     /// Set when this agent may serve nothing any more.
-    pub denied: Option<AgentDenial>,
+    pub denial: Option<AgentDenial>,
     /// Streams have heard of all entries that expired up to this time.
-    pub expiry_notified_until: Timestamp,
+    pub entry_expiry_notified_until: Timestamp,
     /// JWT keys that left the own bundle, the latest last.
     left_keys: Arc<Vec<String>>,
     next_arrival: u64,
@@ -231,18 +231,18 @@ impl AgentState {
         Self {
             trust_domain,
             position: None,
-            last_update: None,
+            last_update_at: None,
             entries: Arc::default(),
             bundles: Arc::default(),
-            cluster_trust: None,
+            cluster_authorities: None,
             bundle_sequence: 0,
             tainted_authorities: Arc::default(),
             taint_spreads: Arc::default(),
             defaults: TrustDomainDefaults::default(),
             node: NodeAliases::default(),
             svids: Arc::default(),
-            denied: None,
-            expiry_notified_until: Timestamp::UNIX_EPOCH,
+            denial: None,
+            entry_expiry_notified_until: Timestamp::UNIX_EPOCH,
             left_keys: Arc::default(),
             next_arrival: 1,
         }
@@ -292,7 +292,7 @@ impl AgentState {
 
     /// Epoch and sequence of the agent's own bundle: no statement that is older is believed.
     #[must_use]
-    pub fn bundle_position(&self) -> (u64, u64) {
+    pub fn bundle_epoch_and_sequence(&self) -> (u64, u64) {
         let epoch = self.position.map_or(0, |position| position.epoch);
         (epoch, self.bundle_sequence)
     }
@@ -304,7 +304,7 @@ impl AgentState {
         caller_selectors: &Selectors,
         now: Timestamp,
     ) -> Vec<WorkloadIdentity> {
-        if self.denied.is_some() {
+        if self.denial.is_some() {
             return Vec::new();
         }
         let found = self.entries.matching(caller_selectors, now);
@@ -363,7 +363,8 @@ impl AgentState {
                     &change.bundle,
                 )))
             };
-            self.cluster_trust = Some(update.cluster_trust.clone().unwrap_or_else(unlisted));
+            self.cluster_authorities =
+                Some(update.cluster_authorities.clone().unwrap_or_else(unlisted));
         }
         self.change_entries(&update, now);
         // Before the taint itself, which others wait for.
@@ -378,7 +379,7 @@ impl AgentState {
             self.node = node;
         }
         self.position = Some(update.position);
-        self.last_update = Some(now);
+        self.last_update_at = Some(now);
         self.drop_orphaned_svids();
         self.drop_unanchored_svids(&before);
         self.remember_left_keys(&before);
@@ -499,12 +500,12 @@ impl AgentState {
 
     /// Takes an SVID in, unless its entry is gone, was replaced since the SVID was asked for,
     /// or the agent is denied. Returns whether it was taken.
-    pub fn put_svid(&mut self, svid: Arc<CachedSvid>, requested_arrival_number: u64) -> bool {
+    pub fn put_svid(&mut self, svid: Arc<CachedSvid>, arrival_number_at_request: u64) -> bool {
         let current = self.entries.get(&svid.entry_id).is_some_and(|held| {
-            held.arrival_number == requested_arrival_number
+            held.arrival_number == arrival_number_at_request
                 && held.entry.spiffe_id == svid.issued_for.spiffe_id
         });
-        if self.denied.is_some() || !current {
+        if self.denial.is_some() || !current {
             return false;
         }
         Arc::make_mut(&mut self.svids).insert(svid.entry_id.clone(), svid);
@@ -518,14 +519,14 @@ impl AgentState {
 
     /// Forgets every SVID and entry: this agent is denied.
     pub fn deny(&mut self, denial: AgentDenial) {
-        self.denied = Some(denial);
+        self.denial = Some(denial);
         self.entries = Arc::default();
         self.svids = Arc::default();
     }
 
     /// Starts again as another agent, or after a denial has ended: servers have to send everything again.
     pub fn reset(&mut self) {
-        self.denied = None;
+        self.denial = None;
         self.position = None;
     }
 
@@ -534,7 +535,7 @@ impl AgentState {
     pub fn forget_cluster(&mut self) {
         self.reset();
         self.bundle_sequence = 0;
-        self.cluster_trust = None;
+        self.cluster_authorities = None;
     }
 
     /// Takes back an entry that was read from the disk, with the moment it first arrived.

@@ -89,7 +89,7 @@ impl RawBrokerClient {
         }
         Ok(BrokerPermission {
             spiffe_id,
-            workloads,
+            workload_scopes: workloads,
             references,
         })
     }

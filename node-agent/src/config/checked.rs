@@ -89,7 +89,7 @@ const BROKER_REQUESTS_BURST: u32 = 20;
 impl Limits {
     /// How many new tokens each user may have.
     #[must_use]
-    pub fn new_jwt_svid_rate(&self) -> Rate {
+    pub fn jwt_svid_issuance_rate(&self) -> Rate {
         let per_second = self.jwt_svids_per_second_per_uid;
         Rate {
             burst: per_second.saturating_mul(NEW_TOKENS_BURST).max(1),

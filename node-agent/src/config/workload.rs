@@ -124,9 +124,9 @@ impl RawK8s {
         };
         Some(KubernetesEndpoint {
             address,
-            roots: self.kubelet_ca,
+            ca_file: self.kubelet_ca,
             checks,
-            token: self.token_path,
+            token_file: self.token_path,
         })
     }
 }

@@ -18,7 +18,7 @@ use mintmark_runtime::{
     disk::Disk,
     drain::DrainWatch,
     error_text::describe_with_causes,
-    network::{BoxStream, ConnectionPeer, Listener, UnixMode},
+    network::{BoxStream, ConnectionPeer, Listener, SocketPermissions},
     task::Tasks,
 };
 use serde::Deserialize;
@@ -90,8 +90,8 @@ impl Listener for MergedWorkloadListener {
         self.shared_listener.local_address()
     }
 
-    fn watch_reachable(&self) -> Option<watch::Receiver<bool>> {
-        self.shared_listener.watch_reachable()
+    fn watch_socket_file(&self) -> Option<watch::Receiver<bool>> {
+        self.shared_listener.watch_socket_file()
     }
 }
 
@@ -191,7 +191,7 @@ impl PodSockets {
         }
         let network = &self.host.network;
         let listener = network
-            .listen_unix_in_existing_directory(&socket, UnixMode::PUBLIC)
+            .listen_unix_in_existing_directory(&socket, SocketPermissions::PUBLIC)
             .await?;
         open.insert(volume.clone(), self.accept(listener, volume.pod_uid()));
         Ok(())
@@ -224,7 +224,7 @@ async fn accept_for_pod(
     loop {
         match listener.accept().await {
             Ok((stream, ConnectionPeer::Unix(mut peer))) => {
-                peer.socket_owner = Some(Arc::clone(&pod_uid));
+                peer.socket_pod_uid = Some(Arc::clone(&pod_uid));
                 let connection = (stream, ConnectionPeer::Unix(peer));
                 if accepted.send(connection).await.is_err() {
                     return;

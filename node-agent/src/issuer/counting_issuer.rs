@@ -33,7 +33,9 @@ impl<I: SvidIssuer> SvidIssuer for CountingIssuer<I> {
             Err(error) => vec![Some(error.reason()); count],
         };
         let took = since.elapsed();
-        self.metrics.svids.count(SvidKind::X509, took, refused);
+        self.metrics
+            .svids
+            .record_request(SvidKind::X509, took, refused);
         answer
     }
 
@@ -48,7 +50,7 @@ impl<I: SvidIssuer> SvidIssuer for CountingIssuer<I> {
         let took = since.elapsed();
         self.metrics
             .svids
-            .count(SvidKind::Jwt, took, [refusal(&answer)]);
+            .record_request(SvidKind::Jwt, took, [refusal(&answer)]);
         answer
     }
 }

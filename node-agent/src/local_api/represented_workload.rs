@@ -10,7 +10,7 @@ use mintmark_identity::{clock::Timestamp, selector::Selectors};
 use mintmark_runtime::{disk::Disk, unix::UnixPeer};
 use tonic::{Code, Status};
 
-use super::{ATTESTATION_AGE_MAX, AttestedCaller, LocalApi};
+use super::{ATTESTATION_AGE_MAX, AttestedCaller, LocalApiState};
 use crate::{
     broker_api::{permissions::BrokerPermission, reference::WorkloadReference},
     cache::state::{AgentState, WorkloadIdentity},
@@ -30,7 +30,7 @@ const POD_LIST_AGE_MAX: Duration = Duration::from_secs(4);
 
 /// One particular process or pod, whatever later has its name.
 #[derive(Clone, Debug)]
-pub enum ReferencedWorkload {
+pub enum ResolvedWorkload {
     Process(UnixPeer),
     /// With its UID.
     Pod(PodReference),
@@ -39,12 +39,12 @@ pub enum ReferencedWorkload {
 /// A workload, and what the caller may have of it.
 #[derive(Clone, Debug)]
 pub(super) struct RepresentedWorkload {
-    pub workload: ReferencedWorkload,
+    pub workload: ResolvedWorkload,
     pub selectors: Selectors,
     permission: Arc<BrokerPermission>,
 }
 
-impl ReferencedWorkload {
+impl ResolvedWorkload {
     /// Finds the workload that a broker names.
     async fn resolve(
         reference: WorkloadReference,
@@ -57,7 +57,7 @@ impl ReferencedWorkload {
         };
         let broker = broker.clone();
         let found = disk.run(move || match broker.shares_pid_namespace() {
-            true => UnixPeer::of_process(pid).map(Some),
+            true => UnixPeer::from_pid(pid).map(Some),
             false => Ok(None),
         });
         match found.await.and_then(|found| found) {
@@ -73,10 +73,13 @@ impl ReferencedWorkload {
     }
 
     /// Its selectors. A pod is the same one from then on.
-    async fn attest(&mut self, workloads: &WorkloadAttestors) -> Result<Selectors, Status> {
+    async fn attest(
+        &mut self,
+        workload_attestors: &WorkloadAttestors,
+    ) -> Result<Selectors, Status> {
         match self {
             Self::Process(process) => {
-                let attested = workloads.attest_peer(process).await;
+                let attested = workload_attestors.attest_peer(process).await;
                 attested
                     .map(|attested| attested.selectors)
                     .map_err(|error| match error {
@@ -90,7 +93,9 @@ impl ReferencedWorkload {
                     })
             }
             Self::Pod(pod) => {
-                let attested = workloads.attest_pod(pod, ATTESTATION_AGE_MAX).await;
+                let attested = workload_attestors
+                    .attest_pod(pod, ATTESTATION_AGE_MAX)
+                    .await;
                 let attested = attested.map_err(|error| match error {
                     PodNotAttested::NotFound => grpc_status::workload_not_found(&error.to_string()),
                     PodNotAttested::Ambiguous => grpc_status::reference_invalid(&error.to_string()),
@@ -103,7 +108,7 @@ impl ReferencedWorkload {
     }
 
     /// Returns when it has ended.
-    pub async fn wait_until_ended(&self, workloads: &WorkloadAttestors) {
+    pub async fn wait_until_ended(&self, workload_attestors: &WorkloadAttestors) {
         loop {
             let has_ended = match self {
                 Self::Process(process) => {
@@ -112,7 +117,7 @@ impl ReferencedWorkload {
                 }
                 Self::Pod(pod) => {
                     tokio::time::sleep(POD_CHECK_INTERVAL).await;
-                    let attested = workloads.attest_pod(pod, POD_LIST_AGE_MAX).await;
+                    let attested = workload_attestors.attest_pod(pod, POD_LIST_AGE_MAX).await;
                     attested == Err(PodNotAttested::NotFound)
                 }
             };
@@ -130,8 +135,11 @@ fn not_attested(reason: &str) -> Status {
 }
 
 impl RepresentedWorkload {
-    pub(super) async fn reattest(&mut self, workloads: &WorkloadAttestors) -> Result<(), Status> {
-        self.selectors = self.workload.attest(workloads).await?;
+    pub(super) async fn reattest(
+        &mut self,
+        workload_attestors: &WorkloadAttestors,
+    ) -> Result<(), Status> {
+        self.selectors = self.workload.attest(workload_attestors).await?;
         Ok(())
     }
 
@@ -161,16 +169,16 @@ impl RepresentedWorkload {
 
     /// By whom new tokens are counted: a workload cannot use up what others get through the same broker, nor what its
     /// user gets from the Workload API.
-    pub(super) fn token_quota_holder(&self) -> String {
+    pub(super) fn jwt_rate_limit_key(&self) -> String {
         let broker = &self.permission.spiffe_id;
         match &self.workload {
-            ReferencedWorkload::Process(process) => format!("{broker} for uid {}", process.uid),
-            ReferencedWorkload::Pod(pod) => format!("{broker} for {pod}"),
+            ResolvedWorkload::Process(process) => format!("{broker} for uid {}", process.uid),
+            ResolvedWorkload::Pod(pod) => format!("{broker} for {pod}"),
         }
     }
 }
 
-impl LocalApi {
+impl LocalApiState {
     /// Attests the workload for which a broker asks. What the caller may have is then what the broker may have of it.
     ///
     /// # Errors
@@ -182,8 +190,8 @@ impl LocalApi {
         reference: WorkloadReference,
     ) -> Result<AttestedCaller, Status> {
         let disk = self.host.disk.as_ref();
-        let mut workload = ReferencedWorkload::resolve(reference, &broker.peer, disk).await?;
-        let selectors = workload.attest(&self.workloads).await?;
+        let mut workload = ResolvedWorkload::resolve(reference, &broker.peer, disk).await?;
+        let selectors = workload.attest(&self.workload_attestors).await?;
         let represents = RepresentedWorkload {
             workload,
             selectors,

@@ -32,7 +32,10 @@ fn one_user_cannot_take_the_streams_of_another() {
     let _second = streams.open(1).unwrap();
     let refused = streams.open(1).unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(grpc_status::stable_code(&refused).unwrap(), "MM-2006");
+    assert_eq!(
+        grpc_status::mintmark_error_code(&refused).unwrap(),
+        "MM-2006"
+    );
     let other = streams.open(2).unwrap();
     drop(first);
     let _again = streams.open(1).unwrap();
@@ -119,7 +122,7 @@ impl MessageRenderer for Serials {
 
 struct Scene {
     process: Process,
-    surface: LocalApi,
+    surface: LocalApiState,
     drain: DrainTrigger,
     clock: Arc<mintmark_identity::clock::ManualClock>,
 }
@@ -137,7 +140,7 @@ impl Scene {
         let app = entry("app", "/app", &["unix:path:/app"]);
         let mut state = state(vec![app.clone()]);
         put_svid(&mut state, cached_svid(&app, 100, 500, 1_100));
-        let surface = LocalApi {
+        let surface = LocalApiState {
             host,
             cache: AgentCache::new(state),
             jwt_svid_cache: JwtSvidCache::new(1),
@@ -146,8 +149,8 @@ impl Scene {
                 burst: 2,
                 per_second: 1,
             })),
-            caller_log: CallerLogLimiter::default(),
-            workloads: WorkloadAttestors::new(vec![Box::new(process.clone())]),
+            caller_log_limiter: CallerLogLimiter::default(),
+            workload_attestors: WorkloadAttestors::new(vec![Box::new(process.clone())]),
             streams: StreamLimiter::new(10, Gauge::default()),
             push_splay: Duration::ZERO,
             drain: watch,
@@ -245,7 +248,7 @@ async fn wle_17_a_process_that_died_gets_no_push() {
     scene.renew(200);
     let end = next(&mut stream).await.unwrap_err();
     assert_eq!(end.code(), Code::Unavailable);
-    assert_eq!(grpc_status::stable_code(&end).unwrap(), "MM-2004");
+    assert_eq!(grpc_status::mintmark_error_code(&end).unwrap(), "MM-2004");
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,7 +304,7 @@ async fn a_first_message_waits_for_missing_svids_but_not_for_ever() {
     let mut patient = scene.stream().await;
     assert!(is_silent(&mut patient).await);
     assert!(
-        scene.surface.cache.wanted_entries().contains(&late.id),
+        scene.surface.cache.requested_entries().contains(&late.id),
         "the stream wants it"
     );
     let mut impatient = scene.stream().await;
@@ -317,7 +320,7 @@ async fn a_first_message_waits_for_missing_svids_but_not_for_ever() {
         ["app-100", "late-170"]
     );
     drop((patient, impatient));
-    assert!(scene.surface.cache.wanted_entries().is_empty());
+    assert!(scene.surface.cache.requested_entries().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -343,7 +346,7 @@ async fn a_process_that_died_before_its_first_message_gets_none() {
         .cache
         .update(|state| put_svid(state, cached_svid(&late, 170, 500, 1_100)));
     let end = next(&mut stream).await.unwrap_err();
-    assert_eq!(grpc_status::stable_code(&end).unwrap(), "MM-2004");
+    assert_eq!(grpc_status::mintmark_error_code(&end).unwrap(), "MM-2004");
 }
 
 #[tokio::test]
@@ -357,7 +360,10 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
         .update(|state| state.deny(AgentDenial::Banned));
     let end = next(&mut stream).await.unwrap_err();
     assert_eq!(
-        (end.code(), grpc_status::stable_code(&end).unwrap().as_str()),
+        (
+            end.code(),
+            grpc_status::mintmark_error_code(&end).unwrap().as_str()
+        ),
         (Code::PermissionDenied, "MM-2011")
     );
 
@@ -382,7 +388,7 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
     scene
         .surface
         .cache
-        .set_expiry_notified_until(at_second(300));
+        .mark_entry_expiries_notified(at_second(300));
     assert_eq!(
         next(&mut stream).await.unwrap_err().code(),
         Code::PermissionDenied
@@ -394,7 +400,7 @@ async fn a_denied_agent_an_ended_entry_and_a_stopping_agent_end_streams() {
     assert!(is_silent(&mut stream).await);
     scene.drain.start(Duration::from_secs(1));
     let end = next(&mut stream).await.unwrap_err();
-    assert_eq!(grpc_status::stable_code(&end).unwrap(), "MM-2014");
+    assert_eq!(grpc_status::mintmark_error_code(&end).unwrap(), "MM-2014");
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,12 +18,12 @@ fn every_svid_without_a_place_in_the_present_log_counts_as_missing() {
     let metrics = Arc::new(Metrics::default());
     // The agent has heard of epoch 1.
     let cache = AgentCache::new(state(Vec::new()));
-    let (receipts, mut due) = LogCheckQueue::new(entropy, cache, Arc::clone(&metrics));
+    let (receipts, mut due) = AuditLogCheckQueue::new(entropy, cache, Arc::clone(&metrics));
     for place in [None, Some(LeafPosition::default())] {
         receipts.add_token("a.b.c", place);
         receipts.add_token("a.b.c", place);
     }
-    assert_eq!(metrics.svids_outside_log.get(), 4);
+    assert_eq!(metrics.svids_missing_from_audit_log.get(), 4);
     assert!(due.0.try_recv().is_err());
 
     receipts.add_token("a.b.c", Some(leaf(1)));
@@ -31,7 +31,7 @@ fn every_svid_without_a_place_in_the_present_log_counts_as_missing() {
     // Looking it up showed that the cluster was restored.
     receipts.epoch.fetch_max(2, Relaxed);
     receipts.add_token("a.b.c", Some(leaf(1)));
-    assert_eq!(metrics.svids_outside_log.get(), 5);
+    assert_eq!(metrics.svids_missing_from_audit_log.get(), 5);
 }
 
 #[test]

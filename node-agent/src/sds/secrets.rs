@@ -95,9 +95,9 @@ impl EnvoyFeatures {
 
 /// The names of a request; none means everything.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct WantedSecrets(BTreeSet<String>);
+pub struct RequestedSecrets(BTreeSet<String>);
 
-impl WantedSecrets {
+impl RequestedSecrets {
     /// From a request's names.
     #[must_use]
     pub fn new(names: Vec<String>) -> Self {
@@ -149,7 +149,7 @@ pub fn check_type(type_url: &str) -> Result<(), Status> {
 pub fn build_secrets(
     state: &AgentState,
     identities: &[WorkloadIdentity],
-    wanted_secrets: &WantedSecrets,
+    requested_secrets: &RequestedSecrets,
     names: &SdsResourceNames,
     envoy: EnvoyFeatures,
 ) -> Result<Option<Vec<Secret>>, Status> {
@@ -162,14 +162,14 @@ pub fn build_secrets(
     federated.retain(|_, bundle| has_certificates(bundle));
     let mut answered: BTreeSet<&str> = BTreeSet::new();
     let mut secrets = Vec::new();
-    let all = wanted_secrets.everything();
+    let all = requested_secrets.everything();
     for (name, bundle) in bundle_names(own, &federated, names) {
-        if wanted_secrets.has(&name) || (all && name != names.bundle) {
-            answered.extend(wanted_secrets.0.get(&name).map(String::as_str));
+        if requested_secrets.has(&name) || (all && name != names.bundle) {
+            answered.extend(requested_secrets.0.get(&name).map(String::as_str));
             secrets.push(validation(&name, &[bundle], spiffe));
         }
     }
-    if wanted_secrets.has(&names.all_bundles) && spiffe {
+    if requested_secrets.has(&names.all_bundles) && spiffe {
         answered.insert(&names.all_bundles);
         let bundles: Vec<&Arc<Bundle>> = std::iter::once(own).chain(federated.values()).collect();
         secrets.push(validation(&names.all_bundles, &bundles, true));
@@ -177,10 +177,10 @@ pub fn build_secrets(
     for (position, identity) in identities.iter().enumerate() {
         let id = identity.entry.entry.spiffe_id.as_str();
         let mut as_names: Vec<&str> = Vec::new();
-        if (all || wanted_secrets.has(id)) && !answered.contains(id) {
+        if (all || requested_secrets.has(id)) && !answered.contains(id) {
             as_names.push(id);
         }
-        if position == 0 && wanted_secrets.has(&names.svid) {
+        if position == 0 && requested_secrets.has(&names.svid) {
             as_names.push(&names.svid);
         }
         for name in as_names {
@@ -191,7 +191,7 @@ pub fn build_secrets(
             answered.insert(name);
         }
     }
-    match wanted_secrets
+    match requested_secrets
         .0
         .iter()
         .find(|name| !answered.contains(name.as_str()))

@@ -20,28 +20,30 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
 use super::secrets::{
-    EnvoyFeatures, SdsResourceNames, WantedSecrets, build_secrets, check_type, workload_secret,
+    EnvoyFeatures, RequestedSecrets, SdsResourceNames, build_secrets, check_type, workload_secret,
 };
 use crate::{
-    cache::{SvidDemand, state::AgentState},
+    cache::{SvidRequestGuard, state::AgentState},
     grpc_status,
-    local_api::{AttestedCaller, LocalApi, MessageStream, StreamSlot},
-    workload_secrets::{CHECK_PERIOD, HeldSecret, SecretFetcher, may_keep_secret},
+    local_api::{AttestedCaller, LocalApiState, MessageStream, StreamSlot},
+    workload_secrets::{
+        SECRET_POLL_INTERVAL, SecretFetcher, VersionedSecret, may_keep_secret_after,
+    },
 };
 
 /// Both directions of one stream.
 pub struct SdsStream {
-    local_api: LocalApi,
+    local_api: LocalApiState,
     fetcher: SecretFetcher,
     /// Secrets that the servers keep, by name.
-    held: BTreeMap<String, HeldSecret>,
+    held: BTreeMap<String, VersionedSecret>,
     /// When the servers are asked for them again; `None`: at once.
     next_check: Option<tokio::time::Instant>,
     caller: AttestedCaller,
     names: Arc<SdsResourceNames>,
     changes: watch::Receiver<Arc<AgentState>>,
-    want: Option<SvidDemand>,
-    asked: Option<(WantedSecrets, EnvoyFeatures)>,
+    want: Option<SvidRequestGuard>,
+    asked: Option<(RequestedSecrets, EnvoyFeatures)>,
     sent: Option<SentResponse>,
     version: u64,
     _slot: StreamSlot,
@@ -50,7 +52,7 @@ pub struct SdsStream {
 /// The last answer.
 struct SentResponse {
     nonce: String,
-    wanted_secrets: WantedSecrets,
+    requested_secrets: RequestedSecrets,
     secrets: Vec<Secret>,
 }
 
@@ -96,10 +98,10 @@ impl SdsStream {
     /// Answers a single request.
     pub async fn fetch(
         &mut self,
-        wanted_secrets: WantedSecrets,
+        requested_secrets: RequestedSecrets,
         envoy: EnvoyFeatures,
     ) -> Result<DiscoveryResponse, Status> {
-        self.asked = Some((wanted_secrets, envoy));
+        self.asked = Some((requested_secrets, envoy));
         loop {
             let _identities = self
                 .local_api
@@ -141,7 +143,7 @@ impl SdsStream {
             let uid = self.caller.uid().to_string();
             if self
                 .local_api
-                .caller_log
+                .caller_log_limiter
                 .may_log_deduplicated(&uid, "refused secret")
             {
                 let reason: String = error.message.chars().take(500).collect();
@@ -153,7 +155,7 @@ impl SdsStream {
             Some((_, envoy)) => *envoy,
             None => EnvoyFeatures::from_node(request.node.as_ref()),
         };
-        let wanted = WantedSecrets::new(request.resource_names);
+        let wanted = RequestedSecrets::new(request.resource_names);
         if self
             .asked
             .as_ref()
@@ -192,7 +194,7 @@ impl SdsStream {
         self.local_api.metrics.stream_messages_sent.inc();
         self.sent = Some(SentResponse {
             nonce,
-            wanted_secrets: wanted,
+            requested_secrets: wanted,
             secrets,
         });
         Ok(Some(response))
@@ -201,14 +203,14 @@ impl SdsStream {
     /// Asks the servers, if it is time, for the secrets that they keep.
     async fn refresh_workload_secrets(
         &mut self,
-        wanted_secrets: &WantedSecrets,
+        requested_secrets: &RequestedSecrets,
     ) -> Result<(), Status> {
         let now = tokio::time::Instant::now();
         if self.next_check.is_some_and(|at| now < at) {
             return Ok(());
         }
         let mut is_any = false;
-        for name in wanted_secrets.workload_secrets() {
+        for name in requested_secrets.workload_secrets() {
             is_any = true;
             let held = self.held.get(name).map(|secret| secret.version);
             match self.fetcher.fetch(&mut self.caller, name, held).await {
@@ -216,33 +218,34 @@ impl SdsStream {
                     self.held.insert(name.to_owned(), secret);
                 }
                 Ok(None) => {}
-                Err(status) if held.is_some() && may_keep_secret(&status) => {}
+                Err(status) if held.is_some() && may_keep_secret_after(&status) => {}
                 // As for an entry, it waits until somebody allows it.
                 Err(status) if self.sent.is_none() && waits_for(&status) => {}
                 Err(status) => return Err(status),
             }
         }
-        self.next_check = is_any.then(|| now.checked_add(CHECK_PERIOD).unwrap_or(now));
+        self.next_check = is_any.then(|| now.checked_add(SECRET_POLL_INTERVAL).unwrap_or(now));
         Ok(())
     }
 
     fn differs(
         &mut self,
-        wanted_secrets: &WantedSecrets,
+        requested_secrets: &RequestedSecrets,
         envoy: EnvoyFeatures,
     ) -> Result<bool, Status> {
-        let Some(secrets) = self.look(wanted_secrets, envoy)? else {
+        let Some(secrets) = self.look(requested_secrets, envoy)? else {
             return Ok(false);
         };
-        let same =
-            |sent: &SentResponse| sent.wanted_secrets == *wanted_secrets && sent.secrets == secrets;
+        let same = |sent: &SentResponse| {
+            sent.requested_secrets == *requested_secrets && sent.secrets == secrets
+        };
         Ok(!self.sent.as_ref().is_some_and(same))
     }
 
     /// The secrets of this moment; `None` while there is nothing to say yet.
     fn look(
         &mut self,
-        wanted_secrets: &WantedSecrets,
+        requested_secrets: &RequestedSecrets,
         envoy: EnvoyFeatures,
     ) -> Result<Option<Vec<Secret>>, Status> {
         let state = Arc::clone(&self.changes.borrow_and_update());
@@ -254,13 +257,13 @@ impl SdsStream {
             Err(status) => return Err(status),
         };
         let mut secrets = Vec::new();
-        for name in wanted_secrets.workload_secrets() {
+        for name in requested_secrets.workload_secrets() {
             let Some(held) = self.held.get(name) else {
                 return Ok(None);
             };
             secrets.push(workload_secret(name, held.value.expose()));
         }
-        let Some(others) = wanted_secrets.without_workload_secrets() else {
+        let Some(others) = requested_secrets.without_workload_secrets() else {
             return Ok(Some(secrets));
         };
         self.local_api.request_svids(&mut self.want, &identities);

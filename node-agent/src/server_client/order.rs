@@ -60,7 +60,7 @@ impl ServerOrder {
     }
 
     /// Asks this one last from now on.
-    pub(super) fn put_last(&mut self, address: &Address) {
+    pub(super) fn deprioritize(&mut self, address: &Address) {
         if let Some(at) = self.place(address) {
             let one = self.order.remove(at);
             self.order.push(one);
@@ -92,9 +92,9 @@ mod tests {
         assert_eq!(told(&order), "bca");
         order.prefer(&addresses("a")[0]);
         assert_eq!(told(&order), "abc");
-        order.put_last(&addresses("a")[0]);
+        order.deprioritize(&addresses("a")[0]);
         assert_eq!(told(&order), "bca");
-        order.put_last(&addresses("x")[0]);
+        order.deprioritize(&addresses("x")[0]);
         assert_eq!(told(&order), "bca", "nobody is made up");
     }
 

@@ -9,7 +9,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::{
     drain::drain,
     grpc::GrpcServer,
-    network::{BoxStream, Listener, UnixMode},
+    network::{BoxStream, Listener, SocketPermissions},
     task::Tasks,
     testing::{MemoryHost, MemoryNetwork},
 };
@@ -45,7 +45,11 @@ impl Network for Lossy {
         self.inner.connect_unix(path).await
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         self.inner.listen_unix(path, mode).await
     }
 }

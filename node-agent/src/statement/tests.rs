@@ -50,7 +50,7 @@ impl Server {
 
     fn sign(&self, statement: &Statement) -> GetStatementResponse {
         let statement = statement.encode_to_vec();
-        let signatures = signed::sign_statement(&self.key, &statement).unwrap();
+        let signatures = signed::sign_trust_statement(&self.key, &statement).unwrap();
         GetStatementResponse {
             native_signature: signatures.native,
             alternative_signature: signatures.alternative,
@@ -76,9 +76,15 @@ fn certificate(key: &AuthorityKey) -> Vec<u8> {
 fn check(
     response: &GetStatementResponse,
     pin: Option<TrustDomainKeyPin>,
-    min_position: (u64, u64),
+    min_epoch_and_sequence: (u64, u64),
 ) -> Result<VerifiedStatement, StatementError> {
-    verify_statement_response(response, b"nonce", &test_trust_domain(), pin, min_position)
+    verify_statement_response(
+        response,
+        b"nonce",
+        &test_trust_domain(),
+        pin,
+        min_epoch_and_sequence,
+    )
 }
 
 #[test]

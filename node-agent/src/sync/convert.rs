@@ -102,7 +102,7 @@ fn entry(
     wire: &mintmark_proto::mintmark::state::v1::Entry,
     own: &TrustDomain,
 ) -> Result<RegistrationEntry, String> {
-    let entry = RegistrationEntry::try_from(wire).map_err(|error| error.explain())?;
+    let entry = RegistrationEntry::try_from(wire).map_err(|error| error.full_message())?;
     entry.validate(own).map_err(|error| error.to_string())?;
     Ok(entry)
 }
@@ -129,7 +129,7 @@ fn bundle(
                 sequence: wire.sequence,
             });
             if domain == *own {
-                update.cluster_trust = Some(Arc::new(trust));
+                update.cluster_authorities = Some(Arc::new(trust));
             }
         }
         Err(error) if domain == *own => return Err(ConvertError::OwnBundle(Box::new(error))),
@@ -146,7 +146,7 @@ fn defaults(wire: pb::Defaults) -> TrustDomainDefaults {
     TrustDomainDefaults {
         x509_svid_ttl: ttl(wire.x509_svid_ttl_seconds),
         jwt_svid_ttl: ttl(wire.jwt_svid_ttl_seconds),
-        hybrid: wire.pq() == PqMode::Hybrid,
+        uses_hybrid_signatures: wire.pq() == PqMode::Hybrid,
         servers: wire.servers,
         trust_domain_key_pin: wire.trust_domain_key_pin,
         jwt_issuer: wire.jwt_issuer,

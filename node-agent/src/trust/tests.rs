@@ -61,7 +61,7 @@ fn open(
 }
 
 fn own(trust: &ServerTrust) -> Bundle {
-    trust.present().bundle().as_ref().clone()
+    trust.current_authorities().bundle().as_ref().clone()
 }
 
 fn in_bundle(bundle: &Bundle) -> Arc<ClusterAuthorities> {
@@ -76,7 +76,7 @@ async fn a_kept_bundle_outlives_the_configured_one_until_an_operator_gives_anoth
     let disk = disk(&given.to_document());
     let trust = open(&disk, true, false, 100).unwrap();
     assert_eq!(own(&trust), given);
-    assert_eq!(trust.update(in_bundle(&told)), BundleOutcome::New);
+    assert_eq!(trust.update(in_bundle(&told)), BundleUpdateOutcome::New);
     assert!(trust.save().await);
     assert_eq!(
         own(&open(&disk, true, false, 100).unwrap()),
@@ -105,18 +105,18 @@ async fn what_is_older_than_what_was_told_is_not_trusted_again() {
     let take = |trust: &ServerTrust, bundle: &Bundle| trust.update(in_bundle(bundle));
     assert_eq!(
         take(&trust, &first),
-        BundleOutcome::New,
+        BundleUpdateOutcome::New,
         "an operator's number is none"
     );
-    assert_eq!(take(&trust, &second), BundleOutcome::New);
-    assert_eq!(take(&trust, &first), BundleOutcome::Older);
-    assert_eq!(take(&trust, &second), BundleOutcome::Same);
+    assert_eq!(take(&trust, &second), BundleUpdateOutcome::New);
+    assert_eq!(take(&trust, &first), BundleUpdateOutcome::Older);
+    assert_eq!(take(&trust, &second), BundleUpdateOutcome::Same);
     assert_eq!(own(&trust), second);
     assert!(trust.save().await);
     let again = open(&disk, true, false, 100).unwrap();
     assert_eq!(
         take(&again, &first),
-        BundleOutcome::Older,
+        BundleUpdateOutcome::Older,
         "nor after a restart"
     );
     assert_eq!(own(&again), second);
@@ -135,18 +135,18 @@ async fn what_the_cache_held_before_a_statement_does_not_come_back_with_its_next
     let cache = AgentCache::new(AgentState::new(test_trust_domain()));
     let stop = CancellationToken::new();
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy);
-    let mut replaced = trust.watch_replacements();
+    let mut replaced = trust.watch_bundle_changes();
     let following = trust
         .clone()
         .follow_cache(entropy, cache.clone(), stop.clone());
     let checking = async {
-        cache.update(|state| state.cluster_trust = Some(told));
+        cache.update(|state| state.cluster_authorities = Some(told));
         replaced.changed().await.unwrap();
         trust.update(Arc::clone(&stated));
         for _ in 0..3 {
             cache.update(|state| {
-                state.expiry_notified_until = state
-                    .expiry_notified_until
+                state.entry_expiry_notified_until = state
+                    .entry_expiry_notified_until
                     .saturating_add(Duration::from_secs(1))
             });
             tokio::task::yield_now().await;
@@ -154,7 +154,7 @@ async fn what_the_cache_held_before_a_statement_does_not_come_back_with_its_next
         stop.cancel();
     };
     tokio::join!(following, checking);
-    assert_eq!(trust.present(), stated);
+    assert_eq!(trust.current_authorities(), stated);
 }
 
 #[tokio::test]
@@ -166,15 +166,15 @@ async fn which_authorities_are_the_clusters_own_is_kept_with_the_bundle() {
         let bundle = Arc::clone(in_bundle(&root).bundle());
         Arc::new(ClusterAuthorities::new(bundle, [authority]))
     };
-    assert_eq!(trust.update(listing(b"first")), BundleOutcome::New);
+    assert_eq!(trust.update(listing(b"first")), BundleUpdateOutcome::New);
     assert_eq!(
         trust.update(listing(b"second")),
-        BundleOutcome::New,
+        BundleUpdateOutcome::New,
         "the root is the same"
     );
     assert!(trust.save().await);
     let again = open(&disk, true, false, 100).unwrap();
-    assert_eq!(again.present(), listing(b"second"));
+    assert_eq!(again.current_authorities(), listing(b"second"));
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn an_expired_kept_bundle_is_of_no_use() {
     let (given, told) = (bundle(50, 9_000), bundle(50, 450));
     let disk = disk(&given.to_document());
     let trust = open(&disk, true, false, 100).unwrap();
-    assert_eq!(trust.update(in_bundle(&told)), BundleOutcome::New);
+    assert_eq!(trust.update(in_bundle(&told)), BundleUpdateOutcome::New);
     assert!(trust.save().await);
     assert!(trust.is_usable(at_second(500)));
     assert!(!trust.is_usable(at_second(501)));

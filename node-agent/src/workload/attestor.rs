@@ -211,13 +211,13 @@ pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError>;
 
-    /// The selectors of a pod, as of at most `age_max` ago. `None` if this attestor knows no pods.
+    /// The selectors of a pod, as of at most `max_cache_age` ago. `None` if this attestor knows no pods.
     async fn attest_pod(
         &self,
         pod: &PodReference,
-        age_max: Duration,
+        max_cache_age: Duration,
     ) -> Option<Result<AttestedPod, PodNotAttested>> {
-        let _ = (pod, age_max);
+        let _ = (pod, max_cache_age);
         None
     }
 

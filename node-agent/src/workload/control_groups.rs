@@ -78,7 +78,7 @@ impl ControlGroups {
     /// The IDs of the containers that the process may be in, the outermost first. Only `Self::root` shows that it is in
     /// one: anybody may have made a group with such a name. Containers that the agent itself is in do not count.
     #[must_use]
-    pub fn containers(&self, agent_cgroups: &Self) -> Vec<&str> {
+    pub fn candidate_container_ids(&self, agent_cgroups: &Self) -> Vec<&str> {
         let mut found = Vec::new();
         for (hierarchy, names) in &self.0 {
             let own = agent_cgroups.shared(hierarchy, names);
@@ -93,7 +93,7 @@ impl ControlGroups {
 
     /// The groups of a container, if the process is in it: the same for each process there, and for no other.
     #[must_use]
-    pub fn container_root(&self, id: &str) -> Option<Self> {
+    pub fn container_root_cgroups(&self, id: &str) -> Option<Self> {
         let roots = self.0.iter().filter_map(|(hierarchy, names)| {
             let at = names.iter().position(|name| container(name) == Some(id))?;
             let root = names.iter().take(at.saturating_add(1));

@@ -116,7 +116,7 @@ impl DockerAttestor {
         let look = move || {
             let (agent, groups) = (proc.control_groups(None)?, proc.control_groups(Some(pid))?);
             let ids = groups
-                .containers(&agent)
+                .candidate_container_ids(&agent)
                 .into_iter()
                 .take(NESTED_CONTAINERS_MAX);
             let ids = ids.map(str::to_owned).collect();
@@ -210,7 +210,10 @@ impl DockerAttestor {
             .map_err(|error| self.problem(&format!("{}: {error}", self.engine.target)))?;
         // It may have ended meanwhile.
         let first = self.look(container.state.pid).await;
-        let Some(root) = first.ok().and_then(|(groups, _)| groups.container_root(id)) else {
+        let Some(root) = first
+            .ok()
+            .and_then(|(groups, _)| groups.container_root_cgroups(id))
+        else {
             return Ok(None);
         };
         let known = KnownContainer {
@@ -243,9 +246,11 @@ impl WorkloadAttestor for DockerAttestor {
         let (groups, ids) = self.look(pid).await?;
         for id in &ids {
             match self.container(id, waits).await {
-                Ok(Some(known)) if groups.container_root(id).as_ref() == Some(&known.root) => {
+                Ok(Some(known))
+                    if groups.container_root_cgroups(id).as_ref() == Some(&known.root) =>
+                {
                     let (groups, _) = self.look(pid).await?;
-                    if groups.container_root(id).as_ref() == Some(&known.root) {
+                    if groups.container_root_cgroups(id).as_ref() == Some(&known.root) {
                         known.container.add_to(&mut attested);
                     } else {
                         attested.add_unreadable(

@@ -89,12 +89,12 @@ impl ExecutablePaths {
         &self,
         process_info: &dyn ProcessInfo,
         pid: u32,
-        program: &Executable,
+        executable: &Executable,
     ) -> Result<PathBuf, NoExecutablePath> {
         let Executable {
             path,
             location: place,
-        } = program;
+        } = executable;
         let origin = |path: &Path| -> io::Result<ExecutableOrigin> {
             Ok(ExecutableOrigin {
                 started_at: process_info.started_at(pid)?,
@@ -125,8 +125,8 @@ impl ExecutablePaths {
         // It was opened through a mount that the agent has as well, on this way: so the kernel tells its path as the
         // agent knows it, and only who may write there can have put it there. And only of a file without any name is
         // it certain that the kernel added the words.
-        let is_own = |mount: u64| way.mounts.contains(&mount);
-        if place.links == 0 && place.mount.is_some_and(is_own) {
+        let is_own = |mount_id: u64| way.mount_ids.contains(&mount_id);
+        if place.hard_link_count == 0 && place.mount_id.is_some_and(is_own) {
             return Ok(path);
         }
         Err(NoExecutablePath::Replaced { path })
@@ -176,31 +176,31 @@ mod tests {
     #[derive(Debug, Default)]
     struct Machine {
         /// Mounts on the way to everything.
-        mounts: Vec<u64>,
+        mount_ids: Vec<u64>,
         files: BTreeMap<&'static str, FileLocation>,
         started_at: BTreeMap<u32, u64>,
     }
 
-    fn file(number: u64, mount: Option<u64>) -> FileLocation {
+    fn file(number: u64, mount_id: Option<u64>) -> FileLocation {
         FileLocation {
             inode: Inode {
                 device: (8, 1),
                 number,
                 birth_time: Some((1, 0)),
             },
-            links: 1,
-            mount,
+            hard_link_count: 1,
+            mount_id,
         }
     }
 
-    fn deleted(number: u64, mount: Option<u64>) -> FileLocation {
+    fn deleted(number: u64, mount_id: Option<u64>) -> FileLocation {
         FileLocation {
-            links: 0,
-            ..file(number, mount)
+            hard_link_count: 0,
+            ..file(number, mount_id)
         }
     }
 
-    fn program(path: &str, location: FileLocation) -> Executable {
+    fn executable(path: &str, location: FileLocation) -> Executable {
         let path = path.into();
         Executable { path, location }
     }
@@ -209,14 +209,14 @@ mod tests {
         /// One that has `/usr/bin/app` and a process 7.
         fn new() -> Self {
             Self {
-                mounts: OWN.into_iter().collect(),
+                mount_ids: OWN.into_iter().collect(),
                 files: [(APP, file(10, OWN))].into(),
                 started_at: [(7, 70)].into(),
             }
         }
 
-        fn path(&self, programs: &ExecutablePaths, program: &Executable) -> Option<String> {
-            let path = programs.path(self, 7, program).ok()?;
+        fn path(&self, programs: &ExecutablePaths, executable: &Executable) -> Option<String> {
+            let path = programs.path(self, 7, executable).ok()?;
             Some(path.to_str().unwrap().to_owned())
         }
     }
@@ -228,7 +228,7 @@ mod tests {
         }
         fn resolve_path(&self, path: &Path, _device: Device) -> io::Result<ResolvedPath> {
             Ok(ResolvedPath {
-                mounts: self.mounts.clone(),
+                mount_ids: self.mount_ids.clone(),
                 final_file: self.files.get(path.to_str().unwrap()).copied(),
             })
         }
@@ -238,7 +238,7 @@ mod tests {
         fn overflow_ids(&self) -> io::Result<OverflowIds> {
             Err(io::ErrorKind::Unsupported.into())
         }
-        fn program(&self, _pid: u32) -> io::Result<Executable> {
+        fn executable(&self, _pid: u32) -> io::Result<Executable> {
             Err(io::ErrorKind::Unsupported.into())
         }
         fn executable_id(&self, _pid: u32) -> io::Result<FileId> {
@@ -261,8 +261,8 @@ mod tests {
     #[test]
     fn a_path_counts_where_the_agent_finds_the_same_file_through_whatever_mount() {
         let (machine, programs) = (Machine::new(), ExecutablePaths::default());
-        for mount in [OWN, OTHER, None] {
-            let same = program(APP, file(10, mount));
+        for mount_id in [OWN, OTHER, None] {
+            let same = executable(APP, file(10, mount_id));
             assert_eq!(machine.path(&programs, &same).as_deref(), Some(APP));
         }
     }
@@ -288,7 +288,7 @@ mod tests {
             // Somebody can call a file so.
             (APP_DELETED, file(66, OWN)),
         ] {
-            let stranger = program(path, place);
+            let stranger = executable(path, place);
             let answer = ExecutablePaths::default().path(&machine, 7, &stranger);
             let reason = answer.unwrap_err().to_string();
             assert!(reason.contains("app"), "{path} {place:?}: {reason}");
@@ -298,40 +298,40 @@ mod tests {
     #[test]
     fn a_replaced_program_keeps_its_path_if_it_was_started_through_a_mount_of_the_agent() {
         let mut machine = Machine::new();
-        let upgraded = program(APP_DELETED, deleted(9, OWN));
+        let upgraded = executable(APP_DELETED, deleted(9, OWN));
         let path = machine.path(&ExecutablePaths::default(), &upgraded);
         assert_eq!(path.as_deref(), Some(APP));
         // An agent whose root is a folder of that mount has other paths: the mount does not begin on any of them.
-        machine.mounts.clear();
+        machine.mount_ids.clear();
         assert_eq!(machine.path(&ExecutablePaths::default(), &upgraded), None);
     }
 
     #[test]
     fn a_replaced_program_keeps_its_path_for_the_process_that_was_seen_to_run_it_there() {
         let (mut machine, programs) = (Machine::new(), ExecutablePaths::default());
-        let before = program(APP, file(10, OTHER));
+        let before = executable(APP, file(10, OTHER));
         assert!(machine.path(&programs, &before).is_some());
         machine.files.insert(APP, file(11, OWN));
         // For a moment a package manager keeps another name of it.
         for place in [file(10, OTHER), deleted(10, OTHER)] {
-            let upgraded = program(APP_DELETED, place);
+            let upgraded = executable(APP_DELETED, place);
             let path = machine.path(&programs, &upgraded);
             assert_eq!(path.as_deref(), Some(APP), "{place:?}");
         }
-        let another = program(APP_DELETED, deleted(12, OTHER));
+        let another = executable(APP_DELETED, deleted(12, OTHER));
         assert_eq!(machine.path(&programs, &another), None);
-        let elsewhere = program("/opt/app (deleted)", deleted(10, OTHER));
+        let elsewhere = executable("/opt/app (deleted)", deleted(10, OTHER));
         assert_eq!(machine.path(&programs, &elsewhere), None);
         // The pid was used again.
         machine.started_at.insert(7, 71);
-        let upgraded = program(APP_DELETED, deleted(10, OTHER));
+        let upgraded = executable(APP_DELETED, deleted(10, OTHER));
         assert_eq!(machine.path(&programs, &upgraded), None);
     }
 
     #[test]
     fn processes_that_are_gone_are_forgotten_and_the_others_are_not() {
         let (mut machine, programs) = (Machine::new(), ExecutablePaths::default());
-        let app = program(APP, file(10, OTHER));
+        let app = executable(APP, file(10, OTHER));
         for pid in (8..).take(3 * SWEEP_THRESHOLD_MIN) {
             machine.started_at.insert(pid, 1);
             programs.path(&machine, pid, &app).unwrap();

@@ -187,9 +187,9 @@ impl WorkloadAttestor for K8sAttestor {
     async fn attest_pod(
         &self,
         pod: &PodReference,
-        age_max: Duration,
+        max_cache_age: Duration,
     ) -> Option<Result<AttestedPod, PodNotAttested>> {
-        let found = match self.kubelet.pods_no_older_than(age_max).await {
+        let found = match self.kubelet.pods_no_older_than(max_cache_age).await {
             PodListOutcome::Pods(pods) => pods.find_pod(pod).map(attested_pod),
             PodListOutcome::NoAnswer {
                 problem,

@@ -37,17 +37,17 @@ pub struct FileLocation {
     /// Which file it is.
     pub inode: Inode,
     /// How many names it has.
-    pub links: u32,
+    pub hard_link_count: u32,
     /// The mount through which it was reached. No two have the same number, in whatever namespace. `None` before
     /// Linux 5.8.
-    pub mount: Option<u64>,
+    pub mount_id: Option<u64>,
 }
 
 /// The way to a path from the agent's root, as far as it goes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ResolvedPath {
     /// The mounts whose roots are on it.
-    pub mounts: Vec<u64>,
+    pub mount_ids: Vec<u64>,
     /// What lies at its end: maybe a link. `None` when there is nothing, and when that could not be told without
     /// following a link, mounting something, or waiting for another device.
     pub final_file: Option<FileLocation>,
@@ -79,7 +79,8 @@ pub fn resolve_path(path: &Path, device: Device) -> io::Result<ResolvedPath> {
     let mut here = openat(CWD, c"/", PATH_ONLY_FLAGS, Mode::empty())?;
     loop {
         let (place, is_mount_root) = look(&here)?;
-        way.mounts.extend(place.mount.filter(|_| is_mount_root));
+        way.mount_ids
+            .extend(place.mount_id.filter(|_| is_mount_root));
         let Some(name) = names.next() else {
             way.final_file = Some(place);
             return Ok(way);
@@ -125,8 +126,8 @@ fn look(file: &OwnedFd) -> io::Result<(FileLocation, bool)> {
             number: found.stx_ino,
             birth_time: told.contains(StatxFlags::BTIME).then_some(birth_time),
         },
-        links: found.stx_nlink,
-        mount: told
+        hard_link_count: found.stx_nlink,
+        mount_id: told
             .contains(StatxFlags::MNT_ID)
             .then_some(found.stx_mnt_id),
     };
@@ -165,7 +166,7 @@ mod tests {
         std::os::unix::fs::symlink(&file, &link).unwrap();
         std::os::unix::fs::symlink(&folder, &through).unwrap();
         let placed = place(&file);
-        assert_eq!(placed.links, 2);
+        assert_eq!(placed.hard_link_count, 2);
         let find = |path: &Path| resolve_path(path, placed.inode.device).unwrap().final_file;
         for name in [&file, &other] {
             assert_eq!(find(name), Some(placed));
@@ -196,14 +197,14 @@ mod tests {
         let (root, proc) = (place(Path::new("/")), place(Path::new("/proc")));
         let way = resolve_path(Path::new("/proc/none"), NOWHERE).unwrap();
         assert_eq!(way.final_file, None);
-        assert_eq!(way.mounts.last().copied(), proc.mount);
+        assert_eq!(way.mount_ids.last().copied(), proc.mount_id);
         assert!(
             !resolve_path(Path::new("/"), NOWHERE)
                 .unwrap()
-                .mounts
-                .contains(&proc.mount.unwrap())
+                .mount_ids
+                .contains(&proc.mount_id.unwrap())
         );
-        assert_ne!(root.mount, proc.mount);
+        assert_ne!(root.mount_id, proc.mount_id);
     }
 
     #[test]

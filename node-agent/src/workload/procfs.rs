@@ -46,9 +46,9 @@ pub struct FileId {
     /// Length in bytes.
     pub size: u64,
     /// Last change of content, seconds and nanoseconds.
-    pub modified: (i64, i64),
+    pub mtime: (i64, i64),
     /// Last change of content or attributes, which nobody but root can set back.
-    pub status_changed: (i64, i64),
+    pub ctime: (i64, i64),
 }
 
 /// The ids by which the agent sees users and groups that have none in its user namespace: several may share one.
@@ -82,7 +82,7 @@ pub trait ProcessInfo: Send + Sync + std::fmt::Debug {
     ///
     /// # Errors
     /// `PermissionDenied` for processes of other users, unless we are root.
-    fn program(&self, pid: u32) -> io::Result<Executable>;
+    fn executable(&self, pid: u32) -> io::Result<Executable>;
     /// What the agent itself finds at a path, as [`path_lookup::resolve_path`] does.
     ///
     /// # Errors
@@ -91,12 +91,12 @@ pub trait ProcessInfo: Send + Sync + std::fmt::Debug {
     /// Which file its executable is.
     ///
     /// # Errors
-    /// As for [`ProcessInfo::program`].
+    /// As for [`ProcessInfo::executable`].
     fn executable_id(&self, pid: u32) -> io::Result<FileId>;
     /// The content of its executable.
     ///
     /// # Errors
-    /// As for [`ProcessInfo::program`].
+    /// As for [`ProcessInfo::executable`].
     fn open_executable(&self, pid: u32) -> io::Result<Box<dyn Read + Send>>;
     /// The account of a user id, if it has one.
     ///
@@ -190,7 +190,7 @@ impl ProcessInfo for OsProcessInfo {
         })
     }
 
-    fn program(&self, pid: u32) -> io::Result<Executable> {
+    fn executable(&self, pid: u32) -> io::Result<Executable> {
         // Path and place are those of one file, whatever the process starts meanwhile.
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
         let file = open(&self.path(pid, "exe"), flags, Mode::empty())?;
@@ -235,8 +235,8 @@ fn file_id(path: &Path) -> io::Result<FileId> {
         device: (major(stat.st_dev), minor(stat.st_dev)),
         inode: stat.st_ino,
         size: u64::try_from(stat.st_size).unwrap_or(0),
-        modified: (stat.st_mtime, stat.st_mtime_nsec),
-        status_changed: (stat.st_ctime, stat.st_ctime_nsec),
+        mtime: (stat.st_mtime, stat.st_mtime_nsec),
+        ctime: (stat.st_ctime, stat.st_ctime_nsec),
     })
 }
 

@@ -229,7 +229,7 @@ impl ProcessInspector {
     }
 
     fn executable(&self, pid: u32, unix_findings: &mut UnixFindings) -> io::Result<()> {
-        let program = match self.process_info.program(pid) {
+        let program = match self.process_info.executable(pid) {
             Ok(program) => program,
             Err(error) => {
                 unix_findings.missing("path", &reason(&error));
@@ -254,8 +254,9 @@ impl ProcessInspector {
             Ok(hash) => unix_findings.add("sha256", &hash),
             Err(error) => unix_findings.missing("sha256", &reason(&error)),
         }
-        let now = self.process_info.program(pid)?.location;
-        let is_same = (now.inode, now.mount) == (program.location.inode, program.location.mount);
+        let now = self.process_info.executable(pid)?.location;
+        let is_same =
+            (now.inode, now.mount_id) == (program.location.inode, program.location.mount_id);
         is_same.then_some(()).ok_or_else(runs_another)
     }
 

@@ -33,7 +33,7 @@ use crate::{
     },
     code, grpc_status,
     issuer::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request},
-    local_api::{AttestedCaller, LocalApi},
+    local_api::{AttestedCaller, LocalApiState},
 };
 
 /// How far clocks of issuer and verifier may be apart.
@@ -75,7 +75,7 @@ impl JwtSvidQuery {
 /// # Errors
 /// When the caller may have none of them, or no server issues one.
 pub async fn fetch_jwt_svids(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     mut caller: AttestedCaller,
     jwt_svid_query: &JwtSvidQuery,
 ) -> Result<JwtsvidResponse, Status> {
@@ -144,7 +144,7 @@ pub(super) struct DelegatedSvid {
 /// # Errors
 /// When the person lets none of them, or no server issues a token.
 pub(super) async fn fetch_delegated_svid(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     caller: &mut AttestedCaller,
     audience: &Audience,
     delegator: &SpiffeId,
@@ -168,11 +168,11 @@ pub(super) async fn fetch_delegated_svid(
             Err(error) => return Err(no_token(local_api, &issuer, identity, &error)),
         }
     }
-    Err(grpc_status::not_delegated(delegator, &refused))
+    Err(grpc_status::delegation_not_granted(delegator, &refused))
 }
 
 async fn hand_out_now(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     caller: &mut AttestedCaller,
     identity: &WorkloadIdentity,
     token: IssuedToken,
@@ -190,7 +190,7 @@ async fn hand_out_now(
 
 /// Gives a token to its caller, unless its authority was taken back while it was under way.
 fn hand_out(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     state: &AgentState,
     asked: &WorkloadIdentity,
     token: IssuedToken,
@@ -224,12 +224,12 @@ struct RateLimitedIssuer<'a> {
 }
 
 impl<'a> RateLimitedIssuer<'a> {
-    fn new(local_api: &'a LocalApi, caller: &AttestedCaller) -> Self {
+    fn new(local_api: &'a LocalApiState, caller: &AttestedCaller) -> Self {
         Self {
             issuer: local_api.issuer.as_ref(),
             token_rate_limiter: &local_api.token_rate_limiter,
             uid: caller.uid(),
-            quota_holder: caller.token_quota_holder(),
+            quota_holder: caller.jwt_rate_limit_key(),
         }
     }
 }
@@ -249,14 +249,14 @@ impl SvidIssuer for RateLimitedIssuer<'_> {
         audience: &Audience,
         person: Option<&SpiffeId>,
     ) -> Result<IssuedToken, IssueError> {
-        let taken = self.token_rate_limiter.take(&self.quota_holder, 1);
+        let taken = self.token_rate_limiter.try_acquire(&self.quota_holder, 1);
         taken.map_err(|wait| IssueError::rate_limited(&self.quota_holder, wait))?;
         self.issuer.issue_jwt(entry, audience, person).await
     }
 }
 
 async fn one(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     issuer: &RateLimitedIssuer<'_>,
     identity: &WorkloadIdentity,
     audience: &Audience,
@@ -270,7 +270,7 @@ async fn one(
 
 /// What the caller hears when there is no token.
 fn no_token(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     issuer: &RateLimitedIssuer<'_>,
     identity: &WorkloadIdentity,
     error: &IssueError,
@@ -286,7 +286,10 @@ fn no_token(
             &text,
         );
     }
-    if local_api.caller_log.may_log(&issuer.uid.to_string()) {
+    if local_api
+        .caller_log_limiter
+        .may_log(&issuer.uid.to_string())
+    {
         tracing::warn!(%error, %spiffe_id, %entry_id, "no JWT-SVID issued");
     }
     grpc_status::svid_not_ready(&text)
@@ -313,7 +316,7 @@ pub fn parse_validation_request(
 /// `InvalidArgument` for a token that breaks any rule, `PermissionDenied` for a caller
 /// without identity.
 pub fn validate_jwt_svid(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     caller: &AttestedCaller,
     token: &str,
     audience: &Audience,

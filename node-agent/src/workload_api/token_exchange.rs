@@ -21,8 +21,8 @@ use mintmark_identity::{spiffe_id::SpiffeId, svid::jwt::Audience};
 use serde_json::json;
 use tonic::{Code, Extensions, Status, metadata::MetadataMap};
 
-use super::{check_header, jwt};
-use crate::{grpc_status, local_api::LocalApi};
+use super::{check_workload_api_header, jwt};
+use crate::{grpc_status, local_api::LocalApiState};
 
 const TOKEN_EXCHANGE: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
 const JWT: &str = "urn:ietf:params:oauth:token-type:jwt";
@@ -34,13 +34,16 @@ const SPIFFE_ID: &str = "urn:mintmark:token-type:spiffe-id";
 const FORM_BYTES_MAX: usize = 16 << 10;
 
 /// Serves `POST /token`.
-pub fn token_exchange_router(local_api: LocalApi) -> Router {
+pub fn token_exchange_router(local_api: LocalApiState) -> Router {
     Router::new()
         .route("/token", post(answer_token_request))
         .with_state(local_api)
 }
 
-async fn answer_token_request(State(local_api): State<LocalApi>, request: Request) -> Response {
+async fn answer_token_request(
+    State(local_api): State<LocalApiState>,
+    request: Request,
+) -> Response {
     let answer = match exchange_token(&local_api, request).await {
         Ok(issued) => issued.into_response(),
         Err(refused) => refused.into_response(),
@@ -51,7 +54,7 @@ async fn answer_token_request(State(local_api): State<LocalApi>, request: Reques
 }
 
 async fn exchange_token(
-    local_api: &LocalApi,
+    local_api: &LocalApiState,
     request: Request,
 ) -> Result<Json<serde_json::Value>, TokenError> {
     let (parts, body) = request.into_parts();
@@ -79,7 +82,7 @@ async fn exchange_token(
 
 fn check_http_header(headers: HeaderMap) -> Result<(), Status> {
     let metadata = MetadataMap::from_headers(headers);
-    check_header(tonic::Request::from_parts(metadata, Extensions::new(), ())).map(drop)
+    check_workload_api_header(tonic::Request::from_parts(metadata, Extensions::new(), ())).map(drop)
 }
 
 /// What a form asks for.

@@ -14,7 +14,7 @@ use mintmark_identity::selector::Selector;
 use mintmark_runtime::{
     Host,
     accounts::UserAccount,
-    network::{ConnectionPeer as NetworkPeer, UnixMode},
+    network::{ConnectionPeer as NetworkPeer, SocketPermissions},
     unix::{ProcessLiveness, UnixPeer},
 };
 use node_agent::workload::{
@@ -169,7 +169,7 @@ async fn a_process_that_connected_and_exited_is_not_mistaken_for_another_with_it
     let socket = dir.path().join("s");
     let mut listener = Host::os()
         .network
-        .listen_unix(&socket, UnixMode::PUBLIC)
+        .listen_unix(&socket, SocketPermissions::PUBLIC)
         .await
         .unwrap();
     let command = child::command(
@@ -319,7 +319,7 @@ impl ProcessInfo for Unprivileged {
     fn overflow_ids(&self) -> std::io::Result<OverflowIds> {
         Ok(self.0)
     }
-    fn program(&self, _pid: u32) -> std::io::Result<Executable> {
+    fn executable(&self, _pid: u32) -> std::io::Result<Executable> {
         Err(std::io::ErrorKind::PermissionDenied.into())
     }
     fn resolve_path(&self, _path: &Path, _device: Device) -> std::io::Result<ResolvedPath> {

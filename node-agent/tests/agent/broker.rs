@@ -46,7 +46,7 @@ pub async fn bed() -> Bed {
         socket_path: bed.dir.path().join("agent/broker/broker.sock"),
         brokers: vec![BrokerPermission {
             spiffe_id: "spiffe://example.org/broker".parse().unwrap(),
-            workloads: vec!["/apps".parse().unwrap()],
+            workload_scopes: vec!["/apps".parse().unwrap()],
             references: [ReferenceKind::Process].into(),
         }],
     });

@@ -18,7 +18,7 @@ use mintmark_proto::spiffe::{
     workload::{JwtBundlesResponse, Jwtsvid, X509BundlesResponse, X509svidResponse},
 };
 use mintmark_runtime::testing::CapturedLog;
-use node_agent::grpc_status::stable_code;
+use node_agent::grpc_status::mintmark_error_code;
 use tonic::{Code, Status, Streaming};
 
 use crate::{
@@ -206,7 +206,7 @@ async fn a_broker_names_workloads_only_in_the_ways_that_it_may() {
     let mut client = client(&bed).await;
     for status in refusals(&mut client, process(workload.id())).await {
         assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-        assert_eq!(stable_code(&status).unwrap(), "MM-2016");
+        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016");
         assert!(status.message().contains("`references`"), "{status}");
     }
 }
@@ -282,7 +282,7 @@ async fn bra_04_45_46_n1_a_stream_ends_with_its_process_and_no_other_process_tak
     assert!(silent(&mut other).await, "the connection serves others");
     let again = x509(&mut client, process(pid)).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound, "{again}");
-    assert_eq!(stable_code(&again).unwrap(), "MM-2017");
+    assert_eq!(mintmark_error_code(&again).unwrap(), "MM-2017");
 }
 
 #[tokio::test]
@@ -308,9 +308,9 @@ async fn what_is_taken_from_a_workload_or_its_broker_ends_the_streams() {
     wait_state(&agent, |state| state.entries.len() == 1).await;
     let (status, _) = ends(&mut of_two).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    assert_eq!(stable_code(&status).unwrap(), "MM-2016");
+    assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016");
     for status in refusals(&mut client, process(two.id())).await {
-        assert_eq!(stable_code(&status).unwrap(), "MM-2016", "{status}");
+        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2016", "{status}");
     }
 }
 
@@ -370,7 +370,7 @@ async fn bra_53_69_without_an_identity_there_is_an_error_and_no_empty_answer() {
             "WORKLOAD_NOT_ENTITLED",
             "{status}"
         );
-        assert_eq!(stable_code(&status).unwrap(), "MM-2003");
+        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2003");
     }
 }
 
@@ -465,11 +465,15 @@ async fn a_broker_has_a_share_of_streams_and_requests() {
     let mut stream = x509(&mut client, reference.clone()).await.unwrap();
     next(&mut stream).await.unwrap();
     let refused = x509(&mut client, reference.clone()).await.unwrap_err();
-    assert_eq!(stable_code(&refused).unwrap(), "MM-2006", "{refused}");
+    assert_eq!(
+        mintmark_error_code(&refused).unwrap(),
+        "MM-2006",
+        "{refused}"
+    );
     let too_often = async {
         loop {
             let refused = x509(&mut client, reference.clone()).await.unwrap_err();
-            if stable_code(&refused).unwrap() == "MM-2018" {
+            if mintmark_error_code(&refused).unwrap() == "MM-2018" {
                 return refused;
             }
         }

@@ -22,7 +22,7 @@ use mintmark_identity::{
     key_manager::{KeyAlgorithm, SigningKey, spki_sha256, verify_signature},
     secret::SecretBytes,
     spiffe_id::SpiffeId,
-    statement::{TrustDomainKeyPin, sign_statement, trust_domain_key_pin},
+    statement::{TrustDomainKeyPin, sign_trust_statement, trust_domain_key_pin},
     svid::{
         jwt::{Audience, JwtClaims, jwt_signing_input, svid_hash_of_token},
         x509::{
@@ -746,7 +746,7 @@ impl agent_server::Agent for Service {
         };
         self.world.wake();
         let statement = statement.encode_to_vec();
-        let signatures = sign_statement(key, &statement).unwrap();
+        let signatures = sign_trust_statement(key, &statement).unwrap();
         Ok(Response::new(pb::GetStatementResponse {
             native_signature: signatures.native,
             alternative_signature: signatures.alternative,

@@ -61,7 +61,7 @@ async fn an_agent_that_servers_have_forgotten_serves_on_and_returns_by_itself() 
 #[tokio::test]
 async fn what_a_refused_agent_suggests_gives_the_machine_its_name_back() {
     let (bed, agent, _) = forgotten().await;
-    let refusal = agent.refusal().unwrap();
+    let refusal = agent.server_refusal_message().unwrap();
     let command = format!("`mintmark token generate --spiffe-id {NAME}`");
     assert!(
         refusal.contains("MM-2013") && refusal.contains(&command),
@@ -94,7 +94,7 @@ async fn an_agent_that_missed_a_new_trust_domain_key_says_how_it_returns() {
     bed.clock.advance(HOUR / 2);
     let agent = bed.launch().await;
     says(&agent, "\"refused\"").await;
-    let refusal = agent.refusal().unwrap();
+    let refusal = agent.server_refusal_message().unwrap();
     let command = format!("`mintmark token generate --spiffe-id {NAME}`");
     assert!(
         refusal.contains("trust-domain key was replaced") && refusal.contains(&command),

@@ -30,7 +30,7 @@ async fn pod() -> Bed {
 
 async fn serves(agent: &RunningAgent) {
     wait_state(agent, |state| {
-        state.denied.is_none() && state.svids.len() == 1
+        state.denial.is_none() && state.svids.len() == 1
     })
     .await;
 }

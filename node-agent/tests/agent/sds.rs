@@ -18,7 +18,7 @@ use mintmark_proto::{
     },
     google::rpc,
 };
-use node_agent::grpc_status::stable_code;
+use node_agent::grpc_status::mintmark_error_code;
 use prost::{Message, Name};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -427,7 +427,7 @@ async fn unknown_names_and_other_types_are_invalid_arguments() {
         let mut envoy = Envoy::open(&bed, request(&["default", name])).await;
         let status = envoy.next().await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{name}");
-        assert_eq!(stable_code(&status).unwrap(), "MM-2010");
+        assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2010");
     }
     let other = DiscoveryRequest {
         type_url: "type.googleapis.com/envoy.config.cluster.v3.Cluster".into(),

@@ -10,7 +10,7 @@ use mintmark_proto::{
         spiffe_workload_api_client::SpiffeWorkloadApiClient,
     },
 };
-use node_agent::grpc_status::stable_code;
+use node_agent::grpc_status::mintmark_error_code;
 use prost::Message;
 use tonic::{Code, Request, Status, metadata::MetadataValue, transport::Channel};
 use tonic_health::pb::{
@@ -134,14 +134,18 @@ async fn wle_08_19_anything_but_exactly_one_true_is_refused_before_attestation()
                 "{method} {values:?}: {status}"
             );
             assert_eq!(
-                stable_code(&status).unwrap(),
+                mintmark_error_code(&status).unwrap(),
                 "MM-2001",
                 "{method} {values:?}"
             );
         }
     }
     for (method, status) in call_all(&channel, &["true"]).await {
-        assert_ne!(stable_code(&status).as_deref(), Some("MM-2001"), "{method}");
+        assert_ne!(
+            mintmark_error_code(&status).as_deref(),
+            Some("MM-2001"),
+            "{method}"
+        );
     }
 }
 
@@ -353,7 +357,7 @@ async fn wle_n1_before_the_first_update_the_answer_is_unavailable_and_then_all_i
     for (method, status) in call_all(&bed.channel(), &["true"]).await {
         if !method.contains("wit") {
             assert_eq!(status.code(), Code::Unavailable, "{method}: {status}");
-            assert_eq!(stable_code(&status).unwrap(), "MM-2005", "{method}");
+            assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2005", "{method}");
         }
     }
     bed.restart_server().await;
@@ -369,7 +373,7 @@ async fn wle_n2_wla_42_the_wit_profile_is_unimplemented_after_the_header_check()
     for (method, status) in call_all(&bed.channel(), &["true"]).await {
         if method.contains("wit") {
             assert_eq!(status.code(), Code::Unimplemented, "{method}");
-            assert_eq!(stable_code(&status).unwrap(), "MM-2007");
+            assert_eq!(mintmark_error_code(&status).unwrap(), "MM-2007");
         }
     }
     for (method, status) in call_all(&bed.channel(), &[]).await {
@@ -391,7 +395,7 @@ async fn one_user_cannot_open_more_streams_than_its_share() {
     next(&mut second).await.unwrap();
     let refused = bed.x509().await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(stable_code(&refused).unwrap(), "MM-2006");
+    assert_eq!(mintmark_error_code(&refused).unwrap(), "MM-2006");
     drop(first);
     // The place is free when the agent notices the end of the stream.
     let again = async {

@@ -3,7 +3,7 @@
 use mintmark_proto::mintmark::secrets::v1::{
     WatchSecretRequest, WatchSecretResponse, workload_secrets_client::WorkloadSecretsClient,
 };
-use node_agent::grpc_status::stable_code;
+use node_agent::grpc_status::mintmark_error_code;
 use tonic::{Code, Status, Streaming};
 
 use crate::harness::{Bed, entry, entry_for, header, next, within};
@@ -34,13 +34,13 @@ async fn a_program_gets_the_secrets_of_its_entries_and_no_others() {
     for name in ["others", "missing"] {
         let refused = watch(&bed, name).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied);
-        assert_eq!(stable_code(&refused).as_deref(), Some("MM-2010"));
+        assert_eq!(mintmark_error_code(&refused).as_deref(), Some("MM-2010"));
     }
     let mut without_header = WorkloadSecretsClient::new(bed.channel());
     let name = "mine".to_owned();
     let refused = without_header.watch_secret(WatchSecretRequest { name });
     let refused = within(refused).await.unwrap_err();
-    assert_eq!(stable_code(&refused).as_deref(), Some("MM-2001"));
+    assert_eq!(mintmark_error_code(&refused).as_deref(), Some("MM-2001"));
     assert_eq!(bed.world.secrets.released(), 1);
 }
 

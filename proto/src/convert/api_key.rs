@@ -15,7 +15,7 @@ impl From<&HashedSecret> for pb::KeyedSecret {
         Self {
             sha256: secret.sha256.to_vec(),
             created_at_ms: secret.created_at.unix_millis(),
-            until_ms: secret.until.unix_millis(),
+            until_ms: secret.expires_at.unix_millis(),
         }
     }
 }
@@ -31,7 +31,7 @@ impl TryFrom<&pb::KeyedSecret> for HashedSecret {
                 ConvertError::new("sha256", FieldProblem::WrongDigestLength { actual })
             })?,
             created_at: millis("created_at_ms", wire.created_at_ms)?,
-            until: millis("until_ms", wire.until_ms)?,
+            expires_at: millis("until_ms", wire.until_ms)?,
         })
     }
 }
@@ -56,7 +56,7 @@ impl TryFrom<&pb::ApiKey> for ApiKey {
         Ok(Self {
             id: id.map_err(|error| ConvertError::new("id", error))?,
             label: wire.label.clone(),
-            secrets: secrets.map_err(|error| error.in_field("secrets"))?,
+            secrets: secrets.map_err(|error| error.with_parent_field("secrets"))?,
         })
     }
 }
@@ -77,13 +77,16 @@ mod tests {
             secrets: vec![HashedSecret {
                 sha256: [5; 32],
                 created_at: Timestamp::from_unix_millis(2),
-                until: Timestamp::from_unix_millis(3),
+                expires_at: Timestamp::from_unix_millis(3),
             }],
         };
         let mut wire = pb::ApiKey::from(&key);
         assert_eq!(ApiKey::try_from(&wire).unwrap(), key);
         wire.secrets[0].sha256.pop();
         let wrong = ApiKey::try_from(&wire).unwrap_err();
-        assert!(wrong.explain().starts_with("secrets.sha256: "), "{wrong}");
+        assert!(
+            wrong.full_message().starts_with("secrets.sha256: "),
+            "{wrong}"
+        );
     }
 }

@@ -11,6 +11,6 @@ mod spire;
 mod state;
 
 pub use spire::{
-    ALL_FIELDS, entry_from_spire, entry_to_spire, mask_spire_entry, requested_entry, requested_id,
-    updated_entry,
+    FULL_ENTRY_MASK, apply_entry_update, entry_from_create_request, entry_from_spire,
+    entry_to_spire, mask_spire_entry, parse_requested_id,
 };

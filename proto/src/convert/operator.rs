@@ -80,7 +80,9 @@ impl From<&Operator> for pb::Operator {
             suspended: operator.suspended,
             signed_in_at_ms: operator.signed_in_at.unix_millis(),
             session_until_ms: operator.session_until.unix_millis(),
-            key_sha256: operator.key.map_or_else(Vec::new, |key| key.to_vec()),
+            key_sha256: operator
+                .session_key_sha256
+                .map_or_else(Vec::new, |key| key.to_vec()),
         }
     }
 }
@@ -102,7 +104,7 @@ impl TryFrom<&pb::Operator> for Operator {
             suspended: wire.suspended,
             signed_in_at: millis("signed_in_at_ms", wire.signed_in_at_ms)?,
             session_until: millis("session_until_ms", wire.session_until_ms)?,
-            key,
+            session_key_sha256: key,
         })
     }
 }
@@ -136,7 +138,7 @@ mod tests {
             suspended: true,
             signed_in_at: Timestamp::from_unix_millis(2),
             session_until: Timestamp::from_unix_millis(3),
-            key: Some([9; 32]),
+            session_key_sha256: Some([9; 32]),
         };
         let wire = pb::Operator::from(&operator);
         assert_eq!(Operator::try_from(&wire).unwrap(), operator);

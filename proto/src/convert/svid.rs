@@ -112,9 +112,9 @@ impl TryFrom<types::Jwtsvid> for JwtSvidRecord {
 
 /// A join token as the API returns it: the only time that its value is shown.
 #[must_use]
-pub fn join_token_to_spire(value: &str, expires_at: Timestamp) -> types::JoinToken {
+pub fn join_token_to_spire(token: &str, expires_at: Timestamp) -> types::JoinToken {
     types::JoinToken {
-        value: value.to_owned(),
+        value: token.to_owned(),
         expires_at: expires_at.unix_secs(),
     }
 }

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{ConfigFormat, SyntaxFault, parse_yaml, read_table};
+use super::{ConfigFormat, ConfigParseError, parse_yaml, read_table};
 
 /// Keys that are looked for. A file with more is another program's.
 const KEYS_MAX: usize = 20;
@@ -21,14 +21,14 @@ const KEYS_MAX: usize = 20;
 pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
     text: &str,
     format: ConfigFormat,
-    first_fault: &SyntaxFault,
-) -> Vec<SyntaxFault> {
+    first_error: &ConfigParseError,
+) -> Vec<ConfigParseError> {
     match format {
         ConfigFormat::Toml => {
             let Ok(mut table) = DeTable::parse(text) else {
                 return Vec::new();
             };
-            collect(first_fault, |last| {
+            collect(first_error, |last| {
                 if !correct_key(table.get_mut(), last.span.as_ref()?, last.meant()) {
                     return None;
                 }
@@ -37,7 +37,7 @@ pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
         }
         ConfigFormat::Yaml => {
             let mut text = text.to_owned();
-            collect(first_fault, |last| {
+            collect(first_error, |last| {
                 // The right key may be there too, and none may be there twice.
                 let renamed = last.meant().and_then(|name| renamed(&text, last, name));
                 let changed = [renamed, without_key(&text, last)];
@@ -54,10 +54,10 @@ pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
 
 /// Reads again and again, each time with the key corrected that was found last.
 fn collect(
-    first: &SyntaxFault,
-    mut read_corrected: impl FnMut(&SyntaxFault) -> Option<SyntaxFault>,
-) -> Vec<SyntaxFault> {
-    let mut found: Vec<SyntaxFault> = Vec::new();
+    first: &ConfigParseError,
+    mut read_corrected: impl FnMut(&ConfigParseError) -> Option<ConfigParseError>,
+) -> Vec<ConfigParseError> {
+    let mut found: Vec<ConfigParseError> = Vec::new();
     while found.len() < KEYS_MAX {
         let next = read_corrected(found.last().unwrap_or(first));
         let Some(next) = next.filter(|fault| fault.unknown.is_some()) else {
@@ -96,7 +96,7 @@ fn correct_below(value: &mut DeValue<'_>, place: &Range<usize>, meant: Option<&s
 }
 
 /// What stands before and after the key in its line of YAML, if the line begins with it.
-fn around_key<'a>(text: &'a str, fault: &SyntaxFault) -> Option<(&'a str, &'a str)> {
+fn around_key<'a>(text: &'a str, fault: &ConfigParseError) -> Option<(&'a str, &'a str)> {
     let (key, _) = fault.unknown.as_deref()?;
     let index = usize::try_from(fault.line?).ok()?.checked_sub(1)?;
     let line = text.lines().nth(index)?;
@@ -107,7 +107,7 @@ fn around_key<'a>(text: &'a str, fault: &SyntaxFault) -> Option<(&'a str, &'a st
 }
 
 /// The text with another name for this key.
-fn renamed(text: &str, fault: &SyntaxFault, name: &str) -> Option<String> {
+fn renamed(text: &str, fault: &ConfigParseError, name: &str) -> Option<String> {
     let (before, after) = around_key(text, fault)?;
     let lines = zip(1_u64.., text.lines()).map(|(number, line)| match fault.line {
         Some(wrong) if wrong == number => Cow::Owned(format!("{before}{name}{after}")),
@@ -117,7 +117,7 @@ fn renamed(text: &str, fault: &SyntaxFault, name: &str) -> Option<String> {
 }
 
 /// The text without this key and what belongs to it. The other lines keep their numbers.
-fn without_key(text: &str, fault: &SyntaxFault) -> Option<String> {
+fn without_key(text: &str, fault: &ConfigParseError) -> Option<String> {
     let (before, _) = around_key(text, fault)?;
     let mut is_inside = false;
     let lines = zip(1_u64.., text.lines()).map(|(number, line)| {

@@ -60,7 +60,7 @@ impl Disk for OsDisk {
         replace(path, content, mode, None)
     }
 
-    fn write_atomic_for(
+    fn write_atomic_with_owner(
         &self,
         owner: FileOwner,
         path: &Path,
@@ -88,8 +88,8 @@ impl Disk for OsDisk {
         let found = statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
         Ok(DiskSpace {
-            free: bytes(found.blocks_available()),
-            size: bytes(found.blocks()),
+            free_bytes: bytes(found.blocks_available()),
+            total_bytes: bytes(found.blocks()),
         })
     }
 
@@ -173,15 +173,15 @@ impl Disk for OsDisk {
         }
         let mut content = Vec::new();
         file.take(length_max).read_to_end(&mut content)?;
-        let owner = found.uid();
-        Ok(UntrustedFile { content, owner })
+        let owner_uid = found.uid();
+        Ok(UntrustedFile { content, owner_uid })
     }
 
     fn owner(&self, path: &Path) -> io::Result<FileOwner> {
         let found = std::fs::metadata(path)?;
         Ok(FileOwner {
-            user: found.uid(),
-            group: found.gid(),
+            uid: found.uid(),
+            gid: found.gid(),
         })
     }
 
@@ -230,7 +230,7 @@ impl Disk for OsDisk {
         std::fs::metadata(path).is_ok_and(|found| found.is_file())
     }
 
-    fn metadata_mode(&self, path: &Path) -> io::Result<u32> {
+    fn permission_bits(&self, path: &Path) -> io::Result<u32> {
         Ok(std::fs::metadata(path)?.permissions().mode() & 0o7777)
     }
 
@@ -274,8 +274,8 @@ fn is_selinux_label(label: &[u8]) -> bool {
 }
 
 /// Whether a user is root or the one of this process.
-fn is_trusted(user: u32) -> bool {
-    user == 0 || user == nix::unistd::geteuid().as_raw()
+fn is_trusted(uid: u32) -> bool {
+    uid == 0 || uid == nix::unistd::geteuid().as_raw()
 }
 
 /// What is foreign about a folder or a link. In one with the sticky bit, others cannot replace what is not theirs; that
@@ -309,7 +309,7 @@ fn give(path: &Path, owner: FileOwner) -> io::Result<()> {
     } else if !found.is_file() || found.nlink() > 1 {
         return Ok(());
     }
-    std::os::unix::fs::chown(&itself, Some(owner.user), Some(owner.group))
+    std::os::unix::fs::chown(&itself, Some(owner.uid), Some(owner.gid))
 }
 
 /// Opens a file for this user only, and makes it if there is none.
@@ -408,9 +408,9 @@ fn write_new(path: &Path, content: &[u8], mode: u32, owner: Option<FileOwner>) -
         .create_new(true)
         .mode(if owner.is_some() { MODE_SECRET } else { mode })
         .open(path)?;
-    if let Some(FileOwner { user, group }) = owner {
+    if let Some(FileOwner { uid, gid }) = owner {
         // The open file, which nobody can put another one in the place of.
-        std::os::unix::fs::fchown(&file, Some(user), Some(group))?;
+        std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
     }
     // The creation mode is masked by the umask; this is exact.
     file.set_permissions(Permissions::from_mode(mode))?;
@@ -499,7 +499,7 @@ mod tests {
         OsDisk.create_dir_all(&real, 0o700).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         OsDisk.create_dir_all(&link.join("a"), 0o750).unwrap();
-        assert_eq!(OsDisk.metadata_mode(&real.join("a")).unwrap(), 0o750);
+        assert_eq!(OsDisk.permission_bits(&real.join("a")).unwrap(), 0o750);
     }
 
     #[test]
@@ -516,15 +516,15 @@ mod tests {
         std::os::unix::fs::symlink(path("secret"), path("data/link")).unwrap();
         std::fs::hard_link(path("other"), path("data/name")).unwrap();
         let service = FileOwner {
-            user: 62_000,
-            group: 62_001,
+            uid: 62_000,
+            gid: 62_001,
         };
         OsDisk.change_owner(&path("data"), service).unwrap();
         for name in ["data", "data/raft", "data/raft/log"] {
             assert_eq!(OsDisk.owner(&path(name)).unwrap(), service, "{name}");
         }
         for name in ["secret", "other", "."] {
-            assert_eq!(OsDisk.owner(&path(name)).unwrap().user, 0, "{name}");
+            assert_eq!(OsDisk.owner(&path(name)).unwrap().uid, 0, "{name}");
         }
     }
 
@@ -535,19 +535,18 @@ mod tests {
         }
         let folder = folder();
         let key = folder.path().join("key");
-        for (user, mode, exposed) in [
+        for (uid, mode, exposed) in [
             (0, 0o640, None),
             (0, 0o644, Some(0o644)),
             (62_000, 0o600, None),
             (62_000, 0o640, Some(0o640)),
         ] {
-            let owner = FileOwner {
-                user,
-                group: 62_001,
-            };
-            OsDisk.write_atomic_for(owner, &key, b"x", mode).unwrap();
+            let owner = FileOwner { uid, gid: 62_001 };
+            OsDisk
+                .write_atomic_with_owner(owner, &key, b"x", mode)
+                .unwrap();
             let found = OsDisk.shared_key_mode_if_exposed(&key).unwrap();
-            assert_eq!(found, exposed, "{mode:o} of {user}");
+            assert_eq!(found, exposed, "{mode:o} of {uid}");
         }
     }
 

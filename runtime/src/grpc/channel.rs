@@ -46,7 +46,7 @@ pub struct ChannelOptions {
     pub connect_timeout: Duration,
     /// Time for a response to begin; a call may set a shorter one. When it is over, tonic answers
     /// `CANCELLED` with the message "Timeout expired".
-    pub deadline: Duration,
+    pub response_timeout: Duration,
     /// How often the peer is probed while calls are open.
     pub keep_alive_interval: Duration,
     /// How long a probed peer may take to answer.
@@ -61,7 +61,7 @@ impl Default for ChannelOptions {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),
-            deadline: Duration::from_secs(30),
+            response_timeout: Duration::from_secs(30),
             keep_alive_interval: Duration::from_secs(20),
             keep_alive_timeout: Duration::from_secs(10),
             keep_alive_while_idle: false,
@@ -74,7 +74,7 @@ impl fmt::Debug for ChannelOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChannelOptions")
             .field("connect_timeout", &self.connect_timeout)
-            .field("deadline", &self.deadline)
+            .field("response_timeout", &self.response_timeout)
             .finish_non_exhaustive()
     }
 }
@@ -90,7 +90,7 @@ pub fn create_channel(
     let endpoint = endpoint(&target)
         // The dialer bounds its two steps; this bounds HTTP/2's beginning as well.
         .connect_timeout(options.connect_timeout.saturating_mul(3))
-        .timeout(options.deadline)
+        .timeout(options.response_timeout)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
         .keep_alive_while_idle(options.keep_alive_while_idle);
@@ -138,7 +138,7 @@ impl Dialer {
         if let Some(on_connected) = self.options.on_connected.as_ref().filter(|_| is_secure) {
             on_connected(NewTlsConnection {
                 peer_certificates: established.peer_certificates.into(),
-                tls_exporter: established.exporter,
+                tls_exporter: established.tls_exporter,
             });
         }
         Ok(established.stream)

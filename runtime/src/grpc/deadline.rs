@@ -36,7 +36,7 @@ impl CallDeadlines {
     /// From a request's headers and the server's default.
     pub(super) fn from_headers(
         headers: &HeaderMap,
-        default: Option<Duration>,
+        default_deadline: Option<Duration>,
     ) -> Result<Self, Status> {
         let asked = match headers.get(TIMEOUT_HEADER) {
             None => None,
@@ -46,7 +46,7 @@ impl CallDeadlines {
             }
         };
         let now = Instant::now();
-        let shortest = [asked, default].into_iter().flatten().min();
+        let shortest = [asked, default_deadline].into_iter().flatten().min();
         Ok(Self {
             call: asked.and_then(|asked| now.checked_add(asked)),
             response: shortest.and_then(|shortest| now.checked_add(shortest)),
@@ -54,7 +54,7 @@ impl CallDeadlines {
     }
 
     /// Waits for the response to begin.
-    pub(super) async fn limit_response<T>(
+    pub(super) async fn await_within_deadline<T>(
         &self,
         response: impl Future<Output = T>,
     ) -> Result<T, Status> {
@@ -67,7 +67,7 @@ impl CallDeadlines {
     }
 
     /// Ends the messages of the response at the caller's deadline.
-    pub(super) fn limit_body(&self, response: Response<Body>) -> Response<Body> {
+    pub(super) fn apply_deadline_to_body(&self, response: Response<Body>) -> Response<Body> {
         let Some(deadline) = self.call else {
             return response;
         };
@@ -210,7 +210,7 @@ mod tests {
         ] {
             let began = Instant::now();
             let status = deadlines(asked, default)
-                .limit_response(std::future::pending::<()>())
+                .await_within_deadline(std::future::pending::<()>())
                 .await
                 .unwrap_err();
             assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
@@ -218,7 +218,7 @@ mod tests {
         }
         assert_eq!(
             deadlines(None, None)
-                .limit_response(async { 7 })
+                .await_within_deadline(async { 7 })
                 .await
                 .unwrap(),
             7
@@ -241,7 +241,7 @@ mod tests {
     async fn a_stream_ends_at_the_callers_deadline() {
         let deadlines = deadlines(Some("5S"), Some(1));
         let began = Instant::now();
-        let response = deadlines.limit_body(Response::new(Body::new(Endless)));
+        let response = deadlines.apply_deadline_to_body(Response::new(Body::new(Endless)));
         let collected = response.into_body().collect().await.unwrap();
         assert_eq!(began.elapsed(), Duration::from_secs(5));
         assert_eq!(collected.trailers().unwrap()["grpc-status"], "4");
@@ -250,7 +250,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_servers_default_does_not_end_a_stream() {
         let deadlines = deadlines(None, Some(1));
-        let response = deadlines.limit_body(Response::new(Body::new(Endless)));
+        let response = deadlines.apply_deadline_to_body(Response::new(Body::new(Endless)));
         let collect = response.into_body().collect();
         let ended = tokio::time::timeout(Duration::from_secs(600), collect).await;
         assert!(ended.is_err());

@@ -32,18 +32,18 @@ impl OpenCalls {
         OpenCall(self.clone())
     }
 
-    /// Returns when no first call has come within `first_call_timeout`, or no other within `next_call_timeout` of the end of the
+    /// Returns when no first call has come within `first_call_timeout`, or no other within `between_calls_timeout` of the end of the
     /// last.
     pub(super) async fn wait_until_idle(
         &self,
         first_call_timeout: Duration,
-        next_call_timeout: Duration,
+        between_calls_timeout: Duration,
     ) {
         let mut changes = self.0.subscribe();
         loop {
             let count = *changes.borrow_and_update();
             let patience = if count.called {
-                next_call_timeout
+                between_calls_timeout
             } else {
                 first_call_timeout
             };

@@ -120,7 +120,7 @@ pub(super) struct RequestBody<B> {
     body: Option<B>,
     call: Arc<CallMemoryReservation>,
     place: MessagePosition,
-    timer: Timer,
+    timer: MessageTimer,
 }
 
 /// What the next byte belongs to.
@@ -136,7 +136,7 @@ const BETWEEN_MESSAGES: MessagePosition = MessagePosition::Prefix([0; PREFIX_LEN
 
 impl<B> RequestBody<B> {
     pub(super) fn new(body: B, call: Arc<CallMemoryReservation>) -> Self {
-        let timer = Timer::started(call.limits.timeout);
+        let timer = MessageTimer::started(call.limits.timeout);
         Self {
             body: Some(body),
             call,
@@ -241,12 +241,12 @@ where
 /// When the message that is under way must have come. The runtime is asked only if it has to be waited
 /// for, which is rare.
 #[derive(Debug)]
-struct Timer {
+struct MessageTimer {
     due: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
-impl Timer {
+impl MessageTimer {
     fn started(timeout: Duration) -> Self {
         Self {
             due: Instant::now().checked_add(timeout),

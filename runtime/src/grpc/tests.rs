@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use super::*;
 use crate::drain::{DrainTrigger, drain};
-use crate::network::{Address, Network, OsNetwork, UnixMode};
+use crate::network::{Address, Network, OsNetwork, SocketPermissions};
 use crate::testing::{MemoryNetwork, MemoryProcess};
 use crate::tls::test_ca::TestCa;
 
@@ -218,7 +218,10 @@ async fn a_call_knows_its_peer_and_carries_no_date() {
 async fn a_local_peer_is_named_by_its_process() {
     let network = MemoryNetwork::new();
     let path = Path::new("/run/agent.sock");
-    let listener = network.listen_unix(path, UnixMode::PUBLIC).await.unwrap();
+    let listener = network
+        .listen_unix(path, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
     let workload = network.for_process(&MemoryProcess::new(4711, 1000, 1000));
     let running = start(Arc::new(workload), listener, server());
     let target = DialTarget::Unix(path.to_owned());
@@ -267,7 +270,7 @@ async fn a_channel_bounds_calls_and_connecting() {
     server.limits.default_deadline = None;
     let running = tcp(MemoryNetwork::new(), server).await;
     let options = ChannelOptions {
-        deadline: Duration::from_secs(2),
+        response_timeout: Duration::from_secs(2),
         ..ChannelOptions::default()
     };
     let late = call(&running.tls_channel(None, options), "slow").await;
@@ -286,7 +289,11 @@ async fn a_channel_bounds_calls_and_connecting() {
         async fn connect_unix(&self, _: &Path) -> io::Result<BoxStream> {
             std::future::pending().await
         }
-        async fn listen_unix(&self, _: &Path, _: UnixMode) -> io::Result<Box<dyn Listener>> {
+        async fn listen_unix(
+            &self,
+            _: &Path,
+            _: SocketPermissions,
+        ) -> io::Result<Box<dyn Listener>> {
             Err(io::ErrorKind::Unsupported.into())
         }
     }
@@ -308,7 +315,7 @@ async fn a_panicking_handler_costs_one_caller() {
     assert_eq!(status.code(), Code::Internal);
     assert!(!status.message().contains("bad luck"), "{status}");
     assert_eq!(code(call(&channel, "who").await), Code::Ok);
-    assert_eq!(running.tasks.panics(), 1);
+    assert_eq!(running.tasks.panic_count(), 1);
     assert_eq!(running.metrics.accepted.get(), 1, "one connection");
 }
 
@@ -332,7 +339,10 @@ async fn peers_without_a_protocol_are_given_up() {
 async fn one_local_user_cannot_take_all_connections() {
     let network = MemoryNetwork::new();
     let path = Path::new("/run/agent.sock");
-    let listener = network.listen_unix(path, UnixMode::PUBLIC).await.unwrap();
+    let listener = network
+        .listen_unix(path, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
     let mut server = server();
     server.limits.connections.max_connections_per_uid = 2;
     let running = start(Arc::new(network.clone()), listener, server);
@@ -449,7 +459,9 @@ async fn it_works_over_the_real_network() {
     assert_eq!(code(call(&running.channel(), "who").await), Code::Ok);
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("api.sock");
-    let listener = OsNetwork.listen_unix(&path, UnixMode::PRIVATE).await;
+    let listener = OsNetwork
+        .listen_unix(&path, SocketPermissions::PRIVATE)
+        .await;
     let running = start(Arc::new(OsNetwork), listener.unwrap(), server());
     let channel = create_channel(
         Arc::clone(&running.network),

@@ -21,7 +21,7 @@ pub type BaseUrl = WebLocation<BasePath>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebLocation<P> {
     address: Address,
-    is_secure: bool,
+    is_https: bool,
     path: P,
 }
 
@@ -51,14 +51,14 @@ impl FromStr for WebAddress {
     type Err = WebAddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (uri, place, is_secure) = read(text)?;
-        if !is_secure && !place.is_loopback() {
+        let (uri, place, is_https) = read(text)?;
+        if !is_https && !place.is_loopback() {
             return Err(WebAddressError::InsecureScheme);
         }
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         Ok(Self {
             address: place,
-            is_secure,
+            is_https,
             path: PathWithQuery(path.to_owned()),
         })
     }
@@ -71,15 +71,15 @@ fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
     if authority.as_str().contains('@') {
         return Err(WebAddressError::ContainsCredentials);
     }
-    let is_secure = match uri.scheme_str() {
+    let is_https = match uri.scheme_str() {
         Some("https") => true,
         Some("http") => false,
         _ => return Err(WebAddressError::Malformed),
     };
-    let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
+    let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
     let host = authority.host().trim_matches(['[', ']']);
     let place = Address::new(host, port).map_err(|_| WebAddressError::Malformed)?;
-    Ok((uri, place, is_secure))
+    Ok((uri, place, is_https))
 }
 
 /// A text that is not a [`BaseUrl`].
@@ -91,13 +91,13 @@ impl FromStr for BaseUrl {
     type Err = BaseUrlError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (uri, place, is_secure) = read(text).map_err(|_| BaseUrlError)?;
+        let (uri, place, is_https) = read(text).map_err(|_| BaseUrlError)?;
         if uri.query().is_some() || text.contains('#') {
             return Err(BaseUrlError);
         }
         Ok(Self {
             address: place,
-            is_secure,
+            is_https,
             path: BasePath(uri.path().trim_end_matches('/').to_owned()),
         })
     }
@@ -112,8 +112,8 @@ impl<P> WebLocation<P> {
 
     /// Whether it needs roots.
     #[must_use]
-    pub const fn is_secure(&self) -> bool {
-        self.is_secure
+    pub const fn is_https(&self) -> bool {
+        self.is_https
     }
 }
 
@@ -127,7 +127,7 @@ impl BaseUrl {
 
 impl fmt::Display for WebAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.is_secure { "https" } else { "http" };
+        let scheme = if self.is_https { "https" } else { "http" };
         let path = self.path.0.split('?').next().unwrap_or_default();
         write!(f, "{scheme}://{}{path}", self.address)
     }

@@ -87,11 +87,11 @@ async fn probes_tell_life_readiness_and_numbers() {
     );
 
     let text = running.get("/metrics").await;
-    assert!(text.contains(metrics::PLAIN_CONTENT_TYPE), "{text}");
+    assert!(text.contains(metrics::PROMETHEUS_CONTENT_TYPE), "{text}");
     assert!(!text.contains("# EOF"), "{text}");
     let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.3";
     let text = running.get_accepting("/metrics", prometheus).await;
-    assert!(text.contains(metrics::CONTENT_TYPE), "{text}");
+    assert!(text.contains(metrics::OPEN_METRICS_CONTENT_TYPE), "{text}");
     assert!(text.contains("# EOF"), "{text}");
     assert!(running.get("/else").await.starts_with("HTTP/1.1 404 "));
     assert_eq!(running.metrics.accepted.get(), 6);
@@ -145,7 +145,7 @@ async fn a_panicking_handler_costs_one_connection() {
     let running = serve(|_| HttpServer::new(router)).await;
     assert_eq!(running.get("/bad").await, "");
     assert!(running.get("/good").await.ends_with("good"));
-    assert_eq!(running.tasks.panics(), 1);
+    assert_eq!(running.tasks.panic_count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -181,7 +181,7 @@ async fn an_address_that_takes_all_it_can_keeps_nobody_out() {
     let router = Router::new().route("/", get(|| async { "here" }));
     let running = serve(|_| {
         let mut server = HttpServer::new(router);
-        server.limits.max_anonymous_per_address = 2;
+        server.limits.max_anonymous_connections_per_ip = 2;
         server
     })
     .await;

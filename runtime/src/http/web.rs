@@ -30,7 +30,7 @@ pub fn system_web_trust(host: &Host) -> WebTrust {
 ///
 /// # Errors
 /// When nobody can be trusted by it.
-pub fn web_target(
+pub fn web_dial_target(
     host: &Host,
     address: &Address,
     trust: Option<WebTrust>,
@@ -114,8 +114,8 @@ impl WebClient {
             address: address.to_string(),
             source,
         };
-        let trust = address.is_secure().then(|| system_web_trust(&self.host));
-        let target = web_target(&self.host, address.host_and_port(), trust);
+        let trust = address.is_https().then(|| system_web_trust(&self.host));
+        let target = web_dial_target(&self.host, address.host_and_port(), trust);
         let client = HttpClient {
             network: Arc::clone(&self.host.network),
             target: target.map_err(|error| unable(error.into()))?,

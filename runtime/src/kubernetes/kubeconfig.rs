@@ -107,7 +107,7 @@ pub(super) fn load_kubeconfig(
         return Err(unusable(path, problem));
     }
 
-    let files = Files { disk, path };
+    let files = KubeconfigFileReader { disk, path };
     let roots = files.either(
         cluster.certificate_authority,
         cluster.certificate_authority_data,
@@ -168,12 +168,12 @@ fn address(server: &str) -> Option<Address> {
         .ok()
 }
 
-struct Files<'a> {
+struct KubeconfigFileReader<'a> {
     disk: &'a dyn Disk,
     path: &'a Path,
 }
 
-impl Files<'_> {
+impl KubeconfigFileReader<'_> {
     /// Relative paths begin at the kubeconfig file.
     fn beside(&self, file: &Path) -> PathBuf {
         let folder = self.path.parent().unwrap_or(Path::new(""));

@@ -70,9 +70,9 @@ async fn objects_are_got_made_and_applied_with_the_token_as_it_is_now() {
 
     let direct = KubernetesEndpoint {
         address: api.address.clone(),
-        roots: Some("/home/me/ca.crt".into()),
+        ca_file: Some("/home/me/ca.crt".into()),
         checks: CertificateChecks::All,
-        token: Some("/home/me/token".into()),
+        token_file: Some("/home/me/token".into()),
     };
     let direct = KubernetesClient::new(api.host.clone(), KubernetesAccess::Direct(direct));
     let got: Value = direct.get("/get").await.unwrap();
@@ -84,7 +84,7 @@ async fn what_keeps_an_answer_away_is_named() {
     let api = api().await;
     let client = asking(&api, "token: abc");
     let missing = client.get::<Value>("/missing").await.unwrap_err();
-    assert!(missing.is_missing());
+    assert!(missing.is_not_found());
     assert!(
         missing
             .to_string()

@@ -64,18 +64,18 @@ impl SvidMetrics {
     }
 
     /// Counts the outcome of one request: for each SVID nothing, or the reason why there is none.
-    pub fn count(
+    pub fn record_request(
         &self,
         kind: SvidKind,
         duration: Duration,
-        outcomes: impl IntoIterator<Item = Option<String>>,
+        refusal_reasons: impl IntoIterator<Item = Option<String>>,
     ) {
         let kind = match kind {
             SvidKind::X509 => "x509",
             SvidKind::Jwt => "jwt",
         };
         let mut issued = 0_u64;
-        for refused in outcomes {
+        for refused in refusal_reasons {
             match refused {
                 None => issued = issued.saturating_add(1),
                 Some(reason) => {
@@ -107,8 +107,8 @@ mod tests {
         metrics.register(|registry| svids.register(registry));
         let took = Duration::from_millis(3);
         let outcomes = [None, Some("MM-1212".to_owned()), None];
-        svids.count(SvidKind::X509, took, outcomes);
-        svids.count(SvidKind::Jwt, took, [Some("MM-1303".to_owned())]);
+        svids.record_request(SvidKind::X509, took, outcomes);
+        svids.record_request(SvidKind::Jwt, took, [Some("MM-1303".to_owned())]);
         let text = metrics.prometheus_text().unwrap();
         for line in [
             "m_svids_issued_total{kind=\"x509\"} 2",

@@ -27,9 +27,9 @@ const POLLS_MAX: u32 = 2_500;
 
 /// Tells of one connection what has arrived, also when the connection itself is wrapped up in TLS.
 #[derive(Debug, Default)]
-pub struct DeliveryTracker(Option<OwnedFd>);
+pub struct TcpAckTracker(Option<OwnedFd>);
 
-impl DeliveryTracker {
+impl TcpAckTracker {
     /// Of this socket.
     #[must_use]
     pub(super) fn for_socket(socket: OwnedFd) -> Self {

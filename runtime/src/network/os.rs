@@ -11,8 +11,8 @@ use std::path::Path;
 use async_trait::async_trait;
 
 use super::{
-    Address, BoxStream, ConnectionPeer, DeliveryTracker, Listener, Network, NotPublicError,
-    UnixMode, is_public_address,
+    Address, BoxStream, ConnectionPeer, Listener, Network, NotPublicError, SocketPermissions,
+    TcpAckTracker, is_public_address,
 };
 use crate::unix;
 
@@ -45,9 +45,9 @@ impl Network for OsNetwork {
     async fn connect_with_delivery_tracker(
         &self,
         address: &Address,
-    ) -> io::Result<(BoxStream, DeliveryTracker)> {
+    ) -> io::Result<(BoxStream, TcpAckTracker)> {
         let stream = tcp(address).await?;
-        let arrival = DeliveryTracker::for_socket(stream.as_fd().try_clone_to_owned()?);
+        let arrival = TcpAckTracker::for_socket(stream.as_fd().try_clone_to_owned()?);
         Ok((Box::new(stream), arrival))
     }
 
@@ -91,7 +91,11 @@ impl Network for OsNetwork {
         Ok(Box::new(tokio::net::UnixStream::connect(path).await?))
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         let listener = unix::UnixListener::bind(path, mode)
             .await
             .map_err(|error| io::Error::new(error.kind(), error))?;
@@ -101,7 +105,7 @@ impl Network for OsNetwork {
     async fn listen_unix_in_existing_directory(
         &self,
         path: &Path,
-        mode: UnixMode,
+        mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>> {
         let listener = unix::UnixListener::bind_in_existing_directory(path, mode)
             .await

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Address, BoxStream, Listener, Network, UnixMode};
+use super::{Address, BoxStream, Listener, Network, SocketPermissions};
 
 /// An address on this machine, in a private network, or for a special purpose.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,7 +98,11 @@ impl Network for PublicNetwork {
         Err(io::ErrorKind::PermissionDenied.into())
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         self.0.listen_unix(path, mode).await
     }
 }

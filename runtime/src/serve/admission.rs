@@ -100,12 +100,15 @@ impl QuotaHolder {
             Self::Handshakes => (limits.max_handshakes, 0),
             // Whoever is at another address finds a place.
             Self::HandshakesFrom(_) => (limits.max_handshakes.div_ceil(2), 0),
-            Self::Strangers => (limits.max_anonymous, all / 4),
-            Self::StrangersFrom(_) => (limits.max_anonymous_per_address, client.min(all / 16)),
+            Self::Strangers => (limits.max_anonymous_connections, all / 4),
+            Self::StrangersFrom(_) => (
+                limits.max_anonymous_connections_per_ip,
+                client.min(all / 16),
+            ),
             Self::Identity(_) => (limits.max_connections_per_identity, client),
             Self::User(_) => (limits.max_connections_per_uid, client),
             Self::UserRange(_) => (limits.max_connections.div_ceil(4), all / 4),
-            Self::Stranger(_) => (1, limits.max_request_bytes_per_anonymous),
+            Self::Stranger(_) => (1, limits.max_bytes_per_anonymous_connection),
             Self::Connection(_) => (1, limits.max_request_bytes_per_connection),
         };
         Quota { connections, bytes }
@@ -315,7 +318,7 @@ impl ConnectionSlot {
 
     /// Takes the place that the peer is entitled to, now that a handshake has told who it is. False if
     /// there is none.
-    pub(super) fn assign_to_peer(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
+    pub(super) fn try_move_to_peer_quota(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
         let PeerIdentity::Newcomer(from) = self.peer_identity else {
             return true;
         };

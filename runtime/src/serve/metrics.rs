@@ -25,7 +25,7 @@ pub struct ListenerMetrics {
     /// Connections that failed or timed out before the first request.
     pub handshakes_failed: Counter,
     /// Connections closed because they made no calls.
-    pub idle_closed: Counter,
+    pub idle_connections_closed: Counter,
     /// Failures to accept, such as too many open files.
     pub accept_errors: Counter,
     connections_refused: Family<RefusalLabels, Counter>,
@@ -42,7 +42,11 @@ impl ListenerMetrics {
         let refused = self.connections_refused.clone();
         registry.register("connections_refused", help, refused);
         let help = "Connections closed because they made no calls";
-        registry.register("connections_idle_closed", help, self.idle_closed.clone());
+        registry.register(
+            "connections_idle_closed",
+            help,
+            self.idle_connections_closed.clone(),
+        );
         let help = "Connections that failed before the first request";
         registry.register("handshakes_failed", help, self.handshakes_failed.clone());
         let help = "Failures to accept a connection";

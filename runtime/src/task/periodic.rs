@@ -36,22 +36,22 @@ impl LoopWaker {
         self.0.notified().await;
     }
 
-    /// Asks for a run after each change, once in `pause` at the most: under load something changes all the
-    /// time. `changed` waits for the next change, and is false when there will be none. Ends then, or when the
+    /// Asks for a run after each change, once in `min_interval` at the most: under load something changes all the
+    /// time. `wait_for_change` waits for the next change, and is false when there will be none. Ends then, or when the
     /// token is cancelled.
     pub async fn wake_after_changes(
         self,
-        mut changed: impl AsyncFnMut() -> bool,
-        pause: Duration,
+        mut wait_for_change: impl AsyncFnMut() -> bool,
+        min_interval: Duration,
         token: CancellationToken,
     ) {
         loop {
             tokio::select! {
                 () = token.cancelled() => return,
-                more = changed() => if !more { return },
+                more = wait_for_change() => if !more { return },
             }
             self.wake();
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(min_interval).await;
         }
     }
 }

@@ -346,7 +346,7 @@ impl Disk for SimDisk {
         self.live()?.list(path)
     }
 
-    fn metadata_mode(&self, path: &Path) -> io::Result<u32> {
+    fn permission_bits(&self, path: &Path) -> io::Result<u32> {
         self.live()?.mode(path)
     }
 

@@ -39,7 +39,7 @@ fn whole_files(disk: &dyn Disk, root: &Path) {
         ErrorKind::NotFound
     );
     assert_eq!(
-        disk.metadata_mode(&file).unwrap_err().kind(),
+        disk.permission_bits(&file).unwrap_err().kind(),
         ErrorKind::NotFound
     );
     assert_eq!(
@@ -50,13 +50,13 @@ fn whole_files(disk: &dyn Disk, root: &Path) {
     disk.write_atomic(&file, b"first, and longer", MODE_SECRET)
         .unwrap();
     assert!(disk.exists(&file).unwrap());
-    assert_eq!(disk.metadata_mode(&file).unwrap(), MODE_SECRET);
+    assert_eq!(disk.permission_bits(&file).unwrap(), MODE_SECRET);
     assert_eq!(disk.mode_if_exposed(&file).unwrap(), None);
     let mut old = disk.open_read(&file).unwrap();
     // Replacing changes content and mode, and a reader keeps the file that it opened.
     disk.write_atomic(&file, b"second", MODE_PUBLIC).unwrap();
     assert_eq!(disk.read(&file).unwrap(), b"second");
-    assert_eq!(disk.metadata_mode(&file).unwrap(), MODE_PUBLIC);
+    assert_eq!(disk.permission_bits(&file).unwrap(), MODE_PUBLIC);
     assert_eq!(disk.mode_if_exposed(&file).unwrap(), Some(MODE_PUBLIC));
     let mut content = String::new();
     old.read_to_string(&mut content).unwrap();
@@ -88,7 +88,7 @@ fn whole_files(disk: &dyn Disk, root: &Path) {
 fn appending(disk: &dyn Disk, root: &Path) {
     let journal = root.join("journal");
     disk.append(&journal, b"one\n").unwrap();
-    assert_eq!(disk.metadata_mode(&journal).unwrap(), MODE_SECRET);
+    assert_eq!(disk.permission_bits(&journal).unwrap(), MODE_SECRET);
     disk.append(&journal, b"two\n").unwrap();
     assert_eq!(disk.read(&journal).unwrap(), b"one\ntwo\n");
     let error = disk.append(&root.join("missing").join("journal"), b"");
@@ -102,7 +102,7 @@ fn appending(disk: &dyn Disk, root: &Path) {
     assert_eq!(disk.length(&journal).unwrap(), 8, "never longer");
     disk.truncate(&journal, 5).unwrap();
     assert_eq!(disk.read(&journal).unwrap(), b"one\nt");
-    assert_eq!(disk.metadata_mode(&journal).unwrap(), MODE_SECRET);
+    assert_eq!(disk.permission_bits(&journal).unwrap(), MODE_SECRET);
     disk.append(&journal, b"hree\n").unwrap();
     assert_eq!(disk.read(&journal).unwrap(), b"one\nthree\n");
     let missing = root.join("missing");
@@ -121,14 +121,14 @@ fn appending(disk: &dyn Disk, root: &Path) {
 fn folders(disk: &dyn Disk, root: &Path) {
     let deep = root.join("a").join("b").join("c");
     disk.create_dir_all(&deep, MODE_DIRECTORY).unwrap();
-    assert_eq!(disk.metadata_mode(&deep).unwrap(), MODE_DIRECTORY);
+    assert_eq!(disk.permission_bits(&deep).unwrap(), MODE_DIRECTORY);
     assert_eq!(
-        disk.metadata_mode(&root.join("a")).unwrap(),
+        disk.permission_bits(&root.join("a")).unwrap(),
         MODE_PARENT_DIRECTORY
     );
     disk.create_dir_all(&deep, 0o755).unwrap();
     assert_eq!(
-        disk.metadata_mode(&deep).unwrap(),
+        disk.permission_bits(&deep).unwrap(),
         MODE_DIRECTORY,
         "an existing folder is left as it is"
     );
@@ -170,7 +170,7 @@ fn stores(disk: &dyn Disk, root: &Path) {
             .map_err(|error| error.to_string())
     };
     let database = open().unwrap();
-    assert_eq!(disk.metadata_mode(&path).unwrap(), MODE_SECRET);
+    assert_eq!(disk.permission_bits(&path).unwrap(), MODE_SECRET);
     let transaction = database.begin_write().unwrap();
     transaction
         .open_table(TABLE)

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
-use crate::network::{Address, BoxStream, ConnectionPeer, Listener, Network, UnixMode};
+use crate::network::{Address, BoxStream, ConnectionPeer, Listener, Network, SocketPermissions};
 use crate::unix::{self, ProcessLiveness, SOCKET_PATH_LEN_MAX};
 
 /// [`Network`] in memory. A clone shares the listeners.
@@ -251,7 +251,11 @@ impl Network for MemoryNetwork {
             .await
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         let length = path.as_os_str().len();
         if length > SOCKET_PATH_LEN_MAX {
             let error = unix::BindError::PathTooLong {
@@ -314,7 +318,10 @@ mod tests {
     async fn a_peer_is_the_process_that_connected() {
         let network = MemoryNetwork::new();
         let path = Path::new("/run/agent.sock");
-        let mut listener = network.listen_unix(path, UnixMode::PUBLIC).await.unwrap();
+        let mut listener = network
+            .listen_unix(path, SocketPermissions::PUBLIC)
+            .await
+            .unwrap();
         let workload = MemoryProcess::new(4711, 1000, 100);
         let _stream = network
             .for_process(&workload)
@@ -333,7 +340,10 @@ mod tests {
     async fn a_private_socket_is_closed_to_other_users() {
         let owner = MemoryNetwork::new().for_process(&MemoryProcess::new(2, 1000, 1000));
         let path = Path::new("/run/admin.sock");
-        let _listener = owner.listen_unix(path, UnixMode::PRIVATE).await.unwrap();
+        let _listener = owner
+            .listen_unix(path, SocketPermissions::PRIVATE)
+            .await
+            .unwrap();
         owner.connect_unix(path).await.map(drop).unwrap();
         let other = owner.for_process(&MemoryProcess::new(3, 1001, 1000));
         let error = other.connect_unix(path).await.err().unwrap();

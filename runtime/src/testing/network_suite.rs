@@ -15,7 +15,7 @@ use std::path::Path;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::network::{Address, BoxStream, ConnectionPeer, Listener, Network, UnixMode};
+use crate::network::{Address, BoxStream, ConnectionPeer, Listener, Network, SocketPermissions};
 
 /// Runs the suite; `directory` is an existing empty folder with a short path.
 pub async fn network_conformance(network: &dyn Network, directory: &Path) {
@@ -55,9 +55,12 @@ async fn unix(network: &dyn Network, directory: &Path) {
     let error = network.connect_unix(&path).await.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 
-    let mut listener = network.listen_unix(&path, UnixMode::PUBLIC).await.unwrap();
+    let mut listener = network
+        .listen_unix(&path, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
     assert_eq!(listener.local_address(), path.display().to_string());
-    let error = network.listen_unix(&path, UnixMode::PUBLIC).await;
+    let error = network.listen_unix(&path, SocketPermissions::PUBLIC).await;
     let error = error.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::AddrInUse);
     assert!(error.to_string().contains("a.sock"), "{error}");
@@ -78,10 +81,15 @@ async fn unix(network: &dyn Network, directory: &Path) {
     drop(listener);
     let error = network.connect_unix(&path).await.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::NotFound);
-    drop(network.listen_unix(&path, UnixMode::PRIVATE).await.unwrap());
+    drop(
+        network
+            .listen_unix(&path, SocketPermissions::PRIVATE)
+            .await
+            .unwrap(),
+    );
 
     let long = directory.join("x".repeat(108));
-    let error = network.listen_unix(&long, UnixMode::PUBLIC).await;
+    let error = network.listen_unix(&long, SocketPermissions::PUBLIC).await;
     assert_eq!(error.err().unwrap().kind(), ErrorKind::InvalidInput);
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 
-use crate::network::{Address, BoxStream, Listener, Network, OsNetwork, UnixMode};
+use crate::network::{Address, BoxStream, Listener, Network, OsNetwork, SocketPermissions};
 
 /// A network in which every TCP address leads to this socket.
 #[derive(Debug)]
@@ -27,7 +27,11 @@ impl Network for SocketNetwork {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    async fn listen_unix(&self, _path: &Path, _mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        _path: &Path,
+        _mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

@@ -36,8 +36,8 @@ async fn both_sides_see_the_other_and_share_one_value() {
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     assert_eq!(server.peer_certificates.len(), 1);
     assert_eq!(client.peer_certificates.len(), 1);
-    assert!(server.exporter.is_some());
-    assert_eq!(server.exporter, client.exporter);
+    assert!(server.tls_exporter.is_some());
+    assert_eq!(server.tls_exporter, client.tls_exporter);
     client.stream.write_all(b"hello").await.unwrap();
     client.stream.flush().await.unwrap();
     let mut received = [0; 5];
@@ -52,7 +52,7 @@ async fn the_shared_value_differs_between_connections() {
     let (server, client) = (pki.server_config("localhost"), pki.client(None));
     let (first, _) = handshake(Arc::clone(&server), Arc::clone(&client)).await;
     let (second, _) = handshake(server, client).await;
-    assert_ne!(first.unwrap().exporter, second.unwrap().exporter);
+    assert_ne!(first.unwrap().tls_exporter, second.unwrap().tls_exporter);
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,12 +92,12 @@ async fn a_silent_peer_is_given_up_on_either_side() {
 #[test]
 fn protocols_are_only_added_where_none_are_named() {
     let pki = TestCa::new();
-    let config = with_server_protocol(pki.server_config("localhost"), b"h2");
+    let config = with_default_server_alpn(pki.server_config("localhost"), b"h2");
     assert_eq!(config.alpn_protocols, [b"h2".to_vec()]);
-    let config = with_server_protocol(config, b"http/1.1");
+    let config = with_default_server_alpn(config, b"http/1.1");
     assert_eq!(config.alpn_protocols, [b"h2".to_vec()]);
-    let config = with_client_protocol(pki.client(None), b"h2");
+    let config = with_default_client_alpn(pki.client(None), b"h2");
     assert_eq!(config.alpn_protocols, [b"h2".to_vec()]);
-    let config = with_client_protocol(config, b"http/1.1");
+    let config = with_default_client_alpn(config, b"http/1.1");
     assert_eq!(config.alpn_protocols, [b"h2".to_vec()]);
 }

@@ -3,7 +3,7 @@
 //! Responsible for uid, gid and pid as the kernel recorded them when the peer connected, and for
 //! telling whether that very process still lives. Always holds: a pid is never trusted on its
 //! own, since it can be reused: [`UnixPeer::is_alive`] answers for the process that connected.
-//! The same holds for a process that somebody else names ([`UnixPeer::of_process`]).
+//! The same holds for a process that somebody else names ([`UnixPeer::from_pid`]).
 //! Not here: reading `/proc` for selectors; do that between two [`UnixPeer::is_alive`] checks.
 
 use std::fmt;
@@ -34,7 +34,7 @@ pub struct UnixPeer {
     /// Effective group id at connect time.
     pub gid: u32,
     /// Whose socket it connected to, where each of its users has one. Whoever accepts on such sockets sets this.
-    pub socket_owner: Option<Arc<str>>,
+    pub socket_pod_uid: Option<Arc<str>>,
     liveness: Arc<dyn ProcessLiveness>,
 }
 
@@ -46,7 +46,7 @@ impl UnixPeer {
             pid,
             uid,
             gid,
-            socket_owner: None,
+            socket_pod_uid: None,
             liveness,
         }
     }
@@ -55,7 +55,7 @@ impl UnixPeer {
     ///
     /// # Errors
     /// `NotFound` when no process has this pid, or only one that has ended.
-    pub fn of_process(pid: u32) -> io::Result<Self> {
+    pub fn from_pid(pid: u32) -> io::Result<Self> {
         let not_found = || io::Error::from(io::ErrorKind::NotFound);
         let entry = ProcEntry::open(pid)?;
         let status = entry.status().ok_or_else(not_found)?;
@@ -281,14 +281,14 @@ mod tests {
     #[test]
     fn a_process_that_is_named_is_held_until_it_ends() {
         let mut child = child();
-        let held = UnixPeer::of_process(child.id()).unwrap();
+        let held = UnixPeer::from_pid(child.id()).unwrap();
         assert_eq!(held.pid, Some(child.id()));
         assert_eq!(held.uid, nix::unistd::geteuid().as_raw());
         assert_eq!(held.gid, nix::unistd::getegid().as_raw());
         assert!(held.shares_pid_namespace());
         dies(&*held.liveness, &mut child);
         assert!(!held.is_alive() && !held.shares_pid_namespace());
-        let error = UnixPeer::of_process(child.id()).unwrap_err();
+        let error = UnixPeer::from_pid(child.id()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 
@@ -301,7 +301,7 @@ mod tests {
             let _ = ended.recv();
         });
         let thread_id = told.recv().unwrap().as_raw().cast_unsigned();
-        let error = UnixPeer::of_process(thread_id).unwrap_err();
+        let error = UnixPeer::from_pid(thread_id).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
         drop(end);
         thread.join().unwrap();

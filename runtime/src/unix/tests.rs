@@ -35,14 +35,16 @@ async fn while_accepting(listener: &mut UnixListener, client: impl Future<Output
 async fn the_socket_gets_its_mode_and_is_removed() {
     let folder = folder();
     let path = folder.path().join("run").join("agent").join("api.sock");
-    let mode = UnixMode {
+    let mode = SocketPermissions {
         socket: 0o777,
         directory: 0o755,
     };
     let listener = UnixListener::bind(&path, mode).await.unwrap();
     assert_eq!(mode_of(&path), 0o777);
     drop(listener);
-    let listener = UnixListener::bind(&path, UnixMode::PRIVATE).await.unwrap();
+    let listener = UnixListener::bind(&path, SocketPermissions::PRIVATE)
+        .await
+        .unwrap();
     assert_eq!(mode_of(&path), 0o600);
     drop(listener);
     assert!(!path.exists(), "our socket is removed");
@@ -53,10 +55,10 @@ async fn a_socket_in_a_volume_has_a_path_of_any_length_and_needs_its_folder() {
     let folder = folder();
     let volume = folder.path().join("x".repeat(SOCKET_PATH_LEN_MAX));
     let path = volume.join("api.sock");
-    let missing = UnixListener::bind_in_existing_directory(&path, UnixMode::PUBLIC).await;
+    let missing = UnixListener::bind_in_existing_directory(&path, SocketPermissions::PUBLIC).await;
     assert_eq!(missing.unwrap_err().kind(), io::ErrorKind::NotFound);
     std::fs::create_dir(&volume).unwrap();
-    let mut listener = UnixListener::bind_in_existing_directory(&path, UnixMode::PUBLIC)
+    let mut listener = UnixListener::bind_in_existing_directory(&path, SocketPermissions::PUBLIC)
         .await
         .unwrap();
     // As a container has it.
@@ -66,7 +68,8 @@ async fn a_socket_in_a_volume_has_a_path_of_any_length_and_needs_its_folder() {
         tokio::net::UnixStream::connect(seen.join("api.sock"))
             .await
             .unwrap();
-        let again = UnixListener::bind_in_existing_directory(&path, UnixMode::PUBLIC).await;
+        let again =
+            UnixListener::bind_in_existing_directory(&path, SocketPermissions::PUBLIC).await;
         assert_eq!(again.unwrap_err().kind(), io::ErrorKind::AddrInUse);
     };
     while_accepting(&mut listener, client).await;
@@ -79,8 +82,10 @@ async fn a_socket_that_is_removed_with_its_folder_is_made_again() {
     let folder = folder();
     let parent = folder.path().join("run");
     let path = parent.join("api.sock");
-    let mut listener = UnixListener::bind(&path, UnixMode::PUBLIC).await.unwrap();
-    let mut reachable = listener.watch_reachable().unwrap();
+    let mut listener = UnixListener::bind(&path, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
+    let mut reachable = listener.watch_socket_file().unwrap();
     let client = async {
         std::fs::remove_dir_all(&parent).unwrap();
         while tokio::net::UnixStream::connect(&path).await.is_err() {
@@ -104,8 +109,10 @@ async fn a_socket_that_comes_back_by_itself_is_reachable_again() {
     let folder = folder();
     let path = folder.path().join("api.sock");
     let aside = folder.path().join("aside");
-    let mut listener = UnixListener::bind(&path, UnixMode::PUBLIC).await.unwrap();
-    let mut reachable = listener.watch_reachable().unwrap();
+    let mut listener = UnixListener::bind(&path, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
+    let mut reachable = listener.watch_socket_file().unwrap();
     let client = async {
         std::fs::rename(&path, &aside).unwrap();
         std::fs::write(&path, "in the way").unwrap();
@@ -123,8 +130,10 @@ async fn a_folder_is_made_again_with_the_mode_that_it_had() {
     let folder = folder();
     let agent = folder.path().join("agent");
     let (public, private) = (agent.join("public/api.sock"), agent.join("admin.sock"));
-    let public = UnixListener::bind(&public, UnixMode::PUBLIC).await.unwrap();
-    let mut private = UnixListener::bind(&private, UnixMode::PRIVATE)
+    let public = UnixListener::bind(&public, SocketPermissions::PUBLIC)
+        .await
+        .unwrap();
+    let mut private = UnixListener::bind(&private, SocketPermissions::PRIVATE)
         .await
         .unwrap();
     std::fs::remove_dir_all(&agent).unwrap();
@@ -140,7 +149,9 @@ async fn a_stale_socket_is_replaced() {
     // A std listener leaves its file behind, as a killed process does.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
-    let _listener = UnixListener::bind(&path, UnixMode::PRIVATE).await.unwrap();
+    let _listener = UnixListener::bind(&path, SocketPermissions::PRIVATE)
+        .await
+        .unwrap();
     tokio::net::UnixStream::connect(&path).await.unwrap();
 }
 
@@ -149,7 +160,7 @@ async fn a_socket_in_use_is_left_alone() {
     let folder = folder();
     let path = folder.path().join("api.sock");
     let _other = std::os::unix::net::UnixListener::bind(&path).unwrap();
-    let error = UnixListener::bind(&path, UnixMode::PRIVATE)
+    let error = UnixListener::bind(&path, SocketPermissions::PRIVATE)
         .await
         .unwrap_err();
     assert!(matches!(error, BindError::InUse { .. }), "{error}");
@@ -163,7 +174,7 @@ async fn other_files_are_left_alone() {
     std::fs::write(&file, "precious").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     for path in [&file, &link, &folder.path().to_owned()] {
-        let error = UnixListener::bind(path, UnixMode::PRIVATE)
+        let error = UnixListener::bind(path, SocketPermissions::PRIVATE)
             .await
             .unwrap_err();
         assert!(matches!(error, BindError::NotASocket { .. }), "{error}");
@@ -176,11 +187,13 @@ async fn a_path_that_is_too_long_says_so() {
     let folder = folder();
     let base = folder.path().as_os_str().len() + 1;
     let path = folder.path().join("x".repeat(SOCKET_PATH_LEN_MAX - base));
-    let _fits = UnixListener::bind(&path, UnixMode::PRIVATE).await.unwrap();
+    let _fits = UnixListener::bind(&path, SocketPermissions::PRIVATE)
+        .await
+        .unwrap();
     let path = folder
         .path()
         .join("x".repeat(SOCKET_PATH_LEN_MAX + 1 - base));
-    let error = UnixListener::bind(&path, UnixMode::PRIVATE)
+    let error = UnixListener::bind(&path, SocketPermissions::PRIVATE)
         .await
         .unwrap_err();
     assert!(matches!(error, BindError::PathTooLong { length: 108, .. }));
@@ -191,9 +204,12 @@ async fn a_folder_that_cannot_be_made_is_named() {
     let folder = folder();
     let file = folder.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let error = UnixListener::bind(&file.join("run").join("api.sock"), UnixMode::PRIVATE)
-        .await
-        .unwrap_err();
+    let error = UnixListener::bind(
+        &file.join("run").join("api.sock"),
+        SocketPermissions::PRIVATE,
+    )
+    .await
+    .unwrap_err();
     assert!(
         matches!(error, BindError::CreateDirectory { .. }),
         "{error}"
@@ -205,7 +221,9 @@ async fn a_folder_that_cannot_be_made_is_named() {
 async fn a_socket_that_is_not_ours_any_more_stays() {
     let folder = folder();
     let path = folder.path().join("api.sock");
-    let listener = UnixListener::bind(&path, UnixMode::PRIVATE).await.unwrap();
+    let listener = UnixListener::bind(&path, SocketPermissions::PRIVATE)
+        .await
+        .unwrap();
     std::fs::remove_file(&path).unwrap();
     let _successor = std::os::unix::net::UnixListener::bind(&path).unwrap();
     drop(listener);
@@ -237,7 +255,9 @@ async fn accept(listener: &mut UnixListener) -> (BoxStream, UnixPeer) {
 async fn a_peer_is_alive_until_its_process_ends_although_the_socket_is_open() {
     let folder = folder();
     let path = folder.path().join("api.sock");
-    let mut listener = UnixListener::bind(&path, UnixMode::PRIVATE).await.unwrap();
+    let mut listener = UnixListener::bind(&path, SocketPermissions::PRIVATE)
+        .await
+        .unwrap();
     let mut child = connecting_child(&path);
     let (_stream, peer) = accept(&mut listener).await;
     assert_eq!(peer.pid, Some(child.id()));
@@ -254,7 +274,9 @@ async fn a_peer_is_alive_until_its_process_ends_although_the_socket_is_open() {
 async fn a_peer_that_died_before_it_was_accepted_is_not_alive() {
     let folder = folder();
     let path = folder.path().join("api.sock");
-    let mut listener = UnixListener::bind(&path, UnixMode::PRIVATE).await.unwrap();
+    let mut listener = UnixListener::bind(&path, SocketPermissions::PRIVATE)
+        .await
+        .unwrap();
     let mut child = connecting_child(&path);
     let mut said = [0];
     io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut said).unwrap();

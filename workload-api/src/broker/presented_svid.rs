@@ -7,16 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Serial number of the last one that an agent did not accept.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RefusedSvid(Arc<Mutex<Option<String>>>);
+pub(crate) struct LastRefusedSerial(Arc<Mutex<Option<String>>>);
 
 /// The one with which a connection was opened.
 #[derive(Debug, Clone)]
 pub(crate) struct PresentedSvid {
     pub(super) serial: Option<String>,
-    pub(super) refused: RefusedSvid,
+    pub(super) refused: LastRefusedSerial,
 }
 
-impl RefusedSvid {
+impl LastRefusedSerial {
     pub(super) fn matches_serial(&self, serial: &Option<String>) -> bool {
         *self.lock() == *serial
     }

@@ -55,7 +55,7 @@ impl Client {
             audience: audience.to_vec(),
             spiffe_id: spiffe_id.map(ToString::to_string).unwrap_or_default(),
         };
-        let response = answer(self.service.jwt_svids(request)).await?;
+        let response = answer(self.service.fetch_jwt_svids(request)).await?;
         if response.svids.is_empty() {
             return Err(ClientError::malformed("svids", "is empty"));
         }
@@ -91,7 +91,7 @@ impl Client {
         let spiffe_id = response
             .spiffe_id
             .parse()
-            .map_err(|e| ClientError::id("spiffe_id", &e))?;
+            .map_err(|e| ClientError::malformed_spiffe_id("spiffe_id", &e))?;
         let claims = response
             .claims
             .ok_or_else(|| ClientError::malformed("claims", "is missing"))?;
@@ -159,7 +159,7 @@ pub fn token(svid: wire::Jwtsvid) -> Result<JwtToken, ClientError> {
     let spiffe_id = svid
         .spiffe_id
         .parse()
-        .map_err(|e| ClientError::id("spiffe_id", &e))?;
+        .map_err(|e| ClientError::malformed_spiffe_id("spiffe_id", &e))?;
     if svid.svid.is_empty() {
         return Err(ClientError::malformed("svid", "is empty"));
     }

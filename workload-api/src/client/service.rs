@@ -76,7 +76,7 @@ impl Service {
         })
     }
 
-    pub(super) async fn x509_svids(
+    pub(super) async fn stream_x509_svids(
         &mut self,
     ) -> Result<Streaming<wire::X509svidResponse>, ClientError> {
         match self {
@@ -122,7 +122,7 @@ impl Service {
         }
     }
 
-    pub(super) async fn jwt_svids(
+    pub(super) async fn fetch_jwt_svids(
         &mut self,
         request: wire::JwtsvidRequest,
     ) -> Result<wire::JwtsvidResponse, ClientError> {

@@ -87,7 +87,7 @@ impl Client {
     /// # Errors
     /// What the agent answers; see [`ClientError`].
     pub async fn watch_x509(&mut self) -> Result<X509Stream, ClientError> {
-        let messages = self.service.x509_svids().await?;
+        let messages = self.service.stream_x509_svids().await?;
         Ok(X509Stream { messages })
     }
 
@@ -133,7 +133,7 @@ fn identity(svid: wire::X509svid) -> Result<X509Identity, ClientError> {
     let spiffe_id = svid
         .spiffe_id
         .parse()
-        .map_err(|e| ClientError::id("spiffe_id", &e))?;
+        .map_err(|e| ClientError::malformed_spiffe_id("spiffe_id", &e))?;
     let chain = split_der("x509_svid", &svid.x509_svid)?;
     if chain.is_empty() {
         return Err(ClientError::malformed("x509_svid", "is empty"));

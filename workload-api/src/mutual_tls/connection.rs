@@ -43,7 +43,7 @@ impl fmt::Debug for RefusedByServer {
 
 impl Connection {
     /// A connection after its handshake, in which the verifier of the configuration accepted the peer.
-    pub(super) fn established(stream: Stream) -> io::Result<Self> {
+    pub(super) fn from_tls_stream(stream: Stream) -> io::Result<Self> {
         let (_, session) = stream.get_ref();
         let leaf = session.peer_certificates().and_then(<[_]>::first);
         let peer = leaf.and_then(|leaf| {

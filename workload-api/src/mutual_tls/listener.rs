@@ -166,7 +166,7 @@ fn make_room(greetings: &mut Vec<Greeting>) {
 async fn handshake(client: TcpStream, tls: TlsAcceptor) -> io::Result<Connection> {
     client.set_nodelay(true)?;
     let stream = tokio::time::timeout(HANDSHAKE_LIMIT, tls.accept(client)).await??;
-    Connection::established(stream.into())
+    Connection::from_tls_stream(stream.into())
 }
 
 /// Whether a client went away before it was accepted.

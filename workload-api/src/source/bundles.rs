@@ -21,7 +21,7 @@ use mintmark_identity::tls;
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
 
-use super::{Feed, Settings, SourceTask, Watch};
+use super::{Settings, SourceTask, UpdateFeed, Watch};
 use crate::client::x509::X509BundlesStream;
 use crate::client::{Client, X509Authorities};
 use crate::error::{ClientError, SourceError};
@@ -137,7 +137,7 @@ impl JwtBundles {
         Ok(Self(bundles?))
     }
 
-    /// Verifies a token for one of the `expected` recipients, with the bundle of the trust domain that
+    /// Verifies a token for one of the `expected_audience` recipients, with the bundle of the trust domain that
     /// its subject names. Clocks may differ by `leeway`.
     ///
     /// Where the agent can be asked, ask it: [`JwtSource::validate`](super::jwt::JwtSource::validate).
@@ -147,11 +147,11 @@ impl JwtBundles {
     pub fn verify(
         &self,
         token: &str,
-        expected: &Audience,
+        expected_audience: &Audience,
         now: Timestamp,
         leeway: Duration,
     ) -> Result<VerifiedJwtSvid, JwtSvidError> {
-        verify_jwt_svid(token, expected, &self.0, now, leeway)
+        verify_jwt_svid(token, expected_audience, &self.0, now, leeway)
     }
 
     /// The trust domains that there is a bundle for.
@@ -216,7 +216,7 @@ impl tls::BundleSource for BundleSource {
 
 struct Bundles;
 
-impl Feed for Bundles {
+impl UpdateFeed for Bundles {
     type Value = X509Bundles;
     type Stream = X509BundlesStream;
 

@@ -12,7 +12,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::{Audience, VerifiedJwtSvid};
 
 use super::bundles::JwtBundles;
-use super::{Feed, Settings, SourceTask, Watch};
+use super::{Settings, SourceTask, UpdateFeed, Watch};
 use crate::client::Client;
 use crate::client::jwt::{JwtBundlesStream, JwtToken, ValidatedJwt};
 use crate::error::{ClientError, Error, SourceError};
@@ -117,10 +117,14 @@ impl JwtSource {
     ///
     /// # Errors
     /// [`SourceError::NotAToken`] with the rule that the token breaks.
-    pub fn verify(&self, token: &str, expected: &Audience) -> Result<VerifiedJwtSvid, SourceError> {
+    pub fn verify(
+        &self,
+        token: &str,
+        expected_audience: &Audience,
+    ) -> Result<VerifiedJwtSvid, SourceError> {
         let now = self.0.bundles.settings().now();
         let bundles = self.bundles()?;
-        Ok(bundles.verify(token, expected, now, Duration::ZERO)?)
+        Ok(bundles.verify(token, expected_audience, now, Duration::ZERO)?)
     }
 
     /// The bundles that count now.
@@ -177,7 +181,7 @@ impl JwtSource {
 
 struct Bundles;
 
-impl Feed for Bundles {
+impl UpdateFeed for Bundles {
     type Value = JwtBundles;
     type Stream = JwtBundlesStream;
 

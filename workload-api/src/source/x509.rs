@@ -18,7 +18,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
 
 use super::bundles::X509Bundles;
-use super::{Feed, Settings, SourceTask, Watch};
+use super::{Settings, SourceTask, UpdateFeed, Watch};
 use crate::client::x509::{X509Identity, X509Stream, X509Update};
 use crate::client::{Client, X509Authorities};
 use crate::error::{ClientError, Error, SourceError};
@@ -275,7 +275,7 @@ impl X509Source {
     fn current(&self, identity: &HeldIdentity) -> Result<Arc<X509Svid>, SourceError> {
         let not_after = identity.svid.validity().not_after;
         if not_after < self.running.settings().now() {
-            let refusal = self.running.refusal();
+            let refusal = self.running.terminal_error();
             return Err(refusal.unwrap_or(SourceError::Expired { not_after }));
         }
         Ok(Arc::clone(&identity.svid))
@@ -353,7 +353,7 @@ impl tls::BundleSource for X509Source {
 
 struct Svids;
 
-impl Feed for Svids {
+impl UpdateFeed for Svids {
     type Value = X509Context;
     type Stream = X509Stream;
 

@@ -140,18 +140,18 @@ pub struct Node {
 
 impl TokenUser {
     /// Namespace and name of the service account, if this is one.
-    pub(crate) fn account(&self) -> Option<(&str, &str)> {
+    pub(crate) fn service_account(&self) -> Option<(&str, &str)> {
         let (namespace, name) = self
             .username
             .strip_prefix(SERVICE_ACCOUNT_PREFIX)?
             .split_once(':')?;
-        Some((valid_path_name(namespace)?, valid_path_name(name)?))
+        Some((as_url_path_segment(namespace)?, as_url_path_segment(name)?))
     }
 
     /// Name and UID of the pod that the token was made for, if it is for one.
     pub(crate) fn pod(&self) -> Option<(&str, &str)> {
         let one = |key: &str| match self.extra.get(key).map(Vec::as_slice) {
-            Some([value]) => valid_path_name(value),
+            Some([value]) => as_url_path_segment(value),
             _ => None,
         };
         let name = one("authentication.kubernetes.io/pod-name")?;
@@ -160,7 +160,7 @@ impl TokenUser {
 }
 
 /// A name that can stand in a path.
-pub(crate) fn valid_path_name(name: &str) -> Option<&str> {
+pub(crate) fn as_url_path_segment(name: &str) -> Option<&str> {
     let is_known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
     let starts = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     (starts && name.len() <= 253 && name.chars().all(is_known)).then_some(name)

@@ -18,7 +18,7 @@ use crate::agent_path::AgentPathTemplate;
 /// What tokens are for when nobody says; SPIRE's agents ask for the same.
 const AUDIENCE: &str = "spire-server";
 /// The value of an agent's path.
-pub(super) const UID_VARIABLE: &str = "UID";
+pub(super) const UID_TEMPLATE_VARIABLE: &str = "UID";
 
 const CLUSTERS: &str = "attestation.k8s_psat.clusters";
 
@@ -64,7 +64,7 @@ pub struct ClusterSettings {
     pub pod_labels: BTreeSet<String>,
     /// Whether agents are named after their pods.
     pub use_pod_uid: bool,
-    pub path: AgentPathTemplate,
+    pub agent_path_template: AgentPathTemplate,
 }
 
 impl RawPsat {
@@ -103,8 +103,8 @@ impl RawCluster {
             wrong("needs audiences: without one, every token of its pods would do");
         }
         let below = if self.use_pod_uid { "pod/" } else { "" };
-        let template = format!("/{METHOD}/{name}/{below}{{{{ .{UID_VARIABLE} }}}}");
-        let path = AgentPathTemplate::parse(METHOD, &template, &[UID_VARIABLE]);
+        let template = format!("/{METHOD}/{name}/{below}{{{{ .{UID_TEMPLATE_VARIABLE} }}}}");
+        let path = AgentPathTemplate::parse(METHOD, &template, &[UID_TEMPLATE_VARIABLE]);
         let Some(path) = path.ok().filter(|_| !name.contains(['/', '{'])) else {
             wrong("cannot stand in a SPIFFE ID: name it with letters, digits and -._ only");
             return None;
@@ -120,7 +120,7 @@ impl RawCluster {
             node_labels: self.node_labels.iter().cloned().collect(),
             pod_labels: self.pod_labels.iter().cloned().collect(),
             use_pod_uid: self.use_pod_uid,
-            path,
+            agent_path_template: path,
         })
     }
 }

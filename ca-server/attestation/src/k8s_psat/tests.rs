@@ -200,7 +200,7 @@ async fn it_conforms() {
     let good = ValidEvidence {
         payload: payload("prod", &good_token()),
         answer: &|_| Vec::new(),
-        must_not_leak: good_token().into_bytes(),
+        secret_bytes: good_token().into_bytes(),
     };
     check_attestor(&bed.attestor, good).await;
 }

@@ -7,8 +7,8 @@ use mintmark_identity::trust_domain::TrustDomain;
 use serde::Deserialize;
 
 use super::METHOD;
-use super::objects::{Node, Pod, ReviewStatus, valid_path_name};
-use super::settings::{ClusterSettings, UID_VARIABLE};
+use super::objects::{Node, Pod, ReviewStatus, as_url_path_segment};
+use super::settings::{ClusterSettings, UID_TEMPLATE_VARIABLE};
 use crate::{AttestationError, NodeEvidence, Verified, selector};
 
 /// Everything that an API says about one token.
@@ -44,7 +44,7 @@ impl ClusterSettings {
                 self.refusal_error(&format!("the token is not known to be for {audiences}"))
             );
         }
-        let account = review.user.account();
+        let account = review.user.service_account();
         let (namespace, account) =
             account.ok_or_else(|| self.refusal_error("the token is of no service account"))?;
         let full_name = format!("{namespace}:{account}");
@@ -70,7 +70,7 @@ impl ClusterSettings {
 
     /// The node that a pod runs on.
     pub(super) fn node_name<'a>(&self, pod: &'a Pod) -> Result<&'a str, AttestationError> {
-        valid_path_name(&pod.spec.node_name)
+        as_url_path_segment(&pod.spec.node_name)
             .ok_or_else(|| self.refusal_error("the pod is on no node yet"))
     }
 
@@ -82,9 +82,9 @@ impl ClusterSettings {
         &self,
         trust_domain: &TrustDomain,
         token: &str,
-        answers: &KubernetesResponses,
+        responses: &KubernetesResponses,
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
-        let KubernetesResponses { review, pod, node } = answers;
+        let KubernetesResponses { review, pod, node } = responses;
         let agent = self.token_owner(review)?;
         // Another pod may have got the name meanwhile.
         if pod.metadata.uid != agent.pod_uid {
@@ -121,7 +121,9 @@ impl ClusterSettings {
         } else {
             &node.metadata.uid
         };
-        let agent_id = self.path.agent_id(trust_domain, &[(UID_VARIABLE, uid)])?;
+        let agent_id = self
+            .agent_path_template
+            .agent_id(trust_domain, &[(UID_TEMPLATE_VARIABLE, uid)])?;
         let token = token.as_bytes();
         Ok(Verified::repeatable(METHOD, agent_id, selectors, token))
     }

@@ -27,7 +27,7 @@ pub fn verify(
     let sha256 = secret.sha256();
     let mut good = key.valid_secrets(now);
     let fits = good.find(|one| one.sha256 == sha256);
-    let until = fits.ok_or(SignInError::InvalidApiKey)?.until;
+    let until = fits.ok_or(SignInError::InvalidApiKey)?.expires_at;
     let shown = api_key_selector(&secret.id).into_iter();
     Ok((shown.chain(selector("flow", &["key"])).collect(), until))
 }

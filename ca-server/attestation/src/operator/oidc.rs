@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::id_token::{ExpectedToken, IdToken, IdTokenError};
+use mintmark_identity::id_token::{ExpectedClaims, IdToken, IdTokenError};
 use mintmark_identity::operator::{
     FRESH_SIGN_IN_AGE_MAX, OPERATOR_SELECTORS_MAX, SILENT_SIGN_IN_SELECTOR,
 };
@@ -38,7 +38,7 @@ pub async fn verify(
     token: &str,
     now: Timestamp,
 ) -> Result<IdToken, SignInError> {
-    let expected = ExpectedToken {
+    let expected = ExpectedClaims {
         issuer: &settings.issuer,
         client_id: &settings.client_id,
     };
@@ -57,7 +57,7 @@ pub async fn verify(
 ///
 /// # Errors
 /// [`SignInError::TokenTooOld`].
-pub fn check_recent(token: &IdToken, now: Timestamp) -> Result<(), SignInError> {
+pub fn check_token_age(token: &IdToken, now: Timestamp) -> Result<(), SignInError> {
     let at = token.issued_at;
     match at.saturating_add(RENEWAL_AGE_MAX) < now {
         true => Err(SignInError::TokenTooOld { at }),
@@ -102,13 +102,13 @@ pub fn token_selectors(
         ("amr", &settings.second_factor_amr),
     ];
     for (claim, accepted) in factors {
-        let seen = token.claim_texts(claim).into_iter();
+        let seen = token.string_list_claim(claim).into_iter();
         for value in seen.filter(|value| accepted.iter().any(|one| one == value)) {
             own.extend(selector("factor", &["second"]));
             own.extend(selector("factor", &[claim, value]));
         }
     }
-    let groups = token.claim_texts(claim).into_iter();
+    let groups = token.string_list_claim(claim).into_iter();
     let groups = groups.filter(|group| !group.trim().is_empty());
     let groups = groups.filter_map(|group| selector("oidc", &["group", group]));
     let mut groups: BTreeSet<Selector> = groups.collect();
@@ -125,7 +125,7 @@ pub fn token_selectors(
 pub fn display_name(token: &IdToken) -> Option<String> {
     let mut names = DISPLAY_NAME_CLAIMS
         .iter()
-        .filter_map(|claim| token.claim_text(claim));
+        .filter_map(|claim| token.string_claim(claim));
     let name = names.find(|name| !name.trim().is_empty())?;
     let text = name.chars().filter(|c| !c.is_control());
     let mut short = String::new();
@@ -167,7 +167,7 @@ mod tests {
         all.extend(more.clone());
         let keys = ProviderKeys::parse(&signer.key_set()).unwrap();
         let settings = settings();
-        let expected = ExpectedToken {
+        let expected = ExpectedClaims {
             issuer: &settings.issuer,
             client_id: &settings.client_id,
         };
@@ -256,9 +256,9 @@ mod tests {
     fn a_renewal_needs_a_token_of_the_last_minutes() {
         let token = token(json!({}));
         let at = Timestamp::from_unix_secs;
-        assert!(check_recent(&token, at(1_600)).is_ok());
+        assert!(check_token_age(&token, at(1_600)).is_ok());
         assert!(matches!(
-            check_recent(&token, at(1_601)),
+            check_token_age(&token, at(1_601)),
             Err(SignInError::TokenTooOld { .. })
         ));
     }

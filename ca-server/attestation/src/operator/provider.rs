@@ -248,7 +248,7 @@ impl OidcProvider {
         }
         // A provider elsewhere must not lead anybody to what is on their own machine.
         let checked = |name: &str, address: &str| match address.parse::<WebAddress>() {
-            Ok(address) if address.is_secure() || !place.is_secure() => Ok(address),
+            Ok(address) if address.is_https() || !place.is_https() => Ok(address),
             Ok(_) => Err(nonsense(format!("its {name} is not encrypted"))),
             Err(error) => Err(nonsense(format!("its {name} {error}"))),
         };

@@ -15,9 +15,9 @@ use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 
 /// What templates of paths call the values of a certificate, as SPIRE's do.
-pub(super) const FINGERPRINT: &str = "Fingerprint";
-pub(super) const SERIAL_NUMBER: &str = "SerialNumberHex";
-pub(super) const COMMON_NAME: &str = "Subject.CommonName";
+pub(super) const FINGERPRINT_VARIABLE: &str = "Fingerprint";
+pub(super) const SERIAL_NUMBER_VARIABLE: &str = "SerialNumberHex";
+pub(super) const COMMON_NAME_VARIABLE: &str = "Subject.CommonName";
 
 const DEFAULT_TEMPLATE: &str = "/x509pop/{{ .Fingerprint }}";
 const DEFAULT_SVID_PREFIX: &str = "/spire-exchange";
@@ -101,7 +101,11 @@ impl RawX509Pop {
             fault("attestation.x509pop.svid_prefix", problem.to_owned());
         }
         let template = self.agent_path_template.as_deref();
-        let values = [FINGERPRINT, SERIAL_NUMBER, COMMON_NAME];
+        let values = [
+            FINGERPRINT_VARIABLE,
+            SERIAL_NUMBER_VARIABLE,
+            COMMON_NAME_VARIABLE,
+        ];
         match AgentPathTemplate::parse(METHOD, template.unwrap_or(DEFAULT_TEMPLATE), &values) {
             Ok(path) => Some(TrustedNodes::External {
                 ca_files: self.ca_bundle_paths.clone(),

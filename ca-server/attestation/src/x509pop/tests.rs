@@ -101,7 +101,7 @@ impl FixedClusterAuthorities {
 }
 
 impl ClusterAuthoritiesSource for FixedClusterAuthorities {
-    fn cluster_trust(&self) -> Option<Arc<ClusterAuthorities>> {
+    fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
         self.0.clone()
     }
 }
@@ -130,14 +130,14 @@ fn spiffe() -> RawX509Pop {
     }
 }
 
-fn attestor(raw: &RawX509Pop, cluster: FixedClusterAuthorities) -> X509PopAttestor {
+fn attestor(raw: &RawX509Pop, cluster_authorities: FixedClusterAuthorities) -> X509PopAttestor {
     let host = MemoryHost::new(Timestamp::from_unix_secs(NOW), 1).host();
     let folder = std::path::Path::new("/etc/pki");
     host.disk.create_dir_all(folder, MODE_DIRECTORY).unwrap();
     X509PopAttestor {
         settings: check(raw).unwrap(),
         host,
-        cluster: Arc::new(cluster),
+        cluster_authorities: Arc::new(cluster_authorities),
     }
 }
 
@@ -175,7 +175,7 @@ async fn it_conforms() {
     let good = ValidEvidence {
         payload: write_payload(&[leaf]).unwrap(),
         answer: &|challenge| answer(&key, challenge),
-        must_not_leak: key.serialize_der(),
+        secret_bytes: key.serialize_der(),
     };
     check_attestor(&attestor, good).await;
 }

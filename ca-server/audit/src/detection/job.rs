@@ -27,9 +27,10 @@ use prometheus_client::registry::Registry;
 use prost::Message as _;
 use thiserror::Error;
 
+use super::event::LeafEvent;
 use super::rule::DetectionRule;
 use super::{Finding, SuspiciousActivityDetector};
-use crate::document::{DocumentError, LeafDocument};
+use crate::document::{DocumentError, decode_leaf_at};
 use crate::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
 };
@@ -157,7 +158,7 @@ impl DetectionJob {
         }
         while start < recorded {
             for leaf in self.read(start, recorded).await? {
-                detector.observe(&as_event(start, &leaf)?);
+                detector.observe(&LeafEvent::from(decode_leaf_at(start, &leaf)?));
                 start = start.saturating_add(1);
             }
         }
@@ -238,17 +239,10 @@ impl DetectionJob {
 
 impl DetectionState {
     fn observe(&mut self, leaf: &[u8]) -> Result<Vec<Finding>, DocumentError> {
-        let event = as_event(self.next, leaf)?;
+        let event = LeafEvent::from(decode_leaf_at(self.next, leaf)?);
         self.next = self.next.saturating_add(1);
         Ok(self.detector.observe(&event))
     }
-}
-
-/// A leaf as rules see it.
-fn as_event(index: u64, leaf: &[u8]) -> Result<serde_json::Value, DocumentError> {
-    let document = LeafDocument::decode(index, leaf)?;
-    // The document is made of texts and numbers, so it always has a JSON form.
-    Ok(serde_json::to_value(document).unwrap_or_default())
 }
 
 /// The operator that a leaf names by a SPIFFE ID, or as `operator/ID`.

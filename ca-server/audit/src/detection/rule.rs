@@ -5,7 +5,6 @@
 //!
 //! Not here: counting (`super`).
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use thiserror::Error;
 
+use super::event::{AuditEvent, scalar_text};
 use super::pattern::matches_pattern;
 
 /// A file that holds no rules, or one that cannot be used.
@@ -59,7 +59,7 @@ pub struct DetectionRule {
     /// Any of these makes a leaf one that counts.
     events: Vec<EventPattern>,
     /// Fields that tell whom it is about.
-    pub party: Vec<String>,
+    pub subject_fields: Vec<String>,
     /// How many leaves it takes; `None`: one.
     pub threshold: Option<Threshold>,
     /// Whether it asks to keep the operator out for an hour.
@@ -93,13 +93,13 @@ struct FieldPattern {
 impl DetectionRule {
     /// Whether a leaf is one of those that count.
     #[must_use]
-    pub fn matches(&self, event: &Value) -> bool {
+    pub fn matches(&self, event: &impl AuditEvent) -> bool {
         self.events.iter().any(|pattern| pattern.matches(event))
     }
 }
 
 impl EventPattern {
-    fn matches(&self, event: &Value) -> bool {
+    fn matches(&self, event: &impl AuditEvent) -> bool {
         self.all_of.iter().all(|(is_wanted, name)| {
             let alternatives = self.selections.get(name).into_iter().flatten();
             let mut fitting =
@@ -110,30 +110,13 @@ impl EventPattern {
 }
 
 impl FieldPattern {
-    fn matches(&self, event: &Value) -> bool {
-        let found = field_text(event, &self.field);
+    fn matches(&self, event: &impl AuditEvent) -> bool {
+        let found = event.field(&self.field);
         self.values.iter().any(|value| match (value, &found) {
             (None, found) => found.is_none(),
             (Some(pattern), Some(found)) => matches_pattern(pattern, found),
             (Some(_), None) => false,
         })
-    }
-}
-
-/// The value of a field such as `issuance.agent`.
-pub(super) fn field_text<'a>(event: &'a Value, field: &str) -> Option<Cow<'a, str>> {
-    let value = field
-        .split('.')
-        .try_fold(event, |value, part| value.get(part))?;
-    scalar_text(value)
-}
-
-fn scalar_text(value: &Value) -> Option<Cow<'_, str>> {
-    match value {
-        Value::String(text) => Some(text.into()),
-        Value::Number(number) => Some(number.to_string().into()),
-        Value::Bool(is_set) => Some(is_set.to_string().into()),
-        Value::Null | Value::Array(_) | Value::Object(_) => None,
     }
 }
 
@@ -265,17 +248,21 @@ impl RuleDocument {
             let found = events.get(name).cloned();
             found.ok_or_else(|| format!("there is no rule {name} in this file"))
         };
-        let (events, party, threshold) = match (&self.detection, &self.correlation) {
+        let (events, subject_fields, threshold) = match (&self.detection, &self.correlation) {
             (Some(_), None) => (vec![named(&self.word())?], self.fields.clone(), None),
             (None, Some(correlation)) => {
                 let events = correlation.rules.iter().map(named);
                 let threshold = correlation.threshold()?;
-                let party = correlation.group_by.clone();
-                (events.collect::<Result<_, _>>()?, party, Some(threshold))
+                let subject_fields = correlation.group_by.clone();
+                (
+                    events.collect::<Result<_, _>>()?,
+                    subject_fields,
+                    Some(threshold),
+                )
             }
             _ => return Err("a rule has either a detection or a correlation".to_owned()),
         };
-        if party.is_empty() {
+        if subject_fields.is_empty() {
             return Err("`fields` or `group-by` has to say whom it is about".to_owned());
         }
         Ok(DetectionRule {
@@ -283,7 +270,7 @@ impl RuleDocument {
             title: self.title.clone(),
             level: self.level,
             events,
-            party,
+            subject_fields,
             threshold,
             locks_out_operator: self.response == Some(Response::WithholdAccess),
         })

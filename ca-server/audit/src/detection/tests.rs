@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::builtin::{RULE_FILES, builtin_rules};
 use super::rule::parse_rules;

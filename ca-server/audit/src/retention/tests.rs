@@ -120,7 +120,7 @@ async fn what_a_sink_or_another_server_lacks_is_kept() {
     assert_eq!(erased(&log).await, [0, 1, 2, 3, 4]);
     next.store(12, Ordering::Relaxed);
     let waiting = retention.erase(&settings, at(20), 7).await.unwrap();
-    assert_eq!((waiting.count, waiting.is_waiting_for_readers), (2, true));
+    assert_eq!((waiting.count, waiting.is_blocked_by_peers), (2, true));
 }
 
 #[tokio::test]
@@ -175,8 +175,8 @@ async fn how_far_it_is_is_read_as_it_was_noted() {
     let written = retention.disk.write_atomic(&path, earlier, MODE_SECRET);
     written.unwrap();
     let mut progress = retention.progress();
-    assert_eq!(progress.next, [(LeafClass::Issuances, 5)].into());
-    progress.still_indexed.insert(LeafClass::Denials, 3);
+    assert_eq!(progress.next, [(RetentionClass::Issuances, 5)].into());
+    progress.still_indexed.insert(RetentionClass::Denials, 3);
     retention.note(&progress).unwrap();
     let read = retention.progress();
     assert_eq!(read.next, progress.next);

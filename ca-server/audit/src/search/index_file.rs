@@ -40,7 +40,7 @@ pub struct LastIndexedLeaf {
     /// Leaves in a segment.
     pub leaves_per_segment: u32,
     /// Hash of the last leaf.
-    pub leaf: Hash,
+    pub leaf_hash: Hash,
 }
 
 /// The file, if there is one.
@@ -84,10 +84,10 @@ impl IndexFile {
         }
         let reading = self.database()?.read()?;
         let mut summaries = Vec::new();
-        reading.range(SUMMARIES, 0, u64::MAX, |number, bytes| {
+        reading.range(SUMMARIES, 0, u64::MAX, |segment_number, bytes| {
             let summary =
-                SegmentSummary::decode(&bytes).filter(|_| number == summaries.len() as u64);
-            summaries.push(summary.ok_or_else(|| damaged(format!("summaries/{number}")))?);
+                SegmentSummary::decode(&bytes).filter(|_| segment_number == summaries.len() as u64);
+            summaries.push(summary.ok_or_else(|| damaged(format!("summaries/{segment_number}")))?);
             Ok(true)
         })?;
         let mark = match reading.get_named(META, LAST_INDEXED_LEAF_KEY)? {
@@ -159,7 +159,7 @@ impl IndexFile {
     /// When the disk fails.
     pub fn write_segment(
         &mut self,
-        number: u64,
+        segment_number: u64,
         segment: OpenSegment,
         last_indexed_leaf: LastIndexedLeaf,
     ) -> Result<(), StoreError> {
@@ -168,9 +168,9 @@ impl IndexFile {
         self.database()?.write(|writing| {
             let rows = rows
                 .iter()
-                .map(|(bucket, row)| (key(*bucket, number), row.as_slice()));
+                .map(|(bucket, row)| (key(*bucket, segment_number), row.as_slice()));
             writing.put_all(POSTINGS, rows)?;
-            writing.put(SUMMARIES, number, &summary)?;
+            writing.put(SUMMARIES, segment_number, &summary)?;
             writing.put_named(META, LAST_INDEXED_LEAF_KEY, &last_indexed_leaf.encode())
         })
     }
@@ -179,13 +179,17 @@ impl IndexFile {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn replace_segment(&self, number: u64, segment: OpenSegment) -> Result<(), StoreError> {
+    pub fn replace_segment(
+        &self,
+        segment_number: u64,
+        segment: OpenSegment,
+    ) -> Result<(), StoreError> {
         let database = self.database.as_ref().ok_or(CLOSED)?;
         let rows: BTreeMap<u16, Vec<u8>> = segment.encode().into_iter().collect();
         database.write(|writing| {
             let rows = (0..TERM_BUCKETS).map(|bucket| {
                 let row = rows.get(&bucket).map(Vec::as_slice);
-                (key(bucket, number), row.unwrap_or_default())
+                (key(bucket, segment_number), row.unwrap_or_default())
             });
             writing.put_all(POSTINGS, rows)
         })
@@ -197,11 +201,11 @@ impl IndexFile {
     /// When the disk fails, or the postings are damaged.
     pub fn leaves_with_term(
         &self,
-        number: u64,
+        segment_number: u64,
         term: SearchTerm,
     ) -> Result<Vec<LeafOffset>, StoreError> {
         let database = self.database.as_ref().ok_or(CLOSED)?;
-        let key = key(term.bucket, number);
+        let key = key(term.bucket, segment_number);
         let mut found = Vec::new();
         let reading = database.read()?;
         reading.range(POSTINGS, key, key.saturating_add(1), |_, bytes| {
@@ -215,14 +219,18 @@ impl IndexFile {
 
 impl LastIndexedLeaf {
     fn encode(&self) -> Vec<u8> {
-        [&self.leaves_per_segment.to_be_bytes()[..], &self.leaf[..]].concat()
+        [
+            &self.leaves_per_segment.to_be_bytes()[..],
+            &self.leaf_hash[..],
+        ]
+        .concat()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (leaves_per_segment, leaf) = bytes.split_first_chunk::<4>()?;
+        let (leaves_per_segment, leaf_hash) = bytes.split_first_chunk::<4>()?;
         Some(Self {
             leaves_per_segment: u32::from_be_bytes(*leaves_per_segment),
-            leaf: leaf.try_into().ok()?,
+            leaf_hash: leaf_hash.try_into().ok()?,
         })
     }
 }

@@ -11,7 +11,7 @@ use mintmark_state::DECISION_DENIED;
 use prost::Message as _;
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::terms::{SearchTerm, terms_of};
+use super::terms::{SearchTerm, leaf_search_terms};
 
 /// Where a leaf stands in its segment.
 pub type LeafOffset = u16;
@@ -20,9 +20,9 @@ pub type LeafOffset = u16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentSummary {
     /// Time of the first leaf that has one, in milliseconds.
-    pub first_ms: i64,
+    pub first_leaf_time_ms: i64,
     /// Time of the last leaf.
-    pub last_ms: i64,
+    pub last_leaf_time_ms: i64,
     /// The last end of an SVID that was issued.
     pub svids_valid_until_ms: i64,
 }
@@ -30,8 +30,8 @@ pub struct SegmentSummary {
 impl Default for SegmentSummary {
     fn default() -> Self {
         Self {
-            first_ms: i64::MAX,
-            last_ms: i64::MIN,
+            first_leaf_time_ms: i64::MAX,
+            last_leaf_time_ms: i64::MIN,
             svids_valid_until_ms: i64::MIN,
         }
     }
@@ -39,8 +39,8 @@ impl Default for SegmentSummary {
 
 impl SegmentSummary {
     fn take_in(&mut self, leaf: &Leaf) {
-        self.first_ms = self.first_ms.min(leaf.time_ms);
-        self.last_ms = self.last_ms.max(leaf.time_ms);
+        self.first_leaf_time_ms = self.first_leaf_time_ms.min(leaf.time_ms);
+        self.last_leaf_time_ms = self.last_leaf_time_ms.max(leaf.time_ms);
         if let Some(issuance) = leaf
             .issuance
             .as_ref()
@@ -53,7 +53,11 @@ impl SegmentSummary {
     /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let parts = [self.first_ms, self.last_ms, self.svids_valid_until_ms];
+        let parts = [
+            self.first_leaf_time_ms,
+            self.last_leaf_time_ms,
+            self.svids_valid_until_ms,
+        ];
         parts.iter().flat_map(|part| part.to_be_bytes()).collect()
     }
 
@@ -63,10 +67,11 @@ impl SegmentSummary {
         let (parts, []) = bytes.as_chunks::<8>() else {
             return None;
         };
-        let [first_ms, last_ms, held_until_ms] = <[[u8; 8]; 3]>::try_from(parts).ok()?;
+        let [first_leaf_time_ms, last_leaf_time_ms, held_until_ms] =
+            <[[u8; 8]; 3]>::try_from(parts).ok()?;
         Some(Self {
-            first_ms: i64::from_be_bytes(first_ms),
-            last_ms: i64::from_be_bytes(last_ms),
+            first_leaf_time_ms: i64::from_be_bytes(first_leaf_time_ms),
+            last_leaf_time_ms: i64::from_be_bytes(last_leaf_time_ms),
             svids_valid_until_ms: i64::from_be_bytes(held_until_ms),
         })
     }
@@ -96,7 +101,7 @@ impl OpenSegment {
             // Whoever reads the log says if one is damaged.
             if let Ok(leaf) = Leaf::decode(&**bytes) {
                 self.summary.take_in(&leaf);
-                let terms = terms_of(&leaf).into_iter();
+                let terms = leaf_search_terms(&leaf).into_iter();
                 self.postings.extend(terms.map(|term| (term, offset)));
             }
         }

@@ -79,7 +79,7 @@ pub fn action_family_term(action: &str) -> SearchTerm {
 
 /// All terms of a leaf, each once.
 #[must_use]
-pub fn terms_of(leaf: &Leaf) -> Vec<SearchTerm> {
+pub fn leaf_search_terms(leaf: &Leaf) -> Vec<SearchTerm> {
     let mut names = vec![leaf.subject.as_str(), leaf.actor.as_str()];
     let mut terms = vec![
         SearchTerm::from_action(&leaf.action),

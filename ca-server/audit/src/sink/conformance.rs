@@ -103,9 +103,9 @@ impl SinkTestEnvironment {
         }
     }
 
-    fn set(&self, kind: ReceiverKind, receiver_fault: Option<ReceiverFault>) {
+    fn set_fault(&self, kind: ReceiverKind, receiver_fault: Option<ReceiverFault>) {
         if kind != ReceiverKind::File {
-            self.receivers.set(kind, receiver_fault);
+            self.receivers.set_fault(kind, receiver_fault);
             return;
         }
         let disk = &self.copies;
@@ -167,7 +167,8 @@ fn lines(disk: &SimDisk) -> Vec<u64> {
     let copy = files.filter(|(path, _)| path == Path::new(COPY));
     let text = copy.flat_map(|(_, content)| content).collect::<Vec<u8>>();
     let lines = text.split_inclusive(|byte| *byte == b'\n');
-    let leaves = lines.filter_map(|line| serde_json::from_slice::<super::LastLeaf>(line).ok());
+    let leaves =
+        lines.filter_map(|line| serde_json::from_slice::<super::LastDeliveredLeaf>(line).ok());
     leaves.map(|leaf| leaf.index).collect()
 }
 
@@ -194,7 +195,7 @@ async fn an_hour_of_trouble_loses_nothing_and_holds_up_no_other_sink() {
             site.gets(kind, LEAVES, Duration::from_secs(20)).await;
         }
         for (round, troubled) in (1..).zip(ReceiverKind::ALL) {
-            site.set(troubled, Some(trouble));
+            site.set_fault(troubled, Some(trouble));
             log.append(LEAVES);
             for kind in ReceiverKind::ALL
                 .into_iter()
@@ -204,7 +205,7 @@ async fn an_hour_of_trouble_loses_nothing_and_holds_up_no_other_sink() {
                     .await;
             }
             tokio::time::sleep(Duration::from_secs(3600)).await;
-            site.set(troubled, None);
+            site.set_fault(troubled, None);
             for kind in ReceiverKind::ALL {
                 site.gets(kind, LEAVES * (round + 1), Duration::from_secs(180))
                     .await;

@@ -81,7 +81,7 @@ impl WebEndpoint {
         let error = match pause(answer.headers(), host.clock.now()) {
             Some(pause) => SinkError::Busy {
                 resource: self.address.to_string(),
-                pause: pause.min(PAUSE_MAX),
+                retry_after: pause.min(PAUSE_MAX),
                 source: said.into(),
             },
             None => self.sink_error(said),
@@ -96,7 +96,7 @@ impl WebEndpoint {
 
     fn prepare(&self, host: &Host) -> Result<(HttpClient, HeaderMap), SinkError> {
         let tls = match &self.ca {
-            Some(ca) if self.address.is_secure() => {
+            Some(ca) if self.address.is_https() => {
                 let trust = WebTrust {
                     roots: load_root_certificates(&*host.disk, ca)?,
                     ..WebTrust::default()
@@ -104,7 +104,7 @@ impl WebEndpoint {
                 let config = web_client_config(Arc::clone(&host.clock), trust);
                 Some(config.map_err(|error| failed(ca, error))?)
             }
-            None if self.address.is_secure() => {
+            None if self.address.is_https() => {
                 return Err(self.sink_error("no roots are given for it"));
             }
             _ => None,

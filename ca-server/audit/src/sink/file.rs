@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::view::SinkRecordFormatter;
 use super::{
-    AuditSink, BATCH_LEAVES_MAX, LastLeaf, SinkError, SinkLeaf, SinkPosition, failed, present,
+    AuditSink, BATCH_LEAVES_MAX, LastDeliveredLeaf, SinkError, SinkLeaf, SinkPosition, failed,
+    present,
 };
 
 /// Longer than any line: a leaf has at most 1023 bytes, and escaping makes six of one.
@@ -48,7 +49,7 @@ struct FileCursor {
 pub struct FileSink {
     name: String,
     files: Arc<SinkFiles>,
-    view: SinkRecordFormatter,
+    formatter: SinkRecordFormatter,
     origin: String,
     /// The leaf on the last line.
     last_line: Option<u64>,
@@ -65,9 +66,9 @@ struct SinkFiles {
 }
 
 impl FileSink {
-    /// A sink that appends to `path` what `view` shows.
+    /// A sink that appends to `path` what `formatter` shows.
     #[must_use]
-    pub fn new(disk: Arc<dyn Disk>, path: &Path, view: SinkRecordFormatter) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, path: &Path, formatter: SinkRecordFormatter) -> Self {
         let beside = |suffix: &str| {
             let mut name = path.as_os_str().to_owned();
             name.push(suffix);
@@ -83,7 +84,7 @@ impl FileSink {
         Self {
             name,
             files: Arc::new(files),
-            view,
+            formatter,
             origin: String::new(),
             last_line: None,
             lock: None,
@@ -121,7 +122,7 @@ impl AuditSink for FileSink {
         let Some(next) = leaves.last().map(|leaf| leaf.index.saturating_add(1)) else {
             return Ok(());
         };
-        let records = self.view.records(leaves, &self.origin)?;
+        let records = self.formatter.format_records(leaves, &self.origin)?;
         self.last_line = records.last().map(|record| record.index).or(self.last_line);
         let cursor = FileCursor {
             version: CURSOR_VERSION,
@@ -140,7 +141,7 @@ impl AuditSink for FileSink {
 
 /// Whether the log called `new_origin` is what the one called `old_origin` became by a restore: it is of a later epoch, or of the same
 /// one with another key, if the cluster was restored twice from the same backup. No restore begins the first epoch.
-pub(super) fn is_restored_as(old_origin: &str, new_origin: &str) -> bool {
+pub(super) fn is_restore_of_log(old_origin: &str, new_origin: &str) -> bool {
     let parts = |origin: &str| -> Option<(String, u64)> {
         let (log, epoch) = origin.rsplit_once('/')?;
         let epoch = epoch.split('-').next()?.parse().ok()?;
@@ -169,7 +170,7 @@ impl SinkFiles {
     fn resume(&self, origin: &str) -> Result<SinkPosition, SinkError> {
         let mut cursor = self.cursor()?;
         if let Some(other) = cursor.take_if(|cursor| cursor.log != origin) {
-            if !is_restored_as(&other.log, origin) {
+            if !is_restore_of_log(&other.log, origin) {
                 let (found, origin) = (other.log, origin.to_owned());
                 return Err(SinkError::LogOriginMismatch { found, origin });
             }
@@ -198,7 +199,7 @@ impl SinkFiles {
         Ok(SinkPosition {
             next,
             last,
-            is_from_earlier_log: false,
+            is_from_pre_restore_log: false,
         })
     }
 
@@ -231,7 +232,7 @@ impl SinkFiles {
     }
 
     /// The last leaf before `next`. What follows it is cut off, if it is ours.
-    fn last_known(&self, next: u64) -> Result<Option<LastLeaf>, SinkError> {
+    fn last_known(&self, next: u64) -> Result<Option<LastDeliveredLeaf>, SinkError> {
         let Some(length) = present(self.disk.length(&self.path), &self.path)? else {
             return Ok(None);
         };
@@ -268,7 +269,7 @@ impl SinkFiles {
 
     /// The leaf on the last whole line, for a file without a cursor. A part of a line that follows it
     /// is cut off.
-    fn last_leaf(&self) -> Result<Option<LastLeaf>, SinkError> {
+    fn last_leaf(&self) -> Result<Option<LastDeliveredLeaf>, SinkError> {
         let Some(length) = present(self.disk.length(&self.path), &self.path)? else {
             return Ok(None);
         };
@@ -335,7 +336,7 @@ impl SinkFiles {
 
 /// What stands on a line.
 enum LastLine {
-    Leaf(LastLeaf),
+    Leaf(LastDeliveredLeaf),
     /// Nothing, or a part of a leaf: power went while it was written. Blocks that never reached the
     /// disk read as zeros, which no leaf has.
     Torn,

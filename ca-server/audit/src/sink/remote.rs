@@ -22,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
-use super::file::is_restored_as;
+use super::file::is_restore_of_log;
 use super::view::{SinkRecord, SinkRecordFormatter};
 use super::{
-    AuditSink, LastLeaf, RETRY_PERIOD, SinkError, SinkLeaf, SinkPosition, failed, present,
+    AuditSink, LastDeliveredLeaf, RETRY_PERIOD, SinkError, SinkLeaf, SinkPosition, failed, present,
 };
 
 /// Folder of the cursors, in the data folder.
@@ -69,7 +69,7 @@ struct RemoteCursor {
     /// Origin of the log.
     log: String,
     /// The last leaf that the receiver has.
-    last: LastLeaf,
+    last: LastDeliveredLeaf,
 }
 
 /// A leaf that the receiver finds fault with.
@@ -81,7 +81,7 @@ struct RejectedLeaf {
     /// What the receiver said.
     why: String,
     /// How far the sink was before.
-    before: Option<LastLeaf>,
+    before: Option<LastDeliveredLeaf>,
 }
 
 /// Delivers leaves to a remote receiver and remembers how far it got.
@@ -89,7 +89,7 @@ struct RejectedLeaf {
 pub struct RemoteSink {
     name: String,
     receiver: Box<dyn RecordReceiver>,
-    view: SinkRecordFormatter,
+    formatter: SinkRecordFormatter,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     cursor: PathBuf,
@@ -102,7 +102,7 @@ pub struct RemoteSink {
 #[derive(Debug, Default)]
 struct DeliveryState {
     /// The receiver has everything up to this leaf, except what it refuses.
-    reached: Option<LastLeaf>,
+    reached: Option<LastDeliveredLeaf>,
     /// By the leaf's index.
     refused: BTreeMap<u64, RejectedLeaf>,
     /// When those were last tried again.
@@ -119,7 +119,7 @@ impl RemoteSink {
     pub fn new(
         name: String,
         receiver: Box<dyn RecordReceiver>,
-        view: SinkRecordFormatter,
+        formatter: SinkRecordFormatter,
         disk: Arc<dyn Disk>,
         data_folder: &Path,
         clock: Arc<dyn Clock>,
@@ -130,7 +130,7 @@ impl RemoteSink {
         Self {
             name,
             receiver,
-            view,
+            formatter,
             disk,
             clock,
             cursor: data_folder.join(FOLDER).join(file),
@@ -370,26 +370,26 @@ impl AuditSink for RemoteSink {
             self.origin = origin.to_owned();
             self.progress = DeliveryState::default();
         }
-        let (last, is_from_earlier_log) = if let Some(last) = &self.progress.reached {
+        let (last, is_from_pre_restore_log) = if let Some(last) = &self.progress.reached {
             (last.clone(), false)
         } else {
             let Some(cursor) = self.on_disk(read).await? else {
                 return Ok(SinkPosition::default());
             };
-            let is_from_earlier_log = is_restored_as(&cursor.log, origin);
-            if cursor.log != origin && !is_from_earlier_log {
+            let is_from_pre_restore_log = is_restore_of_log(&cursor.log, origin);
+            if cursor.log != origin && !is_from_pre_restore_log {
                 return Err(SinkError::LogOriginMismatch {
                     found: cursor.log,
                     origin: origin.to_owned(),
                 });
             }
-            self.progress.reached = (!is_from_earlier_log).then(|| cursor.last.clone());
-            (cursor.last, is_from_earlier_log)
+            self.progress.reached = (!is_from_pre_restore_log).then(|| cursor.last.clone());
+            (cursor.last, is_from_pre_restore_log)
         };
         Ok(SinkPosition {
             next: last.index.saturating_add(1),
             last: Some(last),
-            is_from_earlier_log,
+            is_from_pre_restore_log,
         })
     }
 
@@ -403,7 +403,7 @@ impl AuditSink for RemoteSink {
         let Some(last) = leaves.last().map(|leaf| leaf.document.to_last_leaf()) else {
             return Ok(());
         };
-        let mut records = self.view.records(leaves, &self.origin)?;
+        let mut records = self.formatter.format_records(leaves, &self.origin)?;
         // After an error the same leaves come again.
         let (taken, refused) = (&self.progress.taken, &self.progress.refused);
         records.retain(|record| {
@@ -420,7 +420,7 @@ impl AuditSink for RemoteSink {
         self.save_position().await
     }
 
-    async fn skip(&mut self, last: LastLeaf) -> Result<(), SinkError> {
+    async fn skip(&mut self, last: LastDeliveredLeaf) -> Result<(), SinkError> {
         let progress = &mut self.progress;
         progress.refused.retain(|index, _| *index > last.index);
         let reached = progress.reached.as_ref();
@@ -430,7 +430,7 @@ impl AuditSink for RemoteSink {
         self.save_position().await
     }
 
-    fn undelivered(&self) -> Vec<u64> {
+    fn undelivered_indexes(&self) -> Vec<u64> {
         self.progress.refused.keys().copied().collect()
     }
 }

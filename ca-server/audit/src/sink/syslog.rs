@@ -42,13 +42,13 @@ pub struct SyslogReceiver {
     pub host: Host,
     pub address: Address,
     /// What the receiver's certificate has to be for.
-    pub name: ServerName<'static>,
+    pub tls_server_name: ServerName<'static>,
     /// PEM: who vouches for it.
-    pub ca: PathBuf,
+    pub ca_file: PathBuf,
     /// The server's own SVID, if it is shown.
-    pub svid: Option<Arc<dyn SvidSource>>,
+    pub client_svid: Option<Arc<dyn SvidSource>>,
     /// What this server is called.
-    pub server: String,
+    pub sender_hostname: String,
 }
 
 #[async_trait]
@@ -69,12 +69,12 @@ impl RecordReceiver for SyslogReceiver {
 impl SyslogReceiver {
     fn tls(&self) -> Result<ClientConfig, SinkError> {
         let trust = WebTrust {
-            roots: load_root_certificates(&*self.host.disk, &self.ca)?,
+            roots: load_root_certificates(&*self.host.disk, &self.ca_file)?,
             ..WebTrust::default()
         };
         let config = web_client_config(Arc::clone(&self.host.clock), trust);
-        let mut config = config.map_err(|error| failed(&self.ca, error))?;
-        if let Some(svid) = &self.svid {
+        let mut config = config.map_err(|error| failed(&self.ca_file, error))?;
+        if let Some(svid) = &self.client_svid {
             if svid.svid().is_none() {
                 return Err(self.failed("this server has no SVID to show yet"));
             }
@@ -89,7 +89,7 @@ impl SyslogReceiver {
             .network
             .connect_with_delivery_tracker(&self.address)
             .await?;
-        let name = self.name.clone();
+        let name = self.tls_server_name.clone();
         let mut stream = tls::connect(stream, Arc::new(config), name, TIMEOUT)
             .await?
             .stream;
@@ -112,7 +112,7 @@ impl SyslogReceiver {
     fn frame(&self, record: &SinkRecord) -> String {
         let severity = if record.is_denied { WARNING } else { NOTICE };
         let priority = AUDIT.saturating_add(severity);
-        let (time, server) = (&record.time, &self.server);
+        let (time, server) = (&record.time, &self.sender_hostname);
         let id: String = record.action.chars().take(MESSAGE_ID_MAX).collect();
         let message = format!(
             "<{priority}>1 {time} {server} mintmark - {id} - {}",

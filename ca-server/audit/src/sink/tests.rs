@@ -64,7 +64,7 @@ impl AuditSink for Recorder {
         Ok(SinkPosition {
             next,
             last: self.0.start.last.clone(),
-            is_from_earlier_log: self.0.start.is_from_earlier_log,
+            is_from_pre_restore_log: self.0.start.is_from_pre_restore_log,
         })
     }
 
@@ -78,7 +78,7 @@ impl AuditSink for Recorder {
                 return Err(match *fail {
                     0 => SinkError::Busy {
                         resource,
-                        pause: WANTED_PAUSE,
+                        retry_after: WANTED_PAUSE,
                         source,
                     },
                     _ => SinkError::Failed { resource, source },
@@ -246,7 +246,7 @@ async fn a_sink_that_has_another_log_gets_nothing() {
     let leaves = FakeLog::new(5);
     for (index, log_index, delivered) in [(2, 12, true), (2, 13, false), (3, 12, false)] {
         let time = "1970-01-01T00:00:01.002Z".to_owned();
-        let last = Some(LastLeaf {
+        let last = Some(LastDeliveredLeaf {
             index,
             log_index,
             time,
@@ -275,7 +275,7 @@ async fn a_sink_that_has_another_log_gets_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_behind_its_sink_catches_up_first() {
     let leaves = FakeLog::new(1);
-    let last = LastLeaf {
+    let last = LastDeliveredLeaf {
         index: 2,
         log_index: 12,
         time: "1970-01-01T00:00:01.002Z".into(),
@@ -396,7 +396,7 @@ async fn the_leader_delivers_and_the_next_one_goes_on() {
 async fn after_a_restore_a_sink_goes_on_if_the_log_has_not_parted_before() {
     let leaves = FakeLog::new(5);
     for (log_index, first) in [(12, 3), (13, 0)] {
-        let last = LastLeaf {
+        let last = LastDeliveredLeaf {
             index: 2,
             log_index,
             time: "1970-01-01T00:00:01.002Z".to_owned(),
@@ -404,7 +404,7 @@ async fn after_a_restore_a_sink_goes_on_if_the_log_has_not_parted_before() {
         let sink = Recorder::new(SinkPosition {
             next: 3,
             last: Some(last),
-            is_from_earlier_log: true,
+            is_from_pre_restore_log: true,
         });
         let running = start(&leaves, &sink);
         let got = sink.has(usize::try_from(5 - first).unwrap()).await;

@@ -39,7 +39,7 @@ pub struct ActionFilter {
 impl ActionFilter {
     /// Whether leaves of this action pass.
     #[must_use]
-    pub fn passes(&self, action: &str) -> bool {
+    pub fn allows(&self, action: &str) -> bool {
         let is_in = |list: &[String]| {
             list.iter()
                 .any(|pattern| matches_action_pattern(pattern, action))
@@ -59,9 +59,9 @@ pub fn matches_action_pattern(pattern: &str, action: &str) -> bool {
 
 /// Gives a secret that all servers have and nobody else, as long as the log has its name.
 #[derive(Clone)]
-pub struct CommitmentSecret(Arc<dyn Fn() -> Result<SecretBytes, KeyringError> + Send + Sync>);
+pub struct IdHidingSecret(Arc<dyn Fn() -> Result<SecretBytes, KeyringError> + Send + Sync>);
 
-impl CommitmentSecret {
+impl IdHidingSecret {
     /// Reads the secret with `read` whenever it is needed.
     #[must_use]
     pub fn new(
@@ -71,7 +71,7 @@ impl CommitmentSecret {
     }
 }
 
-impl fmt::Debug for CommitmentSecret {
+impl fmt::Debug for IdHidingSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("LogSecret(..)")
     }
@@ -83,7 +83,7 @@ pub struct SinkRecordFormatter {
     /// Actions whose leaves are sent.
     pub actions: ActionFilter,
     /// Hides SPIFFE IDs with this.
-    pub commitment_secret: Option<CommitmentSecret>,
+    pub id_hiding_secret: Option<IdHidingSecret>,
 }
 
 /// A leaf as it goes out.
@@ -124,20 +124,20 @@ impl SinkRecordFormatter {
     ///
     /// # Errors
     /// When names are to be hidden and this server does not have the key.
-    pub fn records(
+    pub fn format_records(
         &self,
         leaves: Vec<SinkLeaf>,
         log_origin: &str,
     ) -> Result<Vec<SinkRecord>, SinkError> {
-        let passing = |leaf: &SinkLeaf| self.actions.passes(leaf.document.action());
+        let passing = |leaf: &SinkLeaf| self.actions.allows(leaf.document.action());
         let mut leaves = leaves.into_iter().filter(passing).peekable();
         if leaves.peek().is_none() {
             return Ok(Vec::new());
         }
         let commitments = self
-            .commitment_secret
+            .id_hiding_secret
             .as_ref()
-            .map(CommitmentMaker::derive)
+            .map(IdHider::derive)
             .transpose()?;
         leaves
             .map(|leaf| record(leaf.document, log_origin, commitments.as_ref()))
@@ -148,7 +148,7 @@ impl SinkRecordFormatter {
 fn record(
     mut document: LeafDocument,
     log: &str,
-    commitments: Option<&CommitmentMaker>,
+    commitments: Option<&IdHider>,
 ) -> Result<SinkRecord, SinkError> {
     if let Some(commitments) = commitments {
         // The log is called after the trust domain.
@@ -192,9 +192,9 @@ impl SinkRecord {
 
     /// Says only that there is such a leaf, in words of ours, for a receiver that does not take the leaf itself.
     #[must_use]
-    pub fn placeholder(&self, log: &str, now: Timestamp) -> Self {
+    pub fn placeholder(&self, log_origin: &str, now: Timestamp) -> Self {
         let placeholder = Placeholder {
-            log,
+            log: log_origin,
             index: self.index,
             time: &self.time,
             action: &self.action,
@@ -214,10 +214,10 @@ impl SinkRecord {
 }
 
 /// Makes what stands for names.
-struct CommitmentMaker(hmac::Key);
+struct IdHider(hmac::Key);
 
-impl CommitmentMaker {
-    fn derive(secret: &CommitmentSecret) -> Result<Self, SinkError> {
+impl IdHider {
+    fn derive(secret: &IdHidingSecret) -> Result<Self, SinkError> {
         let secret = (secret.0)().map_err(|error| SinkError::Failed {
             resource: "the key that hides SPIFFE IDs".to_owned(),
             source: error.into(),

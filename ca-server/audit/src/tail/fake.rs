@@ -41,7 +41,7 @@ pub(crate) fn leaf(index: u64) -> Bytes {
 }
 
 impl FakeLog {
-    pub(crate) fn new(leaves: u64) -> Arc<Self> {
+    pub(crate) fn new(leaf_count: u64) -> Arc<Self> {
         let log = Self {
             leaves: Mutex::default(),
             size: watch::Sender::new(0),
@@ -50,7 +50,7 @@ impl FakeLog {
             read: AtomicU64::default(),
             origin: Mutex::new(Some("example.org/audit/1".into())),
         };
-        log.append(leaves);
+        log.append(leaf_count);
         Arc::new(log)
     }
 
@@ -84,8 +84,8 @@ impl FakeLog {
         *self.unstored.lock().unwrap() = count;
     }
 
-    pub(crate) fn set_missing_from(&self, from: Option<u64>) {
-        *self.absent.lock().unwrap() = from;
+    pub(crate) fn set_missing_from(&self, first_missing_index: Option<u64>) {
+        *self.absent.lock().unwrap() = first_missing_index;
     }
 }
 

@@ -13,10 +13,10 @@ use http::{Request, Response, StatusCode, header};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
 use mintmark_runtime::http::client::{HttpClient, HttpError};
-use mintmark_runtime::http::web::{system_web_trust, web_target};
+use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
 use mintmark_tlog::cosignature::{WITNESS_RESPONSE_LENGTH_MAX, WitnessKey, WitnessResponseError};
 use mintmark_tlog::note::SignedNote;
-use mintmark_tlog::witness::{AddCheckpoint, SIZE_CONTENT_TYPE, parse_size_response};
+use mintmark_tlog::witness::{AddCheckpoint, TREE_SIZE_CONTENT_TYPE, parse_size_response};
 use thiserror::Error;
 
 use crate::hashes::{HashStore, HashesError};
@@ -89,11 +89,11 @@ impl WitnessClient {
     pub fn new(host: &Host, key: WitnessKey, url: &str) -> Result<Self, CosignError> {
         // The submission prefix of its specification.
         let prefix: BaseUrl = url.parse()?;
-        let trust = prefix.is_secure().then(|| system_web_trust(host));
+        let trust = prefix.is_https().then(|| system_web_trust(host));
         Ok(Self {
             client: HttpClient {
                 network: Arc::clone(&host.network),
-                target: web_target(host, prefix.host_and_port(), trust)
+                target: web_dial_target(host, prefix.host_and_port(), trust)
                     .map_err(CosignError::Tls)?,
                 timeout: TIMEOUT,
                 response_bytes_max: WITNESS_RESPONSE_LENGTH_MAX,
@@ -170,5 +170,5 @@ fn known_size(answer: &Response<Bytes>) -> Option<u64> {
     let kind = answer.headers().get(header::CONTENT_TYPE)?;
     let kind = kind.to_str().ok()?.split(';').next()?.trim();
     let body = std::str::from_utf8(answer.body()).ok()?;
-    (kind == SIZE_CONTENT_TYPE).then(|| parse_size_response(body))?
+    (kind == TREE_SIZE_CONTENT_TYPE).then(|| parse_size_response(body))?
 }

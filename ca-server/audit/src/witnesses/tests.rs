@@ -19,7 +19,7 @@ use mintmark_state::testing::{LOG_ORIGIN, log_signer};
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::cosignature::WitnessSigner;
 use mintmark_tlog::note::NoteVerifier;
-use mintmark_tlog::witness::{AddCheckpoint, CosignRefusal as No, SIZE_CONTENT_TYPE};
+use mintmark_tlog::witness::{AddCheckpoint, CosignRefusal as No, TREE_SIZE_CONTENT_TYPE};
 
 use super::*;
 use crate::tests::{Server, machine};
@@ -62,7 +62,11 @@ impl Fake {
             Manner::Restless => {
                 let request: AddCheckpoint = body.parse().unwrap();
                 let size = u64::from(request.old_size == 0);
-                return (StatusCode::CONFLICT, SIZE_CONTENT_TYPE, format!("{size}\n"));
+                return (
+                    StatusCode::CONFLICT,
+                    TREE_SIZE_CONTENT_TYPE,
+                    format!("{size}\n"),
+                );
             }
             _ => {}
         }
@@ -79,9 +83,11 @@ impl Fake {
                 let (line, _) = signer.cosign(&request.note, 1_000).unwrap();
                 text(StatusCode::OK, &line.to_string())
             }
-            Err(No::OldSizeMismatch { size }) => {
-                (StatusCode::CONFLICT, SIZE_CONTENT_TYPE, format!("{size}\n"))
-            }
+            Err(No::OldSizeMismatch { size }) => (
+                StatusCode::CONFLICT,
+                TREE_SIZE_CONTENT_TYPE,
+                format!("{size}\n"),
+            ),
             Err(refusal) => text(
                 StatusCode::from_u16(refusal.status()).unwrap(),
                 &refusal.to_string(),

@@ -18,9 +18,9 @@ use super::{Consensus, Inner};
 use crate::agent_presence::AgentPresenceCollector;
 use crate::auth::PeerAuth;
 use crate::backfill::LeafBackfill;
-use crate::compare::{MemberComparison, step_down_on_clock_skew};
+use crate::compare::{MemberPoller, step_down_on_clock_skew};
 use crate::config::RaftConfig;
-use crate::formats::MemberFormats;
+use crate::formats::MemberFormatVersions;
 use crate::leaf_retention::LeafRetentionTracker;
 use crate::log_store::LogStore;
 use crate::lost_leaves::LostLeaves;
@@ -31,7 +31,7 @@ use crate::membership::MembershipChanges;
 use crate::network::PeerLinks;
 use crate::open::{OpenError, open_stores};
 use crate::peers::PeerClients;
-use crate::presence::MemberPresence;
+use crate::presence::MemberReachability;
 use crate::propose::{PendingCommand, ProposalBatcher, Proposer};
 use crate::read_index::ReadIndex;
 use crate::replicated_state::ReplicatedState;
@@ -116,10 +116,10 @@ impl<S: ReplicatedState> Consensus<S> {
             quorum,
             clocks,
             digests: marks,
-            formats: MemberFormats::new(Arc::clone(&host.clock)),
-            presence: MemberPresence::new(config.node_id, Arc::clone(&host.clock)),
+            formats: MemberFormatVersions::new(Arc::clone(&host.clock)),
+            presence: MemberReachability::new(config.node_id, Arc::clone(&host.clock)),
             sinks: SharedSinkProgress::default(),
-            needed_leaves: LeafRetentionTracker::default(),
+            leaf_retention: LeafRetentionTracker::default(),
             member_health: MemberHealth::default(),
             lost_leaves: watch::Sender::default(),
             leaf_hashes: Arc::default(),
@@ -175,7 +175,7 @@ impl<S: ReplicatedState> Consensus<S> {
             inner.status.clone(),
         );
         tasks.spawn("raft search", until(tasks.cancellation_token(), search));
-        let comparer = MemberComparison {
+        let comparer = MemberPoller {
             peers: inner.peers.clone(),
             status: inner.status.clone(),
             clocks: inner.clocks.clone(),
@@ -183,7 +183,7 @@ impl<S: ReplicatedState> Consensus<S> {
             formats: inner.formats.clone(),
             presence: inner.presence.clone(),
             sinks: inner.sinks.clone(),
-            needed_leaves: inner.needed_leaves.clone(),
+            leaf_retention: inner.leaf_retention.clone(),
             member_health: inner.member_health.clone(),
             stop: tasks.cancellation_token(),
         };
@@ -301,7 +301,7 @@ fn peers(
 /// Says Hello to every member once, so that a disk that was rolled back is found out
 /// before it is asked to vote.
 async fn greet_all(peers: PeerClients, status: StatusWatch) {
-    let own = peers.sessions().own().node_id;
+    let own = peers.sessions().own_instance().node_id;
     let mut changes = status.subscribe();
     let known = changes.wait_for(|now| !now.members.is_empty()).await;
     let Ok(now) = known.map(|now| now.clone()) else {

@@ -34,11 +34,11 @@ pub struct InMemoryLogState {
     tail: BTreeMap<u64, Entry>,
     tail_bytes: usize,
     /// The first entry of every leader, so that the id of any entry is known here.
-    leaders: BTreeMap<u64, LogId>,
+    first_log_ids_by_leader: BTreeMap<u64, LogId>,
     /// Entries below this index are durable.
     durable_end: u64,
     /// Number of truncations; an append of an older generation proves nothing.
-    generation: u64,
+    truncation_count: u64,
     /// What the log lost since the last append.
     removed: RemovedEntries,
     commits: u64,
@@ -49,9 +49,9 @@ pub struct InMemoryLogState {
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct RemovedEntries {
     /// Entries from this index on.
-    pub since: Option<u64>,
+    pub truncated_from: Option<u64>,
     /// Entries up to this one.
-    pub through: Option<LogId>,
+    pub purged_through: Option<LogId>,
 }
 
 /// Bytes that an entry takes in memory, roughly.
@@ -73,7 +73,7 @@ impl InMemoryLogState {
     /// The view of a log that was just opened, with the first log id of every leader.
     pub fn from_disk(
         purged: Option<LogId>,
-        leaders: BTreeMap<u64, LogId>,
+        first_log_ids_by_leader: BTreeMap<u64, LogId>,
         last: Option<LogId>,
         vote: Option<Vote>,
         committed: Option<LogId>,
@@ -88,12 +88,12 @@ impl InMemoryLogState {
             vote,
             committed,
             peers,
-            leaders,
+            first_log_ids_by_leader,
             ..Self::default()
         }
     }
 
-    pub fn last(&self) -> Option<LogId> {
+    pub fn last_log_id(&self) -> Option<LogId> {
         self.last
     }
 
@@ -148,8 +148,8 @@ impl InMemoryLogState {
     }
 
     /// Rises whenever entries are cut off.
-    pub const fn generation(&self) -> u64 {
-        self.generation
+    pub const fn truncation_count(&self) -> u64 {
+        self.truncation_count
     }
 
     /// Adds entries behind the last one; returns the generation they belong to, and what was
@@ -166,23 +166,27 @@ impl InMemoryLogState {
                 self.tail_bytes = self.tail_bytes.saturating_sub(memory_size(&old));
             }
             self.last = Some(entry.log_id);
-            let of_leader = self.leaders.last_key_value().map(|(_, id)| id.leader_id);
+            let of_leader = self
+                .first_log_ids_by_leader
+                .last_key_value()
+                .map(|(_, id)| id.leader_id);
             if of_leader != Some(entry.log_id.leader_id) {
-                self.leaders.insert(entry.log_id.index, entry.log_id);
+                self.first_log_ids_by_leader
+                    .insert(entry.log_id.index, entry.log_id);
             }
         }
-        (self.generation, std::mem::take(&mut self.removed))
+        (self.truncation_count, std::mem::take(&mut self.removed))
     }
 
     /// Removes the entry at `from_index` and those behind it.
     pub fn truncate(&mut self, from_index: u64) {
-        self.generation = self.generation.saturating_add(1);
-        let earlier = self.removed.since.unwrap_or(from_index);
-        self.removed.since = Some(earlier.min(from_index));
+        self.truncation_count = self.truncation_count.saturating_add(1);
+        let earlier = self.removed.truncated_from.unwrap_or(from_index);
+        self.removed.truncated_from = Some(earlier.min(from_index));
         for removed in self.tail.split_off(&from_index).values() {
             self.tail_bytes = self.tail_bytes.saturating_sub(memory_size(removed));
         }
-        drop(self.leaders.split_off(&from_index));
+        drop(self.first_log_ids_by_leader.split_off(&from_index));
         self.durable_end = self.durable_end.min(from_index);
         self.last = from_index
             .checked_sub(1)
@@ -190,12 +194,12 @@ impl InMemoryLogState {
             .or(self.purged);
     }
 
-    /// Removes the entries through `through`. If another entry stands in its place, those behind it
+    /// Removes the entries up to and including `purged_through`. If another entry stands in its place, those behind it
     /// are of a history that was given up: they go too.
-    pub fn purge(&mut self, through: LogId) {
-        let keep = through.index.saturating_add(1);
-        let held = self.log_id_at(through.index);
-        if held.is_some_and(|held| held != through) {
+    pub fn purge(&mut self, purged_through: LogId) {
+        let keep = purged_through.index.saturating_add(1);
+        let held = self.log_id_at(purged_through.index);
+        if held.is_some_and(|held| held != purged_through) {
             self.truncate(keep);
             self.last = None;
         }
@@ -204,18 +208,21 @@ impl InMemoryLogState {
             self.tail_bytes = self.tail_bytes.saturating_sub(memory_size(removed));
         }
         self.tail = kept;
-        self.purged = self.purged.max(Some(through));
-        self.removed.through = self.purged;
+        self.purged = self.purged.max(Some(purged_through));
+        self.removed.purged_through = self.purged;
         self.first = self.first.max(keep);
         // A log that ends before it may have had the later leader all the same.
-        if self.last.is_none_or(|last| last.index < through.index) {
-            self.last = Some(through);
+        if self
+            .last
+            .is_none_or(|last| last.index < purged_through.index)
+        {
+            self.last = Some(purged_through);
             self.durable_end = self.durable_end.max(keep);
         }
         let next_leader = self.log_id_at(keep);
-        self.leaders = self.leaders.split_off(&keep);
+        self.first_log_ids_by_leader = self.first_log_ids_by_leader.split_off(&keep);
         if let Some(next) = next_leader {
-            self.leaders.entry(keep).or_insert(next);
+            self.first_log_ids_by_leader.entry(keep).or_insert(next);
         }
     }
 
@@ -224,7 +231,7 @@ impl InMemoryLogState {
         if index > self.last?.index {
             return None;
         }
-        let (_, run) = self.leaders.range(..=index).next_back()?;
+        let (_, run) = self.first_log_ids_by_leader.range(..=index).next_back()?;
         Some(LogId {
             leader_id: run.leader_id,
             index,
@@ -255,8 +262,8 @@ impl InMemoryLogState {
     /// A transaction is durable; its last append of each generation ended here.
     pub fn record_durable(&mut self, appended: impl Iterator<Item = (u64, u64)>) {
         self.commits = self.commits.saturating_add(1);
-        for (generation, end) in appended {
-            if generation == self.generation {
+        for (truncation_count, end) in appended {
+            if truncation_count == self.truncation_count {
                 self.durable_end = self.durable_end.max(end);
             }
         }
@@ -298,13 +305,13 @@ mod tests {
         let mut view = InMemoryLogState::default();
         view.append(&[entry(1, 0), entry(1, 1), entry(2, 2), entry(3, 3)]);
         view.truncate(3);
-        assert_eq!(view.last(), Some(entry(2, 2).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(2, 2).log_id));
         view.truncate(1);
-        assert_eq!(view.last(), Some(entry(1, 0).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(1, 0).log_id));
         view.append(&[entry(4, 1)]);
-        assert_eq!(view.last(), Some(entry(4, 1).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(4, 1).log_id));
         view.truncate(0);
-        assert_eq!(view.last(), None);
+        assert_eq!(view.last_log_id(), None);
     }
 
     #[test]
@@ -313,9 +320,9 @@ mod tests {
         view.append(&[entry(1, 0), entry(1, 1), entry(1, 2), entry(2, 3)]);
         view.purge(entry(1, 1).log_id);
         view.truncate(3);
-        assert_eq!(view.last(), Some(entry(1, 2).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(1, 2).log_id));
         view.purge(entry(5, 9).log_id);
-        assert_eq!(view.last(), Some(entry(5, 9).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(5, 9).log_id));
         assert_eq!(view.read(0, u64::MAX), (None, vec![]));
     }
 
@@ -326,12 +333,12 @@ mod tests {
         view.purge(entry(2, 5).log_id);
         view.purge(entry(2, 7).log_id);
         view.purge(entry(3, 12).log_id);
-        assert_eq!(view.last(), Some(entry(3, 12).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(3, 12).log_id));
         assert_eq!(view.read(0, u64::MAX), (None, vec![]));
         let (_, removed) = view.append(&[entry(3, 13)]);
         let all = RemovedEntries {
-            since: Some(13),
-            through: Some(entry(3, 12).log_id),
+            truncated_from: Some(13),
+            purged_through: Some(entry(3, 12).log_id),
         };
         assert_eq!(removed, all);
         view.purge(entry(3, 12).log_id);
@@ -347,16 +354,16 @@ mod tests {
         let mut view = InMemoryLogState::default();
         view.append(&[entry(2, 0), entry(3, 1), entry(3, 2)]);
         view.purge(entry(2, 1).log_id);
-        assert_eq!(view.last(), Some(entry(2, 1).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(2, 1).log_id));
         assert_eq!(view.read(0, u64::MAX), (None, vec![]));
         let mut view = InMemoryLogState::default();
         view.append(&[entry(2, 0), entry(3, 1)]);
         view.purge(entry(2, 1).log_id);
-        assert_eq!(view.last(), Some(entry(2, 1).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(2, 1).log_id));
         let mut view = InMemoryLogState::default();
         view.append(&[entry(2, 0), entry(3, 1)]);
         view.purge(entry(2, 5).log_id);
-        assert_eq!(view.last(), Some(entry(2, 5).log_id));
+        assert_eq!(view.last_log_id(), Some(entry(2, 5).log_id));
         view.append(&[entry(4, 6)]);
         assert_eq!(indices(&view.read(0, u64::MAX).1), [6]);
     }
@@ -373,8 +380,8 @@ mod tests {
         let (_, removed) = view.append(&[entry(2, 7)]);
         assert_eq!(indices(&view.read(0, u64::MAX).1), [4, 5, 6, 7]);
         let both = RemovedEntries {
-            since: Some(7),
-            through: Some(entry(1, 3).log_id),
+            truncated_from: Some(7),
+            purged_through: Some(entry(1, 3).log_id),
         };
         assert_eq!(removed, both);
         assert_eq!(view.append(&[entry(2, 8)]).1, RemovedEntries::default());
@@ -384,12 +391,12 @@ mod tests {
     fn only_durable_entries_leave_the_tail() {
         let mut view = InMemoryLogState::default();
         let entries: Vec<Entry> = (0..6000).map(|index| entry(1, index)).collect();
-        let (generation, _) = view.append(&entries);
-        view.record_durable(std::iter::once((generation, 1000)));
+        let (truncation_count, _) = view.append(&entries);
+        view.record_durable(std::iter::once((truncation_count, 1000)));
         let (from_disk, tail) = view.read(0, u64::MAX);
         assert_eq!(from_disk, Some((0, 1000)));
         assert_eq!(indices(&tail).first(), Some(&1000));
-        view.record_durable(std::iter::once((generation, 6000)));
+        view.record_durable(std::iter::once((truncation_count, 6000)));
         let (from_disk, tail) = view.read(10, u64::MAX);
         assert_eq!(from_disk, Some((10, 6000 - TAIL_ENTRIES_MAX as u64)));
         assert_eq!(tail.len(), TAIL_ENTRIES_MAX);

@@ -72,7 +72,7 @@ pub struct OpenedLog {
 pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<OpenedLog, StoreError> {
     let reading = database.read()?;
     let Some(found) = reading.get_named(META_TABLE, OWNER_KEY)? else {
-        if reading.bounds(LOG_TABLE)?.is_some() {
+        if reading.first_and_last_index(LOG_TABLE)?.is_some() {
             return Err(StoreError::Missing {
                 file: LOG_FILE,
                 record: format!("meta/{OWNER_KEY}"),
@@ -90,10 +90,10 @@ pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<Open
         convert::optional_log_id_from_pb(mark.log_id)
     })?
     .flatten();
-    let (leaders, last) = check(&reading, purged)?;
+    let (first_log_ids_by_leader, last) = check(&reading, purged)?;
     let view = InMemoryLogState::from_disk(
         purged,
-        leaders,
+        first_log_ids_by_leader,
         last,
         meta(&reading, VOTE_KEY, |vote: pb::Vote| {
             convert::vote_from_pb(Some(vote))
@@ -150,9 +150,9 @@ fn check(
 ) -> Result<(BTreeMap<u64, LogId>, Option<LogId>), StoreError> {
     let first = purged.map_or(0, |purged| purged.index.saturating_add(1));
     let mut next = first;
-    let mut leaders = BTreeMap::new();
+    let mut first_log_ids_by_leader = BTreeMap::new();
     let mut last = purged;
-    if let Some((lowest, _)) = reading.bounds(LOG_TABLE)?
+    if let Some((lowest, _)) = reading.first_and_last_index(LOG_TABLE)?
         && lowest < first
     {
         return Err(damaged(&format!("log/{lowest}"), RecordDamage::Misplaced));
@@ -165,13 +165,13 @@ fn check(
             return Err(damaged(&format!("log/{index}"), RecordDamage::Misplaced));
         }
         if index == first || before != Some(leader) {
-            leaders.insert(index, entry.log_id);
+            first_log_ids_by_leader.insert(index, entry.log_id);
         }
         last = Some(entry.log_id);
         next = next.saturating_add(1);
         Ok(true)
     })?;
-    Ok((leaders, last))
+    Ok((first_log_ids_by_leader, last))
 }
 
 fn decode(index: u64, expected: u64, content: &[u8]) -> Result<Entry, StoreError> {

@@ -38,7 +38,7 @@ pub enum LogMutation {
     Append {
         removed: RemovedEntries,
         entries: Vec<Entry>,
-        generation: u64,
+        truncation_count: u64,
     },
     Vote(Vote),
     Peer {
@@ -69,7 +69,7 @@ impl WriteJob {
         }
     }
 
-    pub fn with_caller(
+    pub fn with_waiter(
         mutation: LogMutation,
         done: oneshot::Sender<Result<(), StoreError>>,
     ) -> Self {
@@ -83,14 +83,14 @@ impl WriteJob {
     pub fn append(
         removed: RemovedEntries,
         entries: Vec<Entry>,
-        generation: u64,
+        truncation_count: u64,
         flushed: LogFlushed<TypeConfig>,
     ) -> Self {
         Self {
             mutation: LogMutation::Append {
                 removed,
                 entries,
-                generation,
+                truncation_count,
             },
             waiter: WriteWaiter::Raft(flushed),
         }
@@ -106,18 +106,18 @@ pub struct LogWriter {
     shared: Weak<Shared>,
     database: Arc<ChecksummedDatabase>,
     disk: Arc<dyn Disk>,
-    waiting: mpsc::Receiver<WriteJob>,
+    job_receiver: mpsc::Receiver<WriteJob>,
     /// The mark that stands on disk.
     committed: Option<LogId>,
 }
 
 impl LogWriter {
-    pub(super) fn new(shared: &Arc<Shared>, waiting: mpsc::Receiver<WriteJob>) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>, job_receiver: mpsc::Receiver<WriteJob>) -> Self {
         Self {
             shared: Arc::downgrade(shared),
             database: Arc::clone(&shared.database),
             disk: Arc::clone(&shared.disk),
-            waiting,
+            job_receiver,
             committed: shared.view().committed(),
         }
     }
@@ -130,13 +130,13 @@ impl LogWriter {
     pub async fn run(mut self) -> Result<(), StoreError> {
         let mut group: Vec<WriteJob> = Vec::new();
         loop {
-            let Some(job) = self.waiting.recv().await else {
+            let Some(job) = self.job_receiver.recv().await else {
                 return self.commit(group).await;
             };
             let mut urgent = job.is_awaited();
             group.push(job);
             while group.len() < JOBS_PER_COMMIT_MAX
-                && let Ok(job) = self.waiting.try_recv()
+                && let Ok(job) = self.job_receiver.try_recv()
             {
                 urgent |= job.is_awaited();
                 group.push(job);
@@ -189,11 +189,11 @@ impl LogWriter {
             view.record_durable(mutations.iter().filter_map(|mutation| match mutation {
                 LogMutation::Append {
                     entries,
-                    generation,
+                    truncation_count,
                     ..
                 } => {
                     let last = entries.last()?.log_id.index;
-                    Some((*generation, last.saturating_add(1)))
+                    Some((*truncation_count, last.saturating_add(1)))
                 }
                 _ => None,
             }));
@@ -214,12 +214,12 @@ impl LogWriter {
     fn fail(&mut self, fault: &StoreError, waiters: Vec<WriteWaiter>) {
         tracing::error!(error = %fault, "the log can no longer be written; this server stops");
         self.with_view(|view| view.fail(fault.clone()));
-        self.waiting.close();
+        self.job_receiver.close();
         let refused = Err(fault.clone());
         for waiter in waiters {
             waiter.answer(&refused);
         }
-        while let Ok(job) = self.waiting.try_recv() {
+        while let Ok(job) = self.job_receiver.try_recv() {
             job.waiter.answer(&refused);
         }
     }
@@ -293,12 +293,12 @@ fn apply(writing: &RecordWriter, mutation: &LogMutation) -> Result<(), StoreErro
 }
 
 fn remove(writing: &RecordWriter, removed: &RemovedEntries) -> Result<(), StoreError> {
-    if let Some(since) = removed.since {
-        writing.remove_range(LOG_TABLE, since, u64::MAX)?;
+    if let Some(truncated_from) = removed.truncated_from {
+        writing.remove_range(LOG_TABLE, truncated_from, u64::MAX)?;
     }
-    if let Some(through) = &removed.through {
-        writing.remove_range(LOG_TABLE, 0, through.index.saturating_add(1))?;
-        writing.put_named(META_TABLE, PURGED_KEY, &encode_log_id(Some(through)))?;
+    if let Some(purged_through) = &removed.purged_through {
+        writing.remove_range(LOG_TABLE, 0, purged_through.index.saturating_add(1))?;
+        writing.put_named(META_TABLE, PURGED_KEY, &encode_log_id(Some(purged_through)))?;
     }
     Ok(())
 }

@@ -161,7 +161,7 @@ async fn a_digest_outlives_the_marks_around_it() {
         marks.record_applied(mark(index, 1));
     }
     assert_eq!(marks.lock().recent.len(), RECENT_DIGESTS_MAX);
-    assert_eq!(marks.own().last(), Some(&whole(1, 1, 1)));
+    assert_eq!(marks.latest_own_digests().last(), Some(&whole(1, 1, 1)));
     marks.record_member_digests(2, &[mark(2, 2)]);
     assert_eq!(fault(&marks), None, "too long ago");
     marks.record_member_digests(2, &[whole(1, 1, 2)]);
@@ -174,7 +174,7 @@ async fn an_installed_snapshot_begins_anew() {
     marks.record_snapshot(mark(5, 3));
     marks.record_member_digests(2, &[mark(5, 3), mark(4, 9)]);
     assert_eq!(fault(&marks), None);
-    assert_eq!(marks.own(), [mark(5, 3)]);
+    assert_eq!(marks.latest_own_digests(), [mark(5, 3)]);
 }
 
 #[tokio::test(start_paused = true)]

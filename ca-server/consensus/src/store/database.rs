@@ -61,7 +61,7 @@ const EMPTY_FILE_LEN_MAX: u64 = 16 * 1024 * 1024;
 ///
 /// # Errors
 /// When the disk does.
-pub fn is_half_created(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+pub fn is_partially_created(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     let length = match disk.length(path) {
         Ok(length) => length,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -95,10 +95,10 @@ impl ChecksummedDatabase {
         path: &Path,
         file: &'static str,
         commit: CommitMode,
-        open_check: PageVerification,
+        page_verification: PageVerification,
     ) -> Result<Self, StoreError> {
         let io = |source| StoreError::io(file, redb::StorageError::Io(source));
-        if is_half_created(disk, path).map_err(io)? {
+        if is_partially_created(disk, path).map_err(io)? {
             tracing::info!(path = %path.display(), "creating a file again, because its creation was interrupted");
             disk.remove_file(path).map_err(io)?;
         }
@@ -108,7 +108,7 @@ impl ChecksummedDatabase {
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
             Builder::new()
                 .set_cache_size(CACHE_BYTES)
-                .set_check_integrity_on_open(open_check == PageVerification::AllAtOpen)
+                .set_check_integrity_on_open(page_verification == PageVerification::AllAtOpen)
                 .create_with_backend(backend)
         }));
         let database = opened
@@ -368,7 +368,10 @@ impl RecordReader {
     ///
     /// # Errors
     /// When the disk does.
-    pub fn bounds(&self, table: IndexedTable) -> Result<Option<(u64, u64)>, StoreError> {
+    pub fn first_and_last_index(
+        &self,
+        table: IndexedTable,
+    ) -> Result<Option<(u64, u64)>, StoreError> {
         let Some(open) = present(self.transaction.open_table(table), self.file)? else {
             return Ok(None);
         };

@@ -23,7 +23,7 @@ pub fn is_erased(stored: &[u8]) -> bool {
 
 /// Whether this stands for a leaf that was lost.
 #[must_use]
-pub fn is_lost(stored: &[u8]) -> bool {
+pub fn is_lost_leaf_placeholder(stored: &[u8]) -> bool {
     read_erased(stored).is_some_and(|leaf| leaf.action == LOST_LEAF_ACTION)
 }
 

@@ -24,7 +24,7 @@ use super::StoreError;
 use super::database::{
     ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification,
 };
-use super::erased::{is_lost, stored_hash};
+use super::erased::{is_lost_leaf_placeholder, stored_hash};
 use super::ranges::RangeSet;
 use super::record::RecordDamage;
 
@@ -45,10 +45,10 @@ const READ_AHEAD_BYTES: usize = 1024 * 1024;
 #[derive(Debug, Clone, Error)]
 pub enum ReadLeavesError {
     /// A leaf of the range is still being fetched from peers.
-    #[error("audit leaf {first_absent} is not here yet")]
+    #[error("audit leaf {first_unreadable} is not here yet")]
     NotFetchedYet {
         /// The first such leaf.
-        first_absent: u64,
+        first_unreadable: u64,
     },
     /// The range reaches beyond the tree.
     #[error("the audit log has {end} leaves")]
@@ -127,18 +127,18 @@ impl LeafStore {
         self.memory().manifest.end
     }
 
-    /// Appends leaves as `apply` made them, the first one at `first`.
+    /// Appends leaves as `apply` made them, the first one at `first_index`.
     ///
     /// # Errors
     /// When the disk fails, or a replayed leaf differs from the stored one.
-    pub async fn append(&self, first: u64, leaves: Vec<Vec<u8>>) -> Result<(), StoreError> {
-        let known = self.take_in(first, &leaves);
+    pub async fn append(&self, first_index: u64, leaves: Vec<Vec<u8>>) -> Result<(), StoreError> {
+        let known = self.take_in(first_index, &leaves);
         for (index, leaf) in known {
             match self.replayed(index).await {
                 Ok(Some(stored)) if stored_hash(&stored) != leaf_hash(leaf) => {
                     return Err(StoreError::LeafDiffers { index });
                 }
-                Ok(Some(stored)) if is_lost(&stored) => {
+                Ok(Some(stored)) if is_lost_leaf_placeholder(&stored) => {
                     let mut memory = self.memory();
                     memory.waiting.insert(index, Bytes::copy_from_slice(leaf));
                 }
@@ -168,7 +168,7 @@ impl LeafStore {
                 .manifest
                 .end
                 .min(index.saturating_add(READ_AHEAD_LEAVES));
-            memory.manifest.first_absent(next, end).unwrap_or(end)
+            memory.manifest.first_unreadable(next, end).unwrap_or(end)
         };
         let read = match self.read_raw(index, end, READ_AHEAD_BYTES).await {
             Ok(read) => read,
@@ -211,22 +211,22 @@ impl LeafStore {
 
     /// The first range that has to be fetched from peers.
     #[must_use]
-    pub fn first_missing(&self) -> Option<(u64, u64)> {
+    pub fn first_missing_range(&self) -> Option<(u64, u64)> {
         self.memory().manifest.missing.first()
     }
 
     /// The first leaf from `start` on that has to be fetched.
     #[must_use]
-    pub fn first_missing_from(&self, start: u64) -> Option<u64> {
+    pub fn first_missing_index_from(&self, start: u64) -> Option<u64> {
         self.memory().manifest.missing.first_within(start, u64::MAX)
     }
 
     /// The first leaf that cannot be read here.
     #[must_use]
-    pub fn first_absent(&self) -> u64 {
+    pub fn first_unreadable(&self) -> u64 {
         let memory = self.memory();
         let end = memory.manifest.end;
-        memory.manifest.first_absent(0, end).unwrap_or(end)
+        memory.manifest.first_unreadable(0, end).unwrap_or(end)
     }
 
     /// Leaves that were fetched and that nobody has verified yet.
@@ -247,10 +247,14 @@ impl LeafStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn store_fetched(&self, first: u64, leaves: Vec<Bytes>) -> Result<(), StoreError> {
+    pub async fn store_fetched(
+        &self,
+        first_index: u64,
+        leaves: Vec<Bytes>,
+    ) -> Result<(), StoreError> {
         {
             let mut memory = self.memory();
-            for (index, leaf) in (first..).zip(leaves) {
+            for (index, leaf) in (first_index..).zip(leaves) {
                 let next = index.saturating_add(1);
                 if memory.manifest.missing.first_within(index, next).is_none() {
                     continue;
@@ -308,7 +312,7 @@ impl LeafStore {
             for (index, left) in leaves {
                 let next = index.saturating_add(1);
                 let is_here = next <= memory.manifest.end
-                    && memory.manifest.first_absent(index, next).is_none();
+                    && memory.manifest.first_unreadable(index, next).is_none();
                 if is_here {
                     memory.waiting.insert(index, left);
                 }
@@ -362,7 +366,7 @@ impl LeafStore {
         end: u64,
         bytes_max: usize,
     ) -> Result<Vec<Bytes>, ReadLeavesError> {
-        let absent = |manifest: &Manifest| manifest.first_absent(start, end);
+        let absent = |manifest: &Manifest| manifest.first_unreadable(start, end);
         self.read_but(absent, start, end, bytes_max).await
     }
 
@@ -393,13 +397,13 @@ impl LeafStore {
             if end > manifest.end {
                 return Err(ReadLeavesError::BeyondEnd { end: manifest.end });
             }
-            if let Some(first_absent) = absent(manifest) {
-                return Err(ReadLeavesError::NotFetchedYet { first_absent });
+            if let Some(first_unreadable) = absent(manifest) {
+                return Err(ReadLeavesError::NotFetchedYet { first_unreadable });
             }
         }
         let read = self.read_raw(start, end, bytes_max).await;
         read.map_err(|error| match absent(&self.memory().manifest) {
-            Some(first_absent) => ReadLeavesError::NotFetchedYet { first_absent },
+            Some(first_unreadable) => ReadLeavesError::NotFetchedYet { first_unreadable },
             None => ReadLeavesError::Store(error),
         })
     }
@@ -496,7 +500,7 @@ impl LeafRanges {
 
 impl Manifest {
     /// The first leaf of the range that nobody may read yet.
-    fn first_absent(&self, start: u64, end: u64) -> Option<u64> {
+    fn first_unreadable(&self, start: u64, end: u64) -> Option<u64> {
         [&self.missing, &self.unverified]
             .into_iter()
             .filter_map(|ranges| ranges.first_within(start, end))

@@ -169,7 +169,7 @@ async fn members_whose_machine_slept_go_on_with_good_clocks() {
         for node in cluster.nodes.values() {
             let consensus = &node.consensus;
             assert_eq!(consensus.check_clock().skew(), None, "{name}");
-            let age = consensus.quorum_age();
+            let age = consensus.time_since_quorum();
             assert!(age.is_none_or(|age| age >= slept), "{name}: {age:?}");
         }
         for node in 1..=3 {

@@ -32,7 +32,7 @@ async fn one_member_bootstraps_proposes_and_remembers() {
     assert!(first.position < second.position);
     assert_eq!(*consensus.watch_position().borrow(), second.position);
     consensus.read_index().await.unwrap();
-    assert_eq!(consensus.quorum_age(), Some(Duration::ZERO));
+    assert_eq!(consensus.time_since_quorum(), Some(Duration::ZERO));
     let leaves = consensus.read_leaves(0..2, usize::MAX).await.unwrap();
     assert_eq!(leaves, ["a", "b"]);
     let beyond = consensus.read_leaves(0..3, usize::MAX).await;
@@ -89,7 +89,7 @@ async fn what_any_member_proposes_every_member_applies_once() {
 async fn a_cluster_on_files_in_real_time_keeps_what_it_acknowledged() {
     let mut cluster = Cluster::new();
     cluster.files = Some(tempfile::tempdir().unwrap());
-    cluster.snapshot_every = 5;
+    cluster.entries_per_snapshot = 5;
     let mut cluster = cluster.with(3).await;
     let names: Vec<String> = (0..20).map(|number| format!("name {number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -204,7 +204,7 @@ async fn a_snapshot_follows_many_bytes_in_few_entries() {
 #[tokio::test(start_paused = true)]
 async fn a_learner_gets_snapshot_log_and_leaves_and_votes_after() {
     let mut cluster = Cluster::new();
-    cluster.snapshot_every = 20;
+    cluster.entries_per_snapshot = 20;
     cluster.start(1).await;
     cluster.nodes[&1].consensus.bootstrap().await.unwrap();
     let names: Vec<String> = (0..100).map(|number| format!("name {number}")).collect();
@@ -440,7 +440,7 @@ async fn proposals_survive_the_loss_of_leaders_exactly_once() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_proposals_a_snapshot_took_the_place_of_can_lead_again() {
     let mut cluster = Cluster::new();
-    cluster.snapshot_every = 20;
+    cluster.entries_per_snapshot = 20;
     let cluster = cluster.with(3).await;
     let former = cluster.settled().await;
     cluster.cut(former);
@@ -470,7 +470,7 @@ async fn a_leader_whose_proposals_a_snapshot_took_the_place_of_can_lead_again() 
     for proposal in proposals {
         assert!(proposal.await.unwrap().is_err());
     }
-    let end = consensus.log_end();
+    let end = consensus.last_log_index();
     let leader = &cluster.nodes[&next].consensus;
     let (_, log) = leader.raft_and_log();
     assert!(log.last_purged().map(|id| id.index) > end, "{leader:?}");
@@ -490,7 +490,7 @@ async fn a_leader_that_is_cut_off_grows_old_and_promises_nothing() {
     let leader = cluster.settled().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     for node in cluster.nodes.values() {
-        let age = node.consensus.quorum_age().unwrap();
+        let age = node.consensus.time_since_quorum().unwrap();
         assert!(
             age < Duration::from_millis(900),
             "{:?}: {age:?}",
@@ -503,13 +503,13 @@ async fn a_leader_that_is_cut_off_grows_old_and_promises_nothing() {
     assert_eq!(lost.map(|_| ()), Err(ProposeError::OutcomeUnknown));
     let old = cluster.nodes[&leader].consensus.clone();
     assert!(
-        old.quorum_age()
+        old.time_since_quorum()
             .is_none_or(|age| age + Duration::from_secs(1) >= began.elapsed())
     );
     assert!(old.read_index().await.is_err());
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     cluster.propose(others[0], "kept").await.unwrap();
-    assert!(cluster.nodes[&others[1]].consensus.quorum_age() < Some(Duration::from_secs(1)));
+    assert!(cluster.nodes[&others[1]].consensus.time_since_quorum() < Some(Duration::from_secs(1)));
     cluster.heal();
     cluster.all_have(&["kept"]).await;
     old.read_index().await.unwrap();
@@ -524,15 +524,15 @@ async fn a_member_that_hears_only_a_leader_without_a_quorum_grows_old_with_it() 
     leads.add_learner(4, &address(4)).await.unwrap();
     let learner = cluster.nodes[&4].consensus.clone();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(learner.quorum_age() < Some(Duration::from_millis(900)));
-    assert!(learner.quorum_age().is_some());
+    assert!(learner.time_since_quorum() < Some(Duration::from_millis(900)));
+    assert!(learner.time_since_quorum().is_some());
     for node in (1..=3).filter(|node| *node != leader) {
         cluster.cut(node);
     }
     // The leader does not know yet, and speaks to the learner as before.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(learner.leader(), Some(leader));
-    let age = learner.quorum_age();
+    let age = learner.time_since_quorum();
     assert!(
         age.is_none_or(|age| age > Duration::from_secs(2)),
         "{age:?}"
@@ -559,7 +559,7 @@ async fn a_read_index_sees_what_was_acknowledged_before_all_power_went() {
     for round in 0..5_usize {
         let leader = cluster.settled().await;
         cluster.propose(leader, &format!("{round}")).await.unwrap();
-        let acknowledged = cluster.nodes[&leader].consensus.log_end();
+        let acknowledged = cluster.nodes[&leader].consensus.last_log_index();
         for node in 1..=3 {
             cluster.crash(node, WriteSurvival::Nothing).await;
         }
@@ -568,7 +568,7 @@ async fn a_read_index_sees_what_was_acknowledged_before_all_power_went() {
         }
         let next = cluster.settled().await;
         let next = &cluster.nodes[&next].consensus;
-        assert!(next.read_index_once().await >= acknowledged);
+        assert!(next.try_read_index().await >= acknowledged);
         next.read_index().await.unwrap();
         assert_eq!(next.read(|state| state.names.len()), round + 1);
     }
@@ -750,7 +750,7 @@ async fn a_member_that_crashes_anywhere_has_everything_acknowledged() {
     ];
     for (k, unsynced) in (1..).step_by(7).zip(kinds.into_iter().cycle()) {
         let mut cluster = Cluster::new();
-        cluster.snapshot_every = 10;
+        cluster.entries_per_snapshot = 10;
         cluster.start(1).await;
         cluster.nodes[&1].consensus.bootstrap().await.unwrap();
         cluster.disks[&1].lose_power_in(k);

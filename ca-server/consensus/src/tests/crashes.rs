@@ -392,7 +392,7 @@ async fn start(disk: &SimDisk, seed: u64) -> Result<Member, OpenError> {
         disk: Arc::new(disk.clone()),
     };
     let config = RaftConfig {
-        snapshot_every: 4,
+        entries_per_snapshot: 4,
         entries_kept_after_snapshot: 2,
         ..RaftConfig::new(1, CLUSTER, address(1), "/data")
     };

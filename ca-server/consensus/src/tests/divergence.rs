@@ -25,7 +25,7 @@ async fn goes_on(consensus: &Consensus<Names>) {
 #[tokio::test(start_paused = true)]
 async fn equal_states_go_on() {
     let mut cluster = Cluster::new();
-    cluster.snapshot_every = 20;
+    cluster.entries_per_snapshot = 20;
     let cluster = cluster.with(3).await;
     for number in 0..50 {
         cluster.propose(1, &format!("{number}")).await.unwrap();
@@ -56,7 +56,11 @@ async fn of_three_the_one_that_differs_stops_and_the_others_go_on() {
         let divergence = diverged(&consensus).await;
         assert_eq!(divergence.own.log_index, divergence.theirs.log_index);
         assert_ne!(divergence.own.audit_root, divergence.theirs.audit_root);
-        assert_eq!(consensus.quorum_age(), None, "it signs nothing any more");
+        assert_eq!(
+            consensus.time_since_quorum(),
+            None,
+            "it signs nothing any more"
+        );
         let proposed = cluster.propose(wrong, "not").await;
         assert!(
             matches!(
@@ -109,7 +113,7 @@ async fn two_that_differ_both_stop_because_nobody_knows_who_is_right() {
 #[tokio::test(start_paused = true)]
 async fn a_difference_that_left_no_leaf_is_found_at_the_next_digest() {
     let mut cluster = Cluster::new();
-    cluster.snapshot_every = 20;
+    cluster.entries_per_snapshot = 20;
     let cluster = cluster.with(3).await;
     cluster.propose(1, "a").await.unwrap();
     cluster.all_have(&["a"]).await;

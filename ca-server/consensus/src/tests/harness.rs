@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::OsDisk;
 use mintmark_runtime::drain::{DrainTrigger, drain};
-use mintmark_runtime::network::{Address, BoxStream, Listener, Network, UnixMode};
+use mintmark_runtime::network::{Address, BoxStream, Listener, Network, SocketPermissions};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::testing::disk::{SimDisk, WriteSurvival};
 use mintmark_runtime::testing::{ElapsedClock, MemoryNetwork};
@@ -48,7 +48,7 @@ impl PeerAuth for Strangers {
         !self.0.lock().unwrap().contains(&node)
     }
 
-    fn is_listed(&self, node: NodeId) -> bool {
+    fn is_known_member(&self, node: NodeId) -> bool {
         !self.1.lock().unwrap().contains(&node)
     }
 
@@ -143,7 +143,11 @@ impl Network for CutNetwork {
         self.inner.connect_unix(path).await
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         self.inner.listen_unix(path, mode).await
     }
 }
@@ -183,7 +187,7 @@ pub struct Cluster {
     pub strangers: Strangers,
     /// Seconds that members' clocks are wrong by.
     pub skews: BTreeMap<NodeId, Arc<AtomicI64>>,
-    pub snapshot_every: u64,
+    pub entries_per_snapshot: u64,
     /// All machines have other addresses than those in the log.
     pub moved: bool,
     /// Real files instead of disks in memory.
@@ -215,7 +219,7 @@ impl Cluster {
             cuts: Cuts::default(),
             strangers: Strangers::default(),
             skews: BTreeMap::new(),
-            snapshot_every: 10_000,
+            entries_per_snapshot: 10_000,
             moved: false,
             files: None,
             network: MemoryNetwork::new(),
@@ -272,8 +276,8 @@ impl Cluster {
             None => "/data".into(),
         };
         RaftConfig {
-            snapshot_every: self.snapshot_every,
-            entries_kept_after_snapshot: self.snapshot_every / 10,
+            entries_per_snapshot: self.entries_per_snapshot,
+            entries_kept_after_snapshot: self.entries_per_snapshot / 10,
             fallback_member_host: (self.moved && node != 1).then(|| "node-11".to_owned()),
             ..RaftConfig::new(node, CLUSTER, self.address(node), folder)
         }

@@ -154,7 +154,7 @@ async fn a_snapshot_that_is_late_does_not_replace_a_newer_one() {
 
     let mut reopened = machine(&disk, &waiters()).await;
     assert_eq!(reopened.read(|state| state.names.clone()), ["a", "b", "c"]);
-    assert_eq!(reopened.leaves().first_missing(), Some((1, 3)));
+    assert_eq!(reopened.leaves().first_missing_range(), Some((1, 3)));
     let current = reopened.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(current.meta, newer.meta);
 }

@@ -9,7 +9,7 @@ use mintmark_tlog::{Hash, leaf_hash};
 
 use super::cluster::with_leaves_on_disk_of_second;
 use super::harness::{Cluster, status_is};
-use crate::store::erased::{is_lost, stored_hash};
+use crate::store::erased::{is_lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::ReadLeavesError;
 use crate::testing::CrashableDisk as _;
 use crate::{LeafHashes, NodeId};
@@ -26,7 +26,9 @@ async fn a_leaf_that_rotted_is_fetched_from_another_member() {
     let rotten = second.read_leaves(0..30, usize::MAX).await;
     let absent = matches!(
         rotten,
-        Err(ReadLeavesError::NotFetchedYet { first_absent: 7 })
+        Err(ReadLeavesError::NotFetchedYet {
+            first_unreadable: 7
+        })
     );
     assert!(absent, "{rotten:?}");
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -92,7 +94,9 @@ async fn a_leaf_that_rotted_everywhere_is_replaced_by_its_hash_and_no_other_is()
     assert!(
         matches!(
             absent,
-            Err(ReadLeavesError::NotFetchedYet { first_absent: 7 })
+            Err(ReadLeavesError::NotFetchedYet {
+                first_unreadable: 7
+            })
         ),
         "{absent:?}"
     );
@@ -103,7 +107,10 @@ async fn a_leaf_that_rotted_everywhere_is_replaced_by_its_hash_and_no_other_is()
         let leaves = all(node).await.unwrap();
         for (index, (leaf, name)) in leaves.iter().zip(&names).enumerate() {
             match index {
-                7 => assert_eq!((is_lost(leaf), stored_hash(leaf)), (true, hashes[7])),
+                7 => assert_eq!(
+                    (is_lost_leaf_placeholder(leaf), stored_hash(leaf)),
+                    (true, hashes[7])
+                ),
                 _ => assert_eq!(leaf, name),
             }
         }
@@ -132,7 +139,7 @@ async fn a_leaf_is_not_given_up_that_a_member_has_and_cannot_verify() {
             .read_leaves(0..30, usize::MAX);
         let leaves = leaves.await.unwrap();
         assert_eq!(leaves[5], names[5], "member {node}");
-        assert!(is_lost(&leaves[7]));
+        assert!(is_lost_leaf_placeholder(&leaves[7]));
     }
 }
 
@@ -172,7 +179,9 @@ async fn a_leaf_that_rotted_is_not_given_up_while_a_member_is_silent() {
     assert!(
         matches!(
             absent,
-            Err(ReadLeavesError::NotFetchedYet { first_absent: 1 })
+            Err(ReadLeavesError::NotFetchedYet {
+                first_unreadable: 1
+            })
         ),
         "{absent:?}"
     );

@@ -184,26 +184,26 @@ async fn fetched_leaves_are_read_only_after_they_were_accepted() {
     // A snapshot with 30 leaves, and then two commands.
     store.extend_to(30);
     store.append(30, leaf_range(30, 32)).await.unwrap();
-    assert_eq!(store.first_missing(), Some((10, 30)));
+    assert_eq!(store.first_missing_range(), Some((10, 30)));
     let absent = |read: Result<Vec<Bytes>, ReadLeavesError>| match read {
-        Err(ReadLeavesError::NotFetchedYet { first_absent }) => first_absent,
+        Err(ReadLeavesError::NotFetchedYet { first_unreadable }) => first_unreadable,
         other => panic!("{other:?}"),
     };
     assert_eq!(absent(store.read(0, 32, usize::MAX).await), 10);
     store.store_fetched(10, fetched(10, 25)).await.unwrap();
-    assert_eq!(store.first_missing(), Some((25, 30)));
+    assert_eq!(store.first_missing_range(), Some((25, 30)));
     assert_eq!(
         absent(store.read(0, 32, usize::MAX).await),
         10,
         "not yet accepted"
     );
     store.reject_fetched().await.unwrap();
-    assert_eq!(store.first_missing(), Some((10, 30)));
+    assert_eq!(store.first_missing_range(), Some((10, 30)));
     store.store_fetched(10, fetched(10, 30)).await.unwrap();
     drop(store);
     let disk = disk.after_power_cut(WriteSurvival::Nothing);
     let store = leaves(&disk);
-    assert_eq!(store.first_missing(), None);
+    assert_eq!(store.first_missing_range(), None);
     assert!(
         !store.unverified_ranges().is_empty(),
         "a crash accepts nothing"
@@ -235,21 +235,23 @@ async fn a_damaged_leaf_is_missing_and_comes_back() {
         disk.damage(LEAVES_PATH, "leaves", index);
     }
     let store = leaves(&disk);
-    assert_eq!(store.first_missing(), None, "nobody has looked yet");
+    assert_eq!(store.first_missing_range(), None, "nobody has looked yet");
     let read = store.read(0, 50, usize::MAX).await;
     let absent = matches!(
         read,
-        Err(ReadLeavesError::NotFetchedYet { first_absent: 7 })
+        Err(ReadLeavesError::NotFetchedYet {
+            first_unreadable: 7
+        })
     );
     assert!(absent, "{read:?}");
-    assert_eq!(store.first_missing(), Some((7, 9)));
+    assert_eq!(store.first_missing_range(), Some((7, 9)));
     let around = store.read(9, 30, usize::MAX).await;
     assert_eq!(around.unwrap(), leaf_range(9, 30), "all others are there");
     // One comes with the log, the others from a peer.
     store.append(8, leaf_range(8, 10)).await.unwrap();
     store.store_fetched(7, fetched(7, 8)).await.unwrap();
     store.store_fetched(30, fetched(30, 31)).await.unwrap();
-    assert_eq!(store.first_missing(), None);
+    assert_eq!(store.first_missing_range(), None);
     store.accept_fetched(50).await.unwrap();
     drop(store);
     let disk = disk.after_power_cut(WriteSurvival::Nothing);

@@ -34,7 +34,7 @@ async fn what_a_member_says_of_itself_is_known_everywhere_also_when_it_has_gone(
     cluster.nodes[&3]
         .consensus
         .member_health()
-        .set_own(health.clone());
+        .set_own_health(health.clone());
     let first = cluster.nodes[&1].consensus.clone();
     let is_heard = async {
         while first.member_health().other_members_health().get(&3) != Some(&health) {

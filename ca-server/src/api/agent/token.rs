@@ -78,7 +78,7 @@ impl NewJoinToken {
 
 fn alias(wire: &types::Spiffeid, domain: &TrustDomain) -> Result<SpiffeId, ApiError> {
     let id = SpiffeId::try_from(wire);
-    let id = id.map_err(|error| ApiError::Convert(error.in_field("agent_id")))?;
+    let id = id.map_err(|error| ApiError::Convert(error.with_parent_field("agent_id")))?;
     // The servers' own ID as alias would make it a token that admits servers.
     if !id.is_member_of(domain) || !id.has_path() || id.is_reserved() {
         let problem = format!("is {id}, which cannot be the alias of an agent of {domain}");

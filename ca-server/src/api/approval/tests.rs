@@ -207,7 +207,7 @@ fn repeated(id: &str) -> ApprovalHeaders {
     let mut key = [0; 16];
     hex::decode_to_slice(id, &mut key).unwrap();
     ApprovalHeaders {
-        key: Some(key),
+        idempotency_key: Some(key),
         ..ApprovalHeaders::default()
     }
 }

@@ -18,8 +18,8 @@ use mintmark_proto::spire::bundle::batch_delete_federated_bundle_request::Mode;
 use mintmark_proto::spire::types;
 
 use super::super::federated_domains::{
-    bundle_not_found_error, check_batch_size, error_status, ok_status, parse_other_domain, remove,
-    save_federation,
+    bundle_not_found_error, check_batch_size, error_status, ok_status, parse_foreign_domain,
+    remove_federation, save_federation,
 };
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
@@ -73,7 +73,7 @@ async fn put_bundle(
     wire: &types::Bundle,
     change: &BundleChange,
 ) -> Result<Arc<Bundle>, ApiError> {
-    let domain = parse_other_domain(guard, &wire.trust_domain)?;
+    let domain = parse_foreign_domain(guard, &wire.trust_domain)?;
     let wanted = Bundle::try_from(wire)?;
     let present = |state: &State| state.federated_bundle(&domain).cloned();
     let bundle = match (&change.input_mask, guard.consensus.read(present)) {
@@ -118,10 +118,10 @@ fn merge(present: &Bundle, wanted: Bundle, mask: &types::BundleMask) -> Bundle {
 pub(super) async fn delete_bundle(
     guard: &RequestGuard,
     actor: &Actor,
-    name: &str,
+    domain_name: &str,
     mode: Mode,
 ) -> Result<(), ApiError> {
-    let domain = parse_other_domain(guard, name)?;
+    let domain = parse_foreign_domain(guard, domain_name)?;
     let has_bundle = |state: &State| state.federated_bundle(&domain).is_some();
     if !guard.consensus.read(has_bundle) {
         return Err(bundle_not_found_error(&domain));
@@ -132,9 +132,9 @@ pub(super) async fn delete_bundle(
             release_entries(guard, actor, &domain, mode).await?;
         }
         attempts += 1;
-        match remove(guard, actor, &domain, true).await {
+        match remove_federation(guard, actor, &domain, true).await {
             Err(ApiError::Refused {
-                refusal: Refusal::Conflict,
+                kind: Refusal::Conflict,
                 ..
             }) if mode != Mode::Restrict && attempts < ATTEMPTS => {}
             removed => return removed,
@@ -177,7 +177,7 @@ async fn release_entries(
         let is_refused = |refusal| !matches!(refusal, Refusal::Unspecified | Refusal::Stale);
         if let Some(item) = items.find(|item| is_refused(item.refusal())) {
             return Err(ApiError::Refused {
-                refusal: item.refusal(),
+                kind: item.refusal(),
                 detail: item.detail,
             });
         }

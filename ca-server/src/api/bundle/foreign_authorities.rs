@@ -22,7 +22,7 @@ pub(super) async fn append(
     actor: &Actor,
     request: &wire::AppendBundleRequest,
 ) -> Result<(), ApiError> {
-    guard.check_format(FORMAT_WITHDRAWALS)?;
+    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     if !request.wit_authorities.is_empty() {
         return Err(ApiError::invalid(
             "wit_authorities",
@@ -32,16 +32,16 @@ pub(super) async fn append(
     let mut offered = Vec::new();
     for certificate in &request.x509_authorities {
         let anchors = anchors_from_spire(certificate);
-        let anchors =
-            anchors.map_err(|error| ApiError::Convert(error.in_field("x509_authorities")))?;
+        let anchors = anchors
+            .map_err(|error| ApiError::Convert(error.with_parent_field("x509_authorities")))?;
         for anchor in &anchors {
             offered.push(x509_authority(anchor)?);
         }
     }
     for key in &request.jwt_authorities {
         let authority = JwtAuthority::try_from(key);
-        let authority =
-            authority.map_err(|error| ApiError::Convert(error.in_field("jwt_authorities")))?;
+        let authority = authority
+            .map_err(|error| ApiError::Convert(error.with_parent_field("jwt_authorities")))?;
         offered.push(jwt_authority(&authority));
     }
     if offered.is_empty() {

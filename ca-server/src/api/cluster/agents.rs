@@ -12,7 +12,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 
-use crate::policy::{Permit, StateView};
+use crate::policy::{Permit, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
@@ -30,7 +30,7 @@ pub(super) async fn locate_agents(
 ) -> Result<wire::LocateAgentsResponse, ApiError> {
     if request.agent_ids.len() > AGENTS_PER_QUERY_MAX {
         return Err(ApiError::TooLarge {
-            what: "the list of agents",
+            item_name: "the list of agents",
             limit: AGENTS_PER_QUERY_MAX,
         });
     }
@@ -68,7 +68,7 @@ pub(super) async fn locate_agents(
 }
 
 /// What the state has. An agent was seen at the latest when it got its last SVID.
-fn recorded(view: &StateView<'_>, id: &SpiffeId, now: Timestamp) -> Option<wire::AgentSight> {
+fn recorded(view: &ScopedState<'_>, id: &SpiffeId, now: Timestamp) -> Option<wire::AgentSight> {
     let node = view.agent(id)?;
     let namesakes = view.node_name_conflicts(id, now).map(|one| wire::Namesake {
         name: one.name.to_string(),

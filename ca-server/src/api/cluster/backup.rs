@@ -48,8 +48,8 @@ pub async fn create_backup(
     let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
         Ok(piece) => Ok(wire::BackupChunk {
             data: piece.data,
-            done: piece.done,
-            total: piece.total,
+            done: piece.bytes_done,
+            total: piece.bytes_total,
         }),
         Err(error) => Err(ApiError::from(error).into()),
     });
@@ -82,13 +82,13 @@ pub async fn confirm_restore(
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
     if request.denials.len() > DENIALS_MAX {
         return Err(ApiError::TooLarge {
-            what: "the list of denials",
+            item_name: "the list of denials",
             limit: DENIALS_MAX,
         });
     }
     let Some(hold) = guard.consensus.read(|state| state.issuance_hold().cloned()) else {
         return Err(ApiError::Refused {
-            refusal: Refusal::Conflict,
+            kind: Refusal::Conflict,
             detail:
                 "there is nothing to confirm: no agent remembers a later state than the cluster has"
                     .to_owned(),
@@ -156,7 +156,7 @@ async fn repeat(
         let now = guard.host.clock.now();
         let step = guard
             .consensus
-            .read(|state| denied.repeat(&denial, state, now));
+            .read(|state| denied.replay_step(&denial, state, now));
         let outcome = match step {
             DenialReplayStep::Command(body) => propose_denial(guard, actor, body).await?,
             DenialReplayStep::Deferred if denial.kind() == Some(DenialKind::EntryDeletions) => {
@@ -209,7 +209,7 @@ async fn propose_denial(
         Ok(_) => Ok(DenialOutcome::Applied),
         // The denial is still needed, so it must not be dropped silently.
         Err(ApiError::Refused {
-            refusal:
+            kind:
                 Refusal::ApprovalNeeded
                 | Refusal::OutOfRole
                 | Refusal::NotAuthorized
@@ -221,7 +221,7 @@ async fn propose_denial(
     }
 }
 
-type NextLogKey = (
+type NextEpochLogKey = (
     mintmark_proto::mintmark::state::v1::LogKey,
     mintmark_proto::mintmark::state::v1::VaultRecord,
     u64,
@@ -234,7 +234,7 @@ type NextLogKey = (
 pub fn create_next_log_key(
     guard: &RequestGuard,
     keyring: &Keyring,
-) -> Result<NextLogKey, ApiError> {
+) -> Result<NextEpochLogKey, ApiError> {
     let known = guard.consensus.read(|state: &State| {
         let wrapped = state.wrapped_data_key(keyring.node_id()).cloned();
         let epoch = state.epoch().saturating_add(1);

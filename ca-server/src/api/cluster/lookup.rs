@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::state::v1::{AttestedNode, Entry};
 use prost::Message as _;
 
 use crate::api::filter::PageRequest;
-use crate::policy::{Caller, Permit, StateView};
+use crate::policy::{Caller, Permit, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{State, join_token_leaf_subject};
@@ -234,7 +234,7 @@ fn late_svid_end(agent: &AttestedNode, since: i64, now: i64) -> Option<(i64, Spi
     Some((end, SpiffeId::parse(&agent.agent_id).ok()?))
 }
 
-fn expiring_entries(view: &StateView<'_>, since: i64, limit: usize) -> Vec<wire::Expiring> {
+fn expiring_entries(view: &ScopedState<'_>, since: i64, limit: usize) -> Vec<wire::Expiring> {
     let entries = view.entries_by_expiry();
     let ending = entries.filter_map(|entry| {
         let end = entry.expires_at.map(Timestamp::unix_millis)?;
@@ -248,7 +248,7 @@ fn expiring_entries(view: &StateView<'_>, since: i64, limit: usize) -> Vec<wire:
     ending.take(limit).collect()
 }
 
-fn expiring_tokens(view: &StateView<'_>, since: i64, limit: usize) -> Vec<wire::Expiring> {
+fn expiring_tokens(view: &ScopedState<'_>, since: i64, limit: usize) -> Vec<wire::Expiring> {
     let tokens = view.unused_join_tokens();
     let ending = tokens.filter(|token| token.expires_at_ms >= since);
     let shown = ending.map(|token| wire::Expiring {
@@ -260,7 +260,7 @@ fn expiring_tokens(view: &StateView<'_>, since: i64, limit: usize) -> Vec<wire::
     shown.take(limit).collect()
 }
 
-fn expiring_agent(view: &StateView<'_>, end: i64, id: &SpiffeId) -> wire::Expiring {
+fn expiring_agent(view: &ScopedState<'_>, end: i64, id: &SpiffeId) -> wire::Expiring {
     let name = view.node_ids(id).next().map(ToString::to_string);
     wire::Expiring {
         kind: "agent".to_owned(),

@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::state::v1::{AuthorityState, Server};
 use crate::authority::statement::trust_domain_pin;
 use crate::cluster::witnesses;
 use crate::health::{clock_offset_ms, clock_state_name};
-use crate::policy::StateView;
+use crate::policy::ScopedState;
 use crate::request::error::ApiError;
 use crate::state::{
     AuthorityKindProgress, NearMatch, ReplacementPhase, State, missing_acknowledgements,
@@ -50,21 +50,21 @@ pub(super) struct LocalStatus {
     /// What else it says of itself.
     pub(super) health: wire::Health,
     /// What the other servers said of themselves last.
-    pub(super) others: BTreeMap<u64, wire::Health>,
+    pub(super) health_of_others: BTreeMap<u64, wire::Health>,
     /// What its clock shows.
     pub(super) now: Timestamp,
     /// Members that answer it, itself included.
     pub(super) reachable_members: BTreeSet<u64>,
     /// Members whose state differs from its own.
-    pub(super) differing_members: usize,
+    pub(super) diverged_member_count: usize,
     /// The newest format that every server understands, if all say so.
-    pub(super) understood_format: Option<u32>,
+    pub(super) common_format_version: Option<u32>,
     /// The same of each server that says so.
     pub(super) format_by_server: BTreeMap<u64, u32>,
     /// Why the last backup that was due was not made.
     pub(super) backup_problem: String,
     /// Servers of this cluster that run in another epoch.
-    pub(super) other_parts: Vec<wire::OtherPart>,
+    pub(super) servers_in_other_epochs: Vec<wire::OtherPart>,
     /// When it started.
     pub(super) started_at: Timestamp,
     /// How many files it may have open.
@@ -75,7 +75,7 @@ impl LocalStatus {
     /// What a server says of itself, if it says anything.
     fn health_of(&self, node_id: u64) -> Option<wire::Health> {
         if node_id != self.node_id {
-            return self.others.get(&node_id).cloned();
+            return self.health_of_others.get(&node_id).cloned();
         }
         Some(wire::Health {
             sealed: self.sealed,
@@ -99,7 +99,7 @@ impl LocalStatus {
 
     /// How many agents have a stream to some server that answers.
     fn connected_agents(&self) -> u64 {
-        let others = self.others.iter();
+        let others = self.health_of_others.iter();
         let there = others.filter(|(node, _)| self.reachable_members.contains(node));
         let healths = there.map(|(_, health)| health).chain([&self.health]);
         healths.map(|health| u64::from(health.agents)).sum()
@@ -138,7 +138,7 @@ pub(super) fn cluster_status(
     let members = state.servers();
     let members = members.map(|server| member_status(server, raft, local_status));
     let streaming_agents = state.streaming_agent_count() as u64;
-    let (unconfirmed, overdue) = state.unconfirmed_emergencies();
+    let (unconfirmed, overdue) = state.unconfirmed_and_overdue_emergencies();
     let key = state.trust_domain_key();
     let pin = key.and_then(|key| trust_domain_pin(&key.certificate).ok());
     wire::Status {
@@ -174,16 +174,16 @@ pub(super) fn cluster_status(
                 .as_millis(),
         )
         .unwrap_or(u64::MAX),
-        differing_members: local_status.differing_members as u64,
+        differing_members: local_status.diverged_member_count as u64,
         format: state.format_version(),
-        understood_format: local_status.understood_format.unwrap_or(0),
+        understood_format: local_status.common_format_version.unwrap_or(0),
         hold: state.issuance_hold().cloned(),
         rebirth: state.epoch_start().cloned(),
         backed_up_at_ms: state.last_backup_time().map_or(0, Timestamp::unix_millis),
         unconfirmed_emergencies: u32::try_from(unconfirmed).unwrap_or(u32::MAX),
         overdue_confirmations: u32::try_from(overdue).unwrap_or(u32::MAX),
         backup_problem: local_status.backup_problem.clone(),
-        other_parts: local_status.other_parts.clone(),
+        other_parts: local_status.servers_in_other_epochs.clone(),
         replacement: replacement_status(state, local_status.now),
         data_key_version: state.data_key_version(),
         data_key_outdated: state.may_data_key_be_exposed(),
@@ -229,8 +229,8 @@ fn part(part: AuthorityKindProgress) -> wire::replacement::Part {
         kind: part.kind.into(),
         phase: phase.into(),
         successor: part.successor.unwrap_or_default(),
-        replaced: part.replaced,
-        agents: part.agents as u64,
+        replaced: part.outgoing_authority_ids,
+        agents: part.agents_total as u64,
         agents_done: part.agents_done as u64,
         waiting_for: part.waiting_for,
         expected_by_ms: part.expected_completion.unix_millis(),
@@ -298,7 +298,7 @@ impl ExplainQuery {
     pub(super) fn from_wire(wire: &wire::ExplainEntriesRequest) -> Result<Self, ApiError> {
         if wire.selectors.len() > SELECTORS_MAX {
             return Err(ApiError::TooLarge {
-                what: "selectors",
+                item_name: "selectors",
                 limit: SELECTORS_MAX,
             });
         }
@@ -324,7 +324,7 @@ impl ExplainQuery {
 /// serve them. Without selectors nothing is said to be missing, for nothing was compared.
 pub(super) fn explain_entries(
     state: &State,
-    view: &StateView<'_>,
+    view: &ScopedState<'_>,
     query: &ExplainQuery,
     now: Timestamp,
 ) -> wire::ExplainEntriesResponse {

@@ -54,7 +54,7 @@ impl ItemOutcome {
                         message: "OK".to_owned(),
                     },
                     refusal => ApiError::Refused {
-                        refusal,
+                        kind: refusal,
                         detail: item.detail.clone(),
                     }
                     .to_item_status(),
@@ -74,7 +74,7 @@ impl ItemOutcome {
 pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
     if item_count > BATCH_ITEMS_MAX {
         return Err(ApiError::TooLarge {
-            what: "the batch",
+            item_name: "the batch",
             limit: BATCH_ITEMS_MAX,
         });
     }
@@ -88,7 +88,7 @@ pub(super) struct EntryIdSource<'a> {
     /// The time of the request.
     pub(super) now: Timestamp,
     pub(super) entropy: &'a dyn Entropy,
-    pub(super) key: Option<[u8; 16]>,
+    pub(super) idempotency_key: Option<[u8; 16]>,
     /// What the ids begin with.
     pub(super) prefix: &'a str,
 }
@@ -96,7 +96,7 @@ pub(super) struct EntryIdSource<'a> {
 impl EntryIdSource<'_> {
     /// The id for the item at this position.
     pub(super) fn id_at(&self, position: usize) -> Result<EntryId, ApiError> {
-        let bytes = match self.key {
+        let bytes = match self.idempotency_key {
             None => ordered(self.now, position, draw_u64(self.entropy)),
             Some(key) => derived(&key, "entry id", position),
         };
@@ -291,7 +291,7 @@ mod tests {
         let with = |key| EntryIdSource {
             now: Timestamp::UNIX_EPOCH,
             entropy: &entropy,
-            key,
+            idempotency_key: key,
             prefix: "",
         };
         let id = |key: Option<[u8; 16]>, position| with(key).id_at(position).unwrap().to_string();
@@ -313,7 +313,7 @@ mod tests {
             let ids = EntryIdSource {
                 now: Timestamp::from_unix_millis(millis),
                 entropy: &entropy,
-                key: None,
+                idempotency_key: None,
                 prefix: "",
             };
             positions.map(move |position| ids.id_at(position).unwrap())

@@ -17,7 +17,7 @@ use mintmark_proto::spire::entry::{count_entries_request, list_entries_request};
 use mintmark_proto::spire::types;
 
 use crate::api::filter::{SetMatch, parse_selector_match};
-use crate::policy::StateView;
+use crate::policy::ScopedState;
 use crate::request::error::ApiError;
 
 /// Entries that are looked at in one step.
@@ -80,7 +80,7 @@ impl EntryFilter {
     }
 
     /// The same filter with the names that agents have in entries now.
-    pub(super) fn with_current_agent_ids(mut self, view: &StateView<'_>) -> Self {
+    pub(super) fn with_current_agent_ids(mut self, view: &ScopedState<'_>) -> Self {
         let parent = self.parent_id.as_ref();
         self.parent_id = parent.map(|parent| view.id_as_stored_in_entries(parent));
         let selectors = self.selectors.take();
@@ -93,7 +93,7 @@ impl EntryFilter {
     /// to continue.
     pub(super) fn next_matches<'a>(
         &self,
-        view: &StateView<'a>,
+        view: &ScopedState<'a>,
         after: Option<&EntryId>,
     ) -> (Vec<&'a RegistrationEntry>, Option<EntryId>) {
         let (mut found, next) = match self.indexed(view) {
@@ -105,7 +105,7 @@ impl EntryFilter {
     }
 
     /// At least the entries that pass, in order, if an index has them.
-    fn indexed<'a>(&self, view: &StateView<'a>) -> Option<Vec<&'a RegistrationEntry>> {
+    fn indexed<'a>(&self, view: &ScopedState<'a>) -> Option<Vec<&'a RegistrationEntry>> {
         let needed = match &self.selectors {
             Some((SetMatch::Exact | SetMatch::Superset, asked)) => asked.first(),
             _ => None,
@@ -143,7 +143,7 @@ fn has<T: Ord>(asked: &Option<(SetMatch, BTreeSet<T>)>, have: &BTreeSet<T>) -> b
 
 fn id(field: &'static str, wire: Option<&types::Spiffeid>) -> Result<Option<SpiffeId>, ApiError> {
     let id = wire.map(SpiffeId::try_from).transpose();
-    id.map_err(|error| ApiError::Convert(error.in_field(field)))
+    id.map_err(|error| ApiError::Convert(error.with_parent_field(field)))
 }
 
 fn domains(

@@ -20,7 +20,7 @@ impl ExchangeService {
         request: wire::CreateDelegationRequest,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<wire::CreateDelegationResponse, ApiError> {
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let actor = permit.actor();
         let body = command::Body::CreateDelegation(CreateDelegation {
             program: request.program.clone(),
@@ -36,7 +36,7 @@ impl ExchangeService {
         let delegation = self.delegations_of(permit).into_iter().find(is_new);
         // Only when it ended in the same moment.
         let delegation = delegation.ok_or_else(|| ApiError::NotFound {
-            what: "the delegation".to_owned(),
+            item_name: "the delegation".to_owned(),
         })?;
         Ok(wire::CreateDelegationResponse {
             delegation: Some(delegation),
@@ -59,7 +59,7 @@ impl ExchangeService {
         request: wire::EndDelegationRequest,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<(), ApiError> {
-        self.guard.check_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let wire::EndDelegationRequest { program, audience } = request;
         let body = command::Body::EndDelegation(EndDelegation { program, audience });
         let actor = permit.actor().clone();

@@ -42,7 +42,7 @@ impl MintmarkAgentService {
         };
         if self
             .guard
-            .verify_statement(presented_statement, is_taken)
+            .verify_trust_statement(presented_statement, is_taken)
             .is_none()
         {
             return;

@@ -22,7 +22,7 @@ use crate::fanout::{PushStreams, StreamSubscription};
 use crate::policy::{AccessDenied, AgentCaller, AgentDenial, Caller};
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
-use crate::request::{RequestGuard, STALE_AFTER};
+use crate::request::{LEADER_SILENCE_MAX, RequestGuard};
 use crate::state::State;
 
 /// What the method returns.
@@ -60,7 +60,7 @@ pub fn serve_push_stream(
         drop(turn);
         let (mut told, news) = opened;
         // Before the first update, so that an agent that seeks a better server knows this one at once.
-        let age = gate.consensus.quorum_age();
+        let age = gate.consensus.time_since_quorum();
         let mut stale = is_stale(age);
         if stale {
             yield message(staleness(age, stale));
@@ -90,7 +90,7 @@ pub fn serve_push_stream(
                     None => break,
                 },
                 WakeReason::Tick => {
-                    let age = gate.consensus.quorum_age();
+                    let age = gate.consensus.time_since_quorum();
                     let now_stale = is_stale(age);
                     if now_stale != stale {
                         stale = now_stale;
@@ -169,7 +169,7 @@ fn message(body: Body) -> wire::ServerMessage {
 }
 
 fn is_stale(quorum_age: Option<Duration>) -> bool {
-    quorum_age.is_none_or(|age| age > STALE_AFTER)
+    quorum_age.is_none_or(|age| age > LEADER_SILENCE_MAX)
 }
 
 fn staleness(age: Option<Duration>, stale: bool) -> Body {
@@ -202,10 +202,10 @@ fn note(
     match message.body {
         Some(wire::agent_message::Body::Acknowledge(acknowledge)) => {
             let position = acknowledge.position.as_ref().map(position_from_wire);
-            let tainted_replaced_up_to = position.filter(|_| acknowledge.holds_nothing_tainted);
+            let taint_cleared_up_to = position.filter(|_| acknowledge.holds_nothing_tainted);
             let served = ServedVersion {
                 bundle_sequence: acknowledge.bundle_sequence,
-                tainted_replaced_up_to,
+                taint_cleared_up_to,
             };
             guard
                 .acknowledgements

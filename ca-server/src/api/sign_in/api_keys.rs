@@ -35,7 +35,7 @@ fn draw(
     let kept = HashedSecret {
         sha256: secret.sha256(),
         created_at: now,
-        until: now.saturating_add(life).min(longest),
+        expires_at: now.saturating_add(life).min(longest),
     };
     Ok((secret, kept))
 }
@@ -47,7 +47,7 @@ fn answer(secret: &ApiKeySecret, kept: &HashedSecret) -> wire::CreateKeyResponse
     wire::CreateKeyResponse {
         key: secret.expose(),
         id: secret.id.to_string(),
-        until_ms: kept.until.unix_millis(),
+        until_ms: kept.expires_at.unix_millis(),
     }
 }
 
@@ -126,7 +126,7 @@ pub fn list_api_keys(state: &State, now: Timestamp) -> Vec<wire::Key> {
         label: key.label.clone(),
         until_ms: key
             .valid_secrets(now)
-            .map(|one| one.until.unix_millis())
+            .map(|one| one.expires_at.unix_millis())
             .collect(),
         last_used_at_ms: state
             .operator(&key.id)

@@ -13,7 +13,7 @@ use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_vault::keyring::Keyring;
 
 use super::operator_names::save_operator_name;
-use super::verifier::{VerifiedSignIn, find_operator_by_person, next_sign_in_time};
+use super::verifier::{VerifiedSignIn, find_operator_by_person, monotonic_sign_in_time};
 use crate::issuance::subject::SvidSubject;
 use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::policy::{Caller, Permit};
@@ -39,13 +39,13 @@ pub async fn start_session(
     let (mut operator, name, csr) = verified_sign_in.into_parts();
     let mut admitted = record(guard, caller, &operator).await;
     if let Err(ApiError::Refused {
-        refusal: Refusal::Conflict,
+        kind: Refusal::Conflict,
         ..
     }) = &admitted
         && let Some(known) = became_known(guard, &operator).await?
     {
         operator.id = known.id;
-        operator.signed_in_at = next_sign_in_time(&known, operator.signed_in_at);
+        operator.signed_in_at = monotonic_sign_in_time(&known, operator.signed_in_at);
         operator.session_until = operator.signed_in_at.saturating_add(SESSION_LENGTH_MAX);
         admitted = record(guard, caller, &operator).await;
     }
@@ -55,7 +55,7 @@ pub async fn start_session(
     }
     let subject = SvidSubject::Operator {
         id: operator.id,
-        until: operator.session_until,
+        session_expires_at: operator.session_until,
     };
     let asked = svid_requests.mint_x509(permit, subject, csr);
     let signed = guard.record_issuance(SvidKind::X509, asked).await?;
@@ -101,7 +101,7 @@ async fn became_known(
 fn with_selectors(error: ApiError, shown: &Selectors) -> ApiError {
     match error {
         ApiError::Refused {
-            refusal: Refusal::OutOfRole,
+            kind: Refusal::OutOfRole,
             detail,
         } => {
             let shown: Vec<_> = shown
@@ -110,7 +110,7 @@ fn with_selectors(error: ApiError, shown: &Selectors) -> ApiError {
                 .map(ToString::to_string)
                 .collect();
             ApiError::Refused {
-                refusal: Refusal::OutOfRole,
+                kind: Refusal::OutOfRole,
                 detail: format!("{detail}. It showed {}", shown.join(", ")),
             }
         }

@@ -135,7 +135,7 @@ impl SignInVerifier {
         let known = person.and_then(|person| find_operator_by_person(&self.guard, &person));
         let signed_in_at = known
             .as_ref()
-            .map_or(now, |known| next_sign_in_time(known, now));
+            .map_or(now, |known| monotonic_sign_in_time(known, now));
         let id = known.map(|known| known.id);
         let operator = Operator {
             id: id.unwrap_or_else(|| OperatorId::draw(&*self.guard.host.entropy)),
@@ -143,7 +143,7 @@ impl SignInVerifier {
             suspended: false,
             signed_in_at,
             session_until: signed_in_at.saturating_add(SESSION_LENGTH_MAX),
-            key: Some(spki_sha256(csr.public_key_spki())),
+            session_key_sha256: Some(spki_sha256(csr.public_key_spki())),
         };
         Ok(VerifiedSignIn {
             operator,
@@ -195,7 +195,7 @@ impl SignInVerifier {
             signed_in_at: now,
             session_until: until.min(now.saturating_add(API_KEY_SESSION_TTL)),
             // Jobs with one key run at the same time.
-            key: None,
+            session_key_sha256: None,
         };
         Ok(VerifiedSignIn {
             operator,
@@ -236,7 +236,7 @@ impl SignInVerifier {
         let settings = self.provider_settings()?;
         let token = oidc::verify(&self.provider, &settings, &request.id_token, now).await;
         let token = token.and_then(|token| {
-            oidc::check_recent(&token, now)?;
+            oidc::check_token_age(&token, now)?;
             let person = oidc::subject_selector(&settings.issuer, &token.subject);
             match person.is_some_and(|person| operator.selectors.contains(&person)) {
                 true => Ok(token),
@@ -300,7 +300,7 @@ pub fn find_operator_by_person(guard: &RequestGuard, person: &Selector) -> Optio
 }
 
 /// When somebody signs in who did so before: later than that, also if another server's clock is ahead.
-pub fn next_sign_in_time(operator: &Operator, now: Timestamp) -> Timestamp {
+pub fn monotonic_sign_in_time(operator: &Operator, now: Timestamp) -> Timestamp {
     let next = operator
         .signed_in_at
         .saturating_add(Duration::from_millis(1));

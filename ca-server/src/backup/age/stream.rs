@@ -148,7 +148,7 @@ impl<R: Read> Decryptor<R> {
         let file_key = header::read_file_key(&mut input, find_file_key)?;
         let mut salt = [0; SALT_BYTES];
         let read = input.read_exact(&mut salt);
-        read.map_err(|_| AgeError::Damaged(0))?;
+        read.map_err(|_| AgeError::DamagedAfterBytes(0))?;
         Ok(Self {
             input,
             pieces: ChunkCipher::new(&file_key, &salt)?,
@@ -169,10 +169,12 @@ impl<R: Read> Decryptor<R> {
             .pieces
             .key
             .open_in_place(nonce, Aad::empty(), &mut piece);
-        let length = opened.map_err(|_| AgeError::Damaged(self.given))?.len();
+        let length = opened
+            .map_err(|_| AgeError::DamagedAfterBytes(self.given))?
+            .len();
         // An empty piece is only ever the whole content.
         if length == 0 && !is_first {
-            return Err(AgeError::Damaged(self.given));
+            return Err(AgeError::DamagedAfterBytes(self.given));
         }
         piece.truncate(length);
         self.given = self.given.saturating_add(length as u64);

@@ -70,13 +70,13 @@ impl World {
         self.endpoint.behaviour().body = bundle.to_document();
     }
 
-    fn refresher(&self) -> &BundleRefresher {
-        &self.server.context.refresher
+    fn bundle_refresher(&self) -> &BundleRefresher {
+        &self.server.context.bundle_refresher
     }
 
     async fn refresh(&self) -> Result<(), RefreshError> {
         let domain = TrustDomain::parse(PARTNER_TRUST_DOMAIN).unwrap();
-        self.refresher().refresh(&domain).await
+        self.bundle_refresher().refresh(&domain).await
     }
 
     /// Number of the known bundle, and the last problem.
@@ -101,7 +101,7 @@ impl World {
 async fn fed_04_05_54_55_an_endpoint_is_asked_as_often_as_its_bundle_wants_and_no_more_when_it_fails()
  {
     let world = Box::pin(World::new()).await;
-    let running = world.refresher().clone();
+    let running = world.bundle_refresher().clone();
     let running = running.run(world.tasks.cancellation_token());
     world.tasks.spawn("refresher", running);
     tokio::time::sleep(HINT).await;
@@ -159,8 +159,8 @@ async fn an_older_bundle_is_refused_and_an_operator_hears_of_it() {
     assert!(matches!(
         refused,
         Err(RefreshError::SequenceRollback {
-            known: 7,
-            fetched: 6,
+            stored_sequence: 7,
+            fetched_sequence: 6,
             ..
         })
     ));

@@ -68,10 +68,10 @@ fn minted(server: &TestServer) -> Committed<Asked> {
 
 fn in_touch() -> QuorumStatus {
     QuorumStatus {
-        quorum_age: Some(Duration::ZERO),
+        time_since_quorum: Some(Duration::ZERO),
         clock: ClockState::Good(ClockOffset(0)),
-        now: now(),
-        time: START_TIME,
+        monotonic_now: now(),
+        wall_clock_now: START_TIME,
     }
 }
 
@@ -94,9 +94,9 @@ fn rechecked(
 #[tokio::test(start_paused = true)]
 async fn without_word_from_the_quorum_for_a_second_nothing_is_signed() {
     let fixture = TestServer::issuing(false).await;
-    let after = |quorum_age| {
+    let after = |time_since_quorum| {
         let contact = QuorumStatus {
-            quorum_age,
+            time_since_quorum,
             ..in_touch()
         };
         rechecked(&fixture, &minted(&fixture), contact)
@@ -121,7 +121,7 @@ async fn an_acceptance_of_more_than_five_seconds_ago_is_not_signed() {
     tokio::time::advance(Duration::from_millis(1)).await;
     let refused = rechecked(&fixture, &committed, in_touch());
     assert!(
-        matches!(refused, Err(ReleaseError::AcceptanceTooOld(_))),
+        matches!(refused, Err(ReleaseError::AcceptedIntentTooOld(_))),
         "{refused:?}"
     );
     assert_eq!(told(refused.unwrap_err()), code::TOO_LATE);

@@ -45,17 +45,19 @@ impl<T: PartialEq> ObjectMap<T> {
         &mut self,
         change: ObjectChange<T>,
         key: impl Fn(&T) -> &str,
-        is_wanted: impl Fn(&T) -> bool,
+        should_keep: impl Fn(&T) -> bool,
     ) -> BTreeMap<String, Option<T>> {
         let mut changed = BTreeMap::new();
         let (put, gone) = match change {
-            ObjectChange::Upserted(object) if is_wanted(&object) => (vec![object], BTreeSet::new()),
+            ObjectChange::Upserted(object) if should_keep(&object) => {
+                (vec![object], BTreeSet::new())
+            }
             ObjectChange::Upserted(object) | ObjectChange::Deleted(object) => {
                 (Vec::new(), BTreeSet::from([key(&object).to_owned()]))
             }
             ObjectChange::Snapshot(mut all) => {
                 self.has_initial_list = true;
-                all.retain(is_wanted);
+                all.retain(should_keep);
                 let mut gone: BTreeSet<String> = self.objects.keys().cloned().collect();
                 for object in &all {
                     gone.remove(key(object));

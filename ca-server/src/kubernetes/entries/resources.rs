@@ -31,12 +31,12 @@ pub struct ClusterSpiffeId {
 /// Which pods get which entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PodEntryRule {
-    pub namespaces: LabelSelector,
-    pub pods: LabelSelector,
+    pub namespace_selector: LabelSelector,
+    pub pod_selector: LabelSelector,
     /// Only for pods that no other resource selects.
     pub is_fallback: bool,
     /// Whether the names of the pod's services become DNS names.
-    pub adds_service_names: bool,
+    pub adds_service_dns_names: bool,
     spiffe_id: Template,
     dns_names: Vec<Template>,
     selectors: Vec<Template>,
@@ -165,28 +165,28 @@ impl PodEntryRule {
                 downstream: fields.downstream,
                 hint: fields.hint,
             },
-            namespaces: fields.namespace_selector.unwrap_or_default(),
-            pods: fields.pod_selector.unwrap_or_default(),
+            namespace_selector: fields.namespace_selector.unwrap_or_default(),
+            pod_selector: fields.pod_selector.unwrap_or_default(),
             is_fallback: fields.fallback,
-            adds_service_names: fields.auto_populate_dns_names,
+            adds_service_dns_names: fields.auto_populate_dns_names,
         })
     }
 
-    /// The entry for a pod on the node of this agent. `data` is what templates can use.
+    /// The entry for a pod on the node of this agent. `template_context` is what templates can use.
     ///
     /// # Errors
     /// Why there is none.
-    pub fn entry(
+    pub fn entry_for_pod(
         &self,
         id: EntryId,
         parent_id: &SpiffeId,
         pod_uid: &str,
-        data: &Value,
+        template_context: &Value,
         service_names: &[String],
     ) -> Result<RegistrationEntry, String> {
         let render = |name: &str, template: &Template| {
             template
-                .render(data)
+                .render(template_context)
                 .map_err(|error| format!("{name}: {error}"))
         };
         let spiffe_id = render("spiffeIDTemplate", &self.spiffe_id)?;
@@ -224,7 +224,7 @@ impl ClusterStaticEntry {
     ///
     /// # Errors
     /// Why there is none.
-    pub fn entry(&self, id: EntryId) -> Result<RegistrationEntry, String> {
+    pub fn to_entry(&self, id: EntryId) -> Result<RegistrationEntry, String> {
         let spec = self.spec.as_ref().map_err(Clone::clone)?;
         let read = |name: &str, text: &str| {
             SpiffeId::parse(text).map_err(|error| format!("{name}: {error}"))

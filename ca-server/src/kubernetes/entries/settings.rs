@@ -10,8 +10,8 @@ const DEFAULT_IGNORED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "sp
 
 /// `[kubernetes.entries]`
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RawEntries {
+#[serde(deny_unknown_fields, default, expecting = "a table")]
+pub struct RawEntrySettings {
     /// Domain of the cluster's services; default `cluster.local`.
     pub cluster_domain: Option<String>,
     /// Namespaces whose pods get no entries; default `kube-system`, `kube-public` and `spire-system`.
@@ -34,13 +34,13 @@ pub struct EntrySettings {
     pub allow_roles: bool,
 }
 
-impl RawEntries {
-    pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> EntrySettings {
+impl RawEntrySettings {
+    pub fn check(&self, report_problem: &mut dyn FnMut(&'static str, String)) -> EntrySettings {
         let domain = self.cluster_domain.clone();
         let domain = domain.unwrap_or_else(|| "cluster.local".to_owned());
         if !domain.is_empty() && !is_object_name(&domain) {
             let problem = "is no domain, such as cluster.local".to_owned();
-            report_fault("kubernetes.entries.cluster_domain", problem);
+            report_problem("kubernetes.entries.cluster_domain", problem);
         }
         let ignored = self.ignore_namespaces.clone();
         EntrySettings {
@@ -62,7 +62,7 @@ impl EntrySettings {
     }
 
     #[must_use]
-    pub fn ignores(&self, namespace: &str) -> bool {
+    pub fn ignores_namespace(&self, namespace: &str) -> bool {
         self.ignored_namespaces.iter().any(|one| one == namespace)
     }
 }

@@ -78,9 +78,9 @@ impl ResourceStatuses {
         for (by, outcome) in outcomes.values().flatten() {
             counts.entry(by).or_default().add(outcome);
         }
-        for (uid, resource) in view.spiffe_ids.iter() {
+        for (uid, resource) in view.cluster_spiffe_ids.iter() {
             let counts = counts.remove(uid.as_str()).unwrap_or_default();
-            let (selected, ignored) = view.count_namespaces(resource);
+            let (selected, ignored) = view.count_selected_and_ignored_namespaces(resource);
             let status = json!({"stats": {
                 "namespacesSelected": selected,
                 "namespacesIgnored": ignored,

@@ -88,43 +88,43 @@ impl Template {
     ///
     /// # Errors
     /// [`TemplateError::Missing`] when the data lacks something.
-    pub fn render(&self, data: &Value) -> Result<String, TemplateError> {
+    pub fn render(&self, context: &Value) -> Result<String, TemplateError> {
         let mut text = String::new();
-        render(&self.0, data, &mut text)?;
+        render(&self.0, context, &mut text)?;
         Ok(text)
     }
 }
 
-fn render(parts: &[TemplatePart], data: &Value, text: &mut String) -> Result<(), TemplateError> {
+fn render(parts: &[TemplatePart], context: &Value, text: &mut String) -> Result<(), TemplateError> {
     for part in parts {
         match part {
             TemplatePart::Text(part) => text.push_str(part),
             TemplatePart::Output(expression) => {
-                text.push_str(&as_text(&evaluate(expression, data)?))
+                text.push_str(&as_text(&evaluate(expression, context)?))
             }
             TemplatePart::If(branches, otherwise) => {
                 let mut chosen = otherwise;
                 for (condition, parts) in branches {
-                    if is_true(&evaluate(condition, data)?) {
+                    if is_true(&evaluate(condition, context)?) {
                         chosen = parts;
                         break;
                     }
                 }
-                render(chosen, data, text)?;
+                render(chosen, context, text)?;
             }
         }
     }
     Ok(())
 }
 
-fn evaluate(expression: &Expression, data: &Value) -> Result<Value, TemplateError> {
+fn evaluate(expression: &Expression, context: &Value) -> Result<Value, TemplateError> {
     let (function, arguments) = match expression {
         Expression::Literal(value) => return Ok(value.clone()),
-        Expression::Field(path) => return find(data, path, true),
-        Expression::FieldOf(object, path) => return find(&evaluate(object, data)?, path, false),
+        Expression::Field(path) => return find(context, path, true),
+        Expression::FieldOf(object, path) => return find(&evaluate(object, context)?, path, false),
         Expression::Call(function, arguments) => (function, arguments),
     };
-    let values = arguments.iter().map(|argument| evaluate(argument, data));
+    let values = arguments.iter().map(|argument| evaluate(argument, context));
     let values: Vec<Value> = values.collect::<Result<_, _>>()?;
     let few = || TemplateError::Missing(format!("argument for {function:?}").to_lowercase());
     let first = values.first().ok_or_else(few)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mintmark_proto::mintmark::raft::v1::DeleteEntries;
 use serde_json::{Value, json};
 
-use super::settings::RawEntries;
+use super::settings::RawEntrySettings;
 use super::*;
 use crate::kubernetes::fixture::{POD_PATH, TestCluster, pod};
 use crate::kubernetes::settings::RawKubernetes;
@@ -17,7 +17,7 @@ const ISTIO_STYLE: &str =
     "spiffe://{{ .TrustDomain }}/ns/{{ .PodMeta.Namespace }}/sa/{{ .PodSpec.ServiceAccountName }}";
 
 /// A cluster with a node, a pod and a namespace, whose resources become entries.
-async fn cluster(raw: RawEntries) -> TestCluster {
+async fn cluster(raw: RawEntrySettings) -> TestCluster {
     let cluster = TestCluster::new().await;
     let objects = &cluster.objects;
     objects.put(
@@ -78,7 +78,7 @@ fn spiffe_id(spec: Value) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn a_resource_from_spires_documentation_gives_the_same_entry() {
-    let cluster = cluster(RawEntries::default()).await;
+    let cluster = cluster(RawEntrySettings::default()).await;
     let backend = spiffe_id(json!({
         "spiffeIDTemplate": ISTIO_STYLE,
         "namespaceSelector": {"matchLabels": {"backend": "true"}},
@@ -104,7 +104,7 @@ async fn a_resource_from_spires_documentation_gives_the_same_entry() {
 
 #[tokio::test(start_paused = true)]
 async fn only_entries_that_resources_made_are_touched() {
-    let cluster = cluster(RawEntries::default()).await;
+    let cluster = cluster(RawEntrySettings::default()).await;
     cluster.name_nodes().await;
     let entry = json!({"spec": {
         "spiffeID": "spiffe://example.org/db", "parentID": "spiffe://example.org/nodes",
@@ -135,7 +135,7 @@ async fn only_entries_that_resources_made_are_touched() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fallback_counts_where_no_other_resource_does() {
-    let cluster = cluster(RawEntries::default()).await;
+    let cluster = cluster(RawEntrySettings::default()).await;
     let id = |path: &str, more: Value| {
         let mut spec = json!({"spiffeIDTemplate": format!("spiffe://example.org/{path}")});
         spec.as_object_mut()
@@ -158,7 +158,7 @@ async fn a_fallback_counts_where_no_other_resource_does() {
 
 #[tokio::test(start_paused = true)]
 async fn what_a_resource_cannot_give_is_explained() {
-    let cluster = cluster(RawEntries::default()).await;
+    let cluster = cluster(RawEntrySettings::default()).await;
     for (name, spec, problem) in [
         (
             "admin",
@@ -196,7 +196,7 @@ async fn what_a_resource_cannot_give_is_explained() {
 
 #[tokio::test(start_paused = true)]
 async fn services_of_a_pod_become_dns_names_if_asked() {
-    let cluster = cluster(RawEntries::default()).await;
+    let cluster = cluster(RawEntrySettings::default()).await;
     let slice = json!({
         "metadata": {"labels": {"kubernetes.io/service-name": "web"}},
         "endpoints": [{"targetRef": {"kind": "Pod", "uid": "pod-uid"}}],

@@ -60,14 +60,14 @@ pub struct KubernetesView {
     cluster: ClusterName,
     trust_domain: TrustDomain,
     settings: EntrySettings,
-    pub spiffe_ids: ObjectMap<ClusterSpiffeId>,
+    pub cluster_spiffe_ids: ObjectMap<ClusterSpiffeId>,
     pub static_entries: ObjectMap<ClusterStaticEntry>,
     pub namespaces: ObjectMap<Namespace>,
     nodes: ObjectMap<PodOrNode>,
     pods: ObjectMap<PodOrNode>,
     services: ObjectMap<ServicePods>,
     /// Owners whose entries have to be looked at.
-    pub dirty_owners: BTreeSet<String>,
+    pub dirty_owner_uids: BTreeSet<String>,
 }
 
 impl KubernetesView {
@@ -77,20 +77,20 @@ impl KubernetesView {
             cluster,
             trust_domain,
             settings,
-            spiffe_ids: ObjectMap::default(),
+            cluster_spiffe_ids: ObjectMap::default(),
             static_entries: ObjectMap::default(),
             namespaces: ObjectMap::default(),
             nodes: ObjectMap::default(),
             pods: ObjectMap::default(),
             services: ObjectMap::default(),
-            dirty_owners: BTreeSet::new(),
+            dirty_owner_uids: BTreeSet::new(),
         }
     }
 
     /// Whether everything was listed once.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
-        self.spiffe_ids.has_initial_list
+    pub fn has_synced(&self) -> bool {
+        self.cluster_spiffe_ids.has_initial_list
             && self.static_entries.has_initial_list
             && self.namespaces.has_initial_list
             && self.nodes.has_initial_list
@@ -102,10 +102,10 @@ impl KubernetesView {
     #[must_use]
     pub fn needs_services(&self) -> bool {
         let mut rules = self
-            .spiffe_ids
+            .cluster_spiffe_ids
             .values()
             .filter_map(|one| one.rule.as_ref().ok());
-        rules.any(|rule| rule.adds_service_names)
+        rules.any(|rule| rule.adds_service_dns_names)
     }
 
     /// Takes over a change, and marks the owners that it concerns.
@@ -114,9 +114,9 @@ impl KubernetesView {
         match change {
             ViewChange::SpiffeIds(change) => {
                 let is_ours = |one: &ClusterSpiffeId| settings.is_our_class(&one.class_name);
-                let changed = self
-                    .spiffe_ids
-                    .update(change, |one| &one.metadata.uid, is_ours);
+                let changed =
+                    self.cluster_spiffe_ids
+                        .update(change, |one| &one.metadata.uid, is_ours);
                 if !changed.is_empty() {
                     self.mark_pods(|_| true);
                 }
@@ -125,7 +125,7 @@ impl KubernetesView {
                 let is_ours = |one: &ClusterStaticEntry| settings.is_our_class(one.class_name());
                 let entries = &mut self.static_entries;
                 let changed = entries.update(change, |one| &one.metadata.uid, is_ours);
-                self.dirty_owners.extend(changed.into_keys());
+                self.dirty_owner_uids.extend(changed.into_keys());
             }
             ViewChange::Namespaces(change) => {
                 let all = &mut self.namespaces;
@@ -140,7 +140,7 @@ impl KubernetesView {
             }
             ViewChange::Pods(change) => {
                 let changed = self.pods.update(change, |one| &one.metadata.uid, |_| true);
-                self.dirty_owners.extend(changed.into_keys());
+                self.dirty_owner_uids.extend(changed.into_keys());
             }
             ViewChange::Services(change) => {
                 let services = &mut self.services;
@@ -148,7 +148,7 @@ impl KubernetesView {
                     let none = BTreeSet::new();
                     let before = before.as_ref().map_or(&none, |one| &one.pod_uids);
                     let now = services.get(&uid).map_or(&none, |one| &one.pod_uids);
-                    self.dirty_owners
+                    self.dirty_owner_uids
                         .extend(before.symmetric_difference(now).cloned());
                 }
             }
@@ -157,20 +157,21 @@ impl KubernetesView {
 
     fn mark_pods(&mut self, is_concerned: impl Fn(&PodOrNode) -> bool) {
         let pods = self.pods.iter().filter(|(_, pod)| is_concerned(pod));
-        self.dirty_owners.extend(pods.map(|(uid, _)| uid.clone()));
+        self.dirty_owner_uids
+            .extend(pods.map(|(uid, _)| uid.clone()));
     }
 
     /// Marks everything, and the owners of entries that there are.
     pub fn mark_all_dirty(&mut self, owners: impl IntoIterator<Item = String>) {
-        self.dirty_owners.extend(owners);
-        self.dirty_owners.extend(self.pods.keys().cloned());
-        self.dirty_owners
+        self.dirty_owner_uids.extend(owners);
+        self.dirty_owner_uids.extend(self.pods.keys().cloned());
+        self.dirty_owner_uids
             .extend(self.static_entries.keys().cloned());
     }
 
     /// The owner of an entry that this cluster made; `None` for entries of others.
     #[must_use]
-    pub fn owner_of(&self, id: &EntryId) -> Option<String> {
+    pub fn owner_uid_of(&self, id: &EntryId) -> Option<String> {
         let (owner, rest) = id.as_str().strip_prefix(ID_PREFIX)?.split_once('.')?;
         let (_, cluster) = rest.split_once('.')?;
         (cluster == self.cluster.as_str()).then(|| owner.to_owned())
@@ -178,7 +179,7 @@ impl KubernetesView {
 
     /// The UID of the resource behind an entry of this owner.
     #[must_use]
-    pub fn resource_of(&self, id: &EntryId, owner: &str) -> Option<String> {
+    pub fn resource_uid_of(&self, id: &EntryId, owner: &str) -> Option<String> {
         let rest = id.as_str().strip_prefix(&Self::id_prefix(owner))?;
         let (resource, _) = rest.split_once('.')?;
         Some(match resource {
@@ -204,12 +205,12 @@ impl KubernetesView {
 
     /// The entries that an owner should have.
     #[must_use]
-    pub fn plan(&self, owner: &str) -> DesiredEntries {
+    pub fn desired_entries(&self, owner: &str) -> DesiredEntries {
         let mut plan = DesiredEntries::default();
         if let Some(entry) = self.static_entries.get(owner) {
             let made = self
                 .entry_id(owner, STATIC_ENTRY_MARKER)
-                .and_then(|id| entry.entry(id));
+                .and_then(|id| entry.to_entry(id));
             plan.add(owner, made.and_then(|entry| self.checked(entry)));
         } else if let Some(pod) = self.pods.get(owner).filter(|pod| !pod.has_ended) {
             self.plan_pod(pod, &mut plan);
@@ -219,13 +220,16 @@ impl KubernetesView {
 
     /// How many namespaces a resource selects, and how many of these are ignored.
     #[must_use]
-    pub fn count_namespaces(&self, resource: &ClusterSpiffeId) -> (usize, usize) {
+    pub fn count_selected_and_ignored_namespaces(
+        &self,
+        resource: &ClusterSpiffeId,
+    ) -> (usize, usize) {
         let Ok(rule) = &resource.rule else {
             return (0, 0);
         };
         let all = self.namespaces.values().map(|one| &one.metadata);
-        let selected = all.filter(|one| rule.namespaces.matches(&one.labels));
-        let is_ignored = |one: &ObjectMetadata| self.settings.ignores(&one.name);
+        let selected = all.filter(|one| rule.namespace_selector.matches(&one.labels));
+        let is_ignored = |one: &ObjectMetadata| self.settings.ignores_namespace(&one.name);
         selected.fold((0, 0), |(selected, ignored), one| {
             (selected + 1, ignored + usize::from(is_ignored(one)))
         })
@@ -238,15 +242,17 @@ impl KubernetesView {
             .namespaces
             .get(&metadata.namespace)
             .map(|one| &one.metadata.labels);
-        let Some(namespace) = namespace.filter(|_| !self.settings.ignores(&metadata.namespace))
+        let Some(namespace) =
+            namespace.filter(|_| !self.settings.ignores_namespace(&metadata.namespace))
         else {
             return Vec::new();
         };
-        let rules = self.spiffe_ids.values();
+        let rules = self.cluster_spiffe_ids.values();
         let rules = rules.filter_map(|one| Some((one, one.rule.as_ref().ok()?)));
         let mut rules: Vec<_> = rules
             .filter(|(_, rule)| {
-                rule.namespaces.matches(namespace) && rule.pods.matches(&metadata.labels)
+                rule.namespace_selector.matches(namespace)
+                    && rule.pod_selector.matches(&metadata.labels)
             })
             .collect();
         if rules.iter().any(|(_, rule)| !rule.is_fallback) {
@@ -268,7 +274,8 @@ impl KubernetesView {
         let Some(parent) = parent else {
             return;
         };
-        let ((pod_meta, pod_spec), (node_meta, node_spec)) = (pod.values(), node.values());
+        let ((pod_meta, pod_spec), (node_meta, node_spec)) =
+            (pod.metadata_and_spec(), node.metadata_and_spec());
         let data = json!({
             "TrustDomain": self.trust_domain.as_str(),
             "ClusterName": self.cluster.as_str(),
@@ -280,12 +287,12 @@ impl KubernetesView {
         });
         for (resource, rule) in rules {
             let by = &resource.metadata.uid;
-            let names = match rule.adds_service_names {
+            let names = match rule.adds_service_dns_names {
                 true => self.service_names(uid),
                 false => Vec::new(),
             };
             let id = self.entry_id(uid, by);
-            let made = id.and_then(|id| rule.entry(id, &parent, uid, &data, &names));
+            let made = id.and_then(|id| rule.entry_for_pod(id, &parent, uid, &data, &names));
             plan.add(by, made.and_then(|entry| self.checked(entry)));
         }
     }

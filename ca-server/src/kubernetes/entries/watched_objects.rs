@@ -78,7 +78,7 @@ impl From<Value> for PodOrNode {
 impl PodOrNode {
     /// `metadata` and `spec`.
     #[must_use]
-    pub fn values(&self) -> (Value, Value) {
+    pub fn metadata_and_spec(&self) -> (Value, Value) {
         serde_json::from_str(&self.content).unwrap_or_default()
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::PodCertificateError;
 use super::request::CertificateRequest;
-use crate::state::PodOnNode;
+use crate::state::ScheduledPod;
 
 /// After this time a request is tried again whatever it waits for: its pod may have other labels.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ struct OpenRequest {
     /// `None` while a task answers it.
     due: Option<Instant>,
     /// What an entry has to be for.
-    pod: Option<Box<PodOnNode>>,
+    pod: Option<Box<ScheduledPod>>,
     failures: u32,
     /// The last problem that an event tells.
     told: String,
@@ -53,7 +53,7 @@ impl OpenRequests {
             ObjectChange::Snapshot(all) => {
                 let open = all
                     .into_iter()
-                    .filter_map(CertificateRequest::read_unanswered);
+                    .filter_map(CertificateRequest::parse_if_pending);
                 let open = open.map(|one| (one.metadata.uid.clone(), one));
                 let open: BTreeMap<_, _> = open.collect();
                 let gone = self.all.keys().filter(|uid| !open.contains_key(*uid));
@@ -66,7 +66,7 @@ impl OpenRequests {
             }
             ObjectChange::Upserted(object) => {
                 let uid = uid(&object);
-                match CertificateRequest::read_unanswered(object) {
+                match CertificateRequest::parse_if_pending(object) {
                     Some(request) => self.insert(request, now),
                     None => self.remove(&uid),
                 }
@@ -111,7 +111,7 @@ impl OpenRequests {
     pub fn wake_requests_with_entries(
         &mut self,
         now: Instant,
-        has_entry: impl Fn(&PodOnNode) -> bool,
+        has_entry: impl Fn(&ScheduledPod) -> bool,
     ) {
         let from = Excluded(std::mem::take(&mut self.looked_at));
         let some = self

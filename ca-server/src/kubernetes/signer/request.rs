@@ -65,7 +65,7 @@ pub struct CertificateRequestStatus(Value);
 impl CertificateRequest {
     /// Reads a request; `None` if it has its answer, or is none.
     #[must_use]
-    pub fn read_unanswered(object: Value) -> Option<Self> {
+    pub fn parse_if_pending(object: Value) -> Option<Self> {
         let request = RequestObject::deserialize(&object).ok()?;
         let RequestObject {
             metadata,

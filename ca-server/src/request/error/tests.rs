@@ -73,7 +73,7 @@ fn an_approval_after_an_old_sign_in_has_its_code() {
 #[test]
 fn keys_of_an_issuer_that_cannot_be_read_are_no_fault_of_the_token() {
     let error = ApiError::from(ProgramTokenError::UnreadableIssuerKeys {
-        name: "ci".to_owned(),
+        issuer_name: "ci".to_owned(),
         source: ProviderKeys::parse(b"{").unwrap_err(),
     });
     assert_eq!(
@@ -104,7 +104,7 @@ async fn an_entry_that_is_there_already_has_its_code() {
     fixture.apply(create()).await;
     let again = fixture.propose(actor::Kind::Local, create()).await;
     let error = ApiError::Refused {
-        refusal: again.items[0].refusal(),
+        kind: again.items[0].refusal(),
         detail: again.items[0].detail.clone(),
     };
     let item = error.to_item_status();

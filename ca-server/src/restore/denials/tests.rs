@@ -17,7 +17,7 @@ use crate::restore::log_copy;
 use crate::state::testing::*;
 
 /// The actions of the leaves by which a command takes something away from somebody. A new command has to be added
-/// here, and if it takes anything away, to [`DenialKind::of_action`] and [`PendingDenials::repeat`].
+/// here, and if it takes anything away, to [`DenialKind::of_action`] and [`PendingDenials::replay_step`].
 #[expect(clippy::too_many_lines, reason = "a line for each command")]
 fn takes_away(body: &Body) -> &'static [&'static str] {
     match body {
@@ -183,7 +183,7 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
     for denial in told.denials(|_, _| true).unwrap() {
         // As `cluster confirm-restore` sends it.
         let denial = LostDenial::from(wire::LostDenial::from(denial));
-        match denied.repeat(&denial, &cluster.state, cluster.timestamp()) {
+        match denied.replay_step(&denial, &cluster.state, cluster.timestamp()) {
             DenialReplayStep::Command(body) => {
                 cluster.accept(local_actor(), body);
             }
@@ -526,7 +526,8 @@ fn an_entry_that_was_changed_gives_no_more_than_before_and_after() {
         selectors: vec!["unix:uid:2".into()],
         ..LostDenial::default()
     };
-    let step = PendingDenials::default().repeat(&denial, &restored.state, restored.timestamp());
+    let step =
+        PendingDenials::default().replay_step(&denial, &restored.state, restored.timestamp());
     let DenialReplayStep::NeedsOperator(Some(Body::UpdateEntries(body))) = step else {
         panic!("{step:?}");
     };
@@ -547,7 +548,7 @@ fn removed_servers_and_stricter_settings_are_left_to_people() {
     };
     let mut denied = PendingDenials::default();
     for id in ["x0", "never heard of"] {
-        let step = denied.repeat(&taint(id), &old.state, old.timestamp());
+        let step = denied.replay_step(&taint(id), &old.state, old.timestamp());
         assert_eq!(step, DenialReplayStep::Deferred);
     }
     assert_eq!(denied.authorities, ["x0", "never heard of"]);

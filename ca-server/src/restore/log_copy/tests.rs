@@ -99,7 +99,7 @@ async fn a_log_is_the_same_where_one_side_has_erased_a_leaf() {
         let subject = ["", "b", "c", "other"].get(index as usize);
         Ok::<_, LogCopyError>(subject.map(|subject| known(index, "agent.ban", subject)))
     };
-    let told = read_from_fork(copy.join("\n").as_bytes(), own)
+    let told = read_log_copy_after_fork(copy.join("\n").as_bytes(), own)
         .await
         .unwrap();
     let denials = told.denials(|_, _| true).unwrap();
@@ -132,10 +132,24 @@ fn a_copy_that_cannot_tell_is_refused() {
     assert_eq!(of(&[0, 1], 2), None, "it ends where the backup does");
     assert_eq!(
         of(&[0], 2),
-        Some(LogCopyError::TooOld { last: 0, known: 2 })
+        Some(LogCopyError::TooOld {
+            last_leaf: 0,
+            known_leaf_count: 2
+        })
     );
-    assert_eq!(of(&[1, 3], 1), Some(LogCopyError::Gap { missing: 2 }));
-    assert_eq!(of(&[], 0), Some(LogCopyError::TooOld { last: 0, known: 0 }));
+    assert_eq!(
+        of(&[1, 3], 1),
+        Some(LogCopyError::Gap {
+            first_missing_leaf: 2
+        })
+    );
+    assert_eq!(
+        of(&[], 0),
+        Some(LogCopyError::TooOld {
+            last_leaf: 0,
+            known_leaf_count: 0
+        })
+    );
     let rubbish = told(&["rubbish".to_owned()], 0);
     assert!(matches!(
         rubbish,

@@ -42,7 +42,7 @@ impl State {
             return Err(CommandRefusal::policy_too_long(POLICY_BYTES_MAX));
         }
         // They were judged by another policy.
-        self.approvals.void_all(context.now);
+        self.approvals.void_all_requests(context.now);
         let revision = self.approvals.policy.revision.saturating_add(1);
         self.approvals.policy = Policy {
             text: body.text.clone(),
@@ -108,7 +108,7 @@ impl State {
 
     /// The leaves that a command would have in the audit log, as far as they can be known before. By these a policy judges.
     #[must_use]
-    pub fn expected_leaves(&self, actor: &Actor, body: &Body, now: Timestamp) -> Vec<Leaf> {
+    pub fn predicted_audit_leaves(&self, actor: &Actor, body: &Body, now: Timestamp) -> Vec<Leaf> {
         let context = ApplyContext {
             now,
             log_index: 0,

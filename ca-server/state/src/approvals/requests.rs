@@ -32,7 +32,7 @@ pub const ACTION_BYTES_MAX: usize = 32 * 1024;
 /// Requests that can be open at the same time.
 pub const OPEN_REQUESTS_MAX: usize = 200;
 /// The same of one party.
-pub const OPEN_REQUESTS_PER_PARTY_MAX: usize = 20;
+pub const OPEN_REQUESTS_PER_REQUESTER_MAX: usize = 20;
 /// The longest reason in bytes.
 const REASON_MAX: usize = 256;
 /// How long a role lasts at most that somebody asks for without having the right to give it.
@@ -141,9 +141,9 @@ impl State {
         if open().count() >= OPEN_REQUESTS_MAX {
             return Err(CommandRefusal::requests_full(OPEN_REQUESTS_MAX));
         }
-        if open().filter(|one| one.requester == party).count() >= OPEN_REQUESTS_PER_PARTY_MAX {
+        if open().filter(|one| one.requester == party).count() >= OPEN_REQUESTS_PER_REQUESTER_MAX {
             return Err(CommandRefusal::own_requests_full(
-                OPEN_REQUESTS_PER_PARTY_MAX,
+                OPEN_REQUESTS_PER_REQUESTER_MAX,
             ));
         }
         Ok(())

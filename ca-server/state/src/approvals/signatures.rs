@@ -87,7 +87,8 @@ impl State {
         self.check_recent_sign_in(operator, now, request)?;
         check_first_approval(request, &actor.spiffe_id)?;
         let is_short = body.public_key.len().max(body.signature.len()) <= KEY_BYTES_MAX;
-        let is_of_session = is_short && operator.key == Some(spki_sha256(&body.public_key));
+        let is_of_session =
+            is_short && operator.session_key_sha256 == Some(spki_sha256(&body.public_key));
         let action = self.action_sha256(request);
         if !is_of_session || verify_approval(&body.public_key, &action, &body.signature).is_err() {
             return Err(CommandRefusal::wrong_signature());

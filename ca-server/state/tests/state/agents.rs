@@ -345,7 +345,7 @@ fn machines_that_joined_with_one_name_are_namesakes_until_one_is_gone() {
     };
     let names: Vec<_> = cluster
         .state
-        .joined_node_names(&test_spiffe_id(&agents[1]))
+        .node_names_of_agent(&test_spiffe_id(&agents[1]))
         .collect();
     assert_eq!(names, [&test_spiffe_id("/node/a")]);
     let first = format!(

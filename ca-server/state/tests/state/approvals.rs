@@ -20,7 +20,7 @@ use mintmark_proto::mintmark::state::v1::{
 };
 use mintmark_state::testing::approval_log::ApprovalLog;
 use mintmark_state::testing::*;
-use mintmark_state::{OPEN_REQUESTS_PER_PARTY_MAX, State, encode_action};
+use mintmark_state::{OPEN_REQUESTS_PER_REQUESTER_MAX, State, encode_action};
 
 pub const ALICE: u8 = 0xa1;
 pub const BOB: u8 = 0xb0;
@@ -587,10 +587,16 @@ fn an_emergency_is_done_at_once_and_confirmed_by_somebody_else() {
         .refuse(alice.clone(), rule, Refusal::OutOfRole);
     place.cluster.accept(alice.clone(), urgent(2, taint()));
     assert!(place.is_tainted());
-    assert_eq!(place.cluster.state.unconfirmed_emergencies(), (1, 0));
+    assert_eq!(
+        place.cluster.state.unconfirmed_and_overdue_emergencies(),
+        (1, 0)
+    );
     place.cluster.sleep(DAY);
     place.prune();
-    assert_eq!(place.cluster.state.unconfirmed_emergencies(), (1, 1));
+    assert_eq!(
+        place.cluster.state.unconfirmed_and_overdue_emergencies(),
+        (1, 1)
+    );
     let leaves = place.cluster.decoded_leaves();
     assert!(
         leaves
@@ -600,7 +606,10 @@ fn an_emergency_is_done_at_once_and_confirmed_by_somebody_else() {
     place.sign_in();
     place.refuse_approval(ALICE, 2, Refusal::OutOfRole);
     place.approve(CAROL, 2);
-    assert_eq!(place.cluster.state.unconfirmed_emergencies(), (0, 0));
+    assert_eq!(
+        place.cluster.state.unconfirmed_and_overdue_emergencies(),
+        (0, 0)
+    );
     // A copied SVID is no sign-in, and some clusters allow no emergencies.
     let mut place = Place::new(needs(1));
     place.cluster.sleep(11 * MINUTE);
@@ -789,7 +798,7 @@ fn emergencies_that_nobody_confirms_are_bounded() {
             emergency: true,
         })
     };
-    let most = u8::try_from(OPEN_REQUESTS_PER_PARTY_MAX).unwrap();
+    let most = u8::try_from(OPEN_REQUESTS_PER_REQUESTER_MAX).unwrap();
     for request in 0..most {
         place.cluster.accept(alice.clone(), urgent(request));
     }
@@ -834,7 +843,7 @@ fn zero_approvals_cannot_be_written_down() {
 fn requests_are_bounded_and_end() {
     let mut place = Place::new(needs(1));
     let alice = place.actor(ALICE);
-    let most = u8::try_from(OPEN_REQUESTS_PER_PARTY_MAX).unwrap();
+    let most = u8::try_from(OPEN_REQUESTS_PER_REQUESTER_MAX).unwrap();
     for request in 0..most {
         place.cluster.accept(alice.clone(), open(request, taint()));
     }

@@ -1,6 +1,6 @@
 //! Leaves: canonical, bounded, and showing what they must and must not.
 
-use mintmark_identity::spiffe_id::SPIFFE_ID_MAX;
+use mintmark_identity::spiffe_id::SPIFFE_ID_BYTES_MAX;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -63,8 +63,8 @@ fn identities_stay_clear_while_they_fit_and_are_committed_when_not() {
     let change = cluster.decoded_leaves().pop().unwrap().entry.unwrap();
     assert_eq!(change.spiffe_id, spiffe_id_text(&short));
 
-    let long = long_path("/long", SPIFFE_ID_MAX);
-    let parent = long_path("/parent", SPIFFE_ID_MAX);
+    let long = long_path("/long", SPIFFE_ID_BYTES_MAX);
+    let parent = long_path("/parent", SPIFFE_ID_BYTES_MAX);
     cluster.create(entry("long", &parent, &long, &["a:1"]));
     let change = cluster.decoded_leaves().pop().unwrap().entry.unwrap();
     assert_eq!(change.spiffe_id, commitment(&spiffe_id_text(&long)));
@@ -159,9 +159,9 @@ fn selectors_that_do_not_fit_are_counted_and_those_with_a_token_are_committed() 
 #[test]
 fn the_longest_issuance_fits() {
     let mut cluster = TestCluster::with_authorities();
-    let agent = long_path("/spire/agent/test", SPIFFE_ID_MAX);
+    let agent = long_path("/spire/agent/test", SPIFFE_ID_BYTES_MAX);
     cluster.join(&agent, &[]);
-    let path = long_path("/w", SPIFFE_ID_MAX);
+    let path = long_path("/w", SPIFFE_ID_BYTES_MAX);
     let entry_id = "e".repeat(255);
     cluster.create(entry(&entry_id, &agent, &path, &["a:1"]));
     let intent = cluster.entry_intent(&agent, &entry_id);
@@ -262,7 +262,7 @@ fn a_forced_activation_counts_all_and_names_as_many_as_fit() {
 fn missing_agents_with_the_longest_names_are_committed() {
     let mut cluster = TestCluster::with_authorities();
     for n in 0..6 {
-        let agent = long_path(&format!("/spire/agent/test/n{n}"), SPIFFE_ID_MAX);
+        let agent = long_path(&format!("/spire/agent/test/n{n}"), SPIFFE_ID_BYTES_MAX);
         cluster.join(&agent, &[]);
     }
     let prepare = cluster.prepare("x1", AuthorityKind::X509, 2);

@@ -244,7 +244,7 @@ fn command_time_never_falls() {
         cluster.now = time;
         let applied = cluster.accept(local_actor(), denial());
         assert_eq!(last_leaf(&applied).time_ms, highest);
-        assert_eq!(cluster.state.command_time().unix_millis(), highest);
+        assert_eq!(cluster.state.last_command_time().unix_millis(), highest);
     }
 }
 

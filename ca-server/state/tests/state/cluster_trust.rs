@@ -34,7 +34,7 @@ fn prepare(cluster: &TestCluster, id: &str, n: usize) -> Body {
 
 /// Which of the first authorities the cluster obeys.
 fn obeyed(cluster: &TestCluster) -> Vec<usize> {
-    let trust = cluster.state.cluster_trust().unwrap();
+    let trust = cluster.state.cluster_authorities().unwrap();
     let certificates = |numbers: &[usize]| -> Vec<_> {
         let numbers = numbers.iter();
         numbers

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::BundleEndpoint;
 use mintmark_state::testing::*;
-use mintmark_state::{Event, FEDERATED_BUNDLE_MAX, FEDERATED_DOMAINS_MAX, State};
+use mintmark_state::{Event, FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, State};
 
 fn partner() -> TrustDomain {
     TrustDomain::parse("partner.test").unwrap()
@@ -172,7 +172,7 @@ fn the_bundle_of_another_trust_domain_lets_nobody_in() {
     let foreign = &foreign.x509[0].certificate;
     let own = cluster.state.trust_bundle().unwrap();
     assert!(own.x509.iter().all(|anchor| anchor.certificate != *foreign));
-    let obeyed = cluster.state.cluster_trust().unwrap();
+    let obeyed = cluster.state.cluster_authorities().unwrap();
     let obeyed = &obeyed.bundle().x509;
     assert!(obeyed.iter().all(|anchor| anchor.certificate != *foreign));
 }
@@ -180,7 +180,7 @@ fn the_bundle_of_another_trust_domain_lets_nobody_in() {
 #[test]
 fn only_what_fits_is_kept() {
     let mut cluster = TestCluster::with_governance();
-    let large = vec![b' '; FEDERATED_BUNDLE_MAX + 1];
+    let large = vec![b' '; FEDERATED_BUNDLE_BYTES_MAX + 1];
     let wanted = put("", large, Condition::Unspecified);
     cluster.refuse(local_actor(), wanted, Refusal::Limit);
     let nothing = put("", Vec::new(), Condition::Unspecified);

@@ -32,14 +32,14 @@ fn workloads_accept_them_and_the_cluster_does_not_until_they_are_revoked_for_goo
         cluster.authority("s-x", AuthorityKind::X509, 7),
         cluster.authority("s-j", AuthorityKind::Jwt, 8),
     ];
-    let trust = cluster.state.cluster_trust().unwrap();
+    let trust = cluster.state.cluster_authorities().unwrap();
     let applied = cluster.accept(local_actor(), append(&theirs));
     assert!(applied.events.contains(&Event::BundleChanged));
     assert_eq!(sizes(&cluster), (2, 2));
     assert!(
         cluster
             .state
-            .cluster_trust()
+            .cluster_authorities()
             .unwrap()
             .has_same_authorities(&trust)
     );

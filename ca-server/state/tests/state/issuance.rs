@@ -36,7 +36,7 @@ fn jwt(intent: Intent) -> Intent {
 fn outcome(cluster: &mut TestCluster, change: impl FnOnce(&mut Intent)) -> Refusal {
     let mut intent = cluster.entry_intent(AGENT, "web");
     change(&mut intent);
-    let before = cluster.state.live_serial_count();
+    let before = cluster.state.unexpired_serial_count();
     let item = cluster.issue(intent);
     let leaf = cluster.decoded_leaves().pop().unwrap();
     if item.refusal() == Refusal::Unspecified {
@@ -44,7 +44,7 @@ fn outcome(cluster: &mut TestCluster, change: impl FnOnce(&mut Intent)) -> Refus
     } else {
         assert!(!item.detail.is_empty());
         assert_eq!(
-            cluster.state.live_serial_count(),
+            cluster.state.unexpired_serial_count(),
             before,
             "a denial takes no serial"
         );
@@ -388,7 +388,7 @@ fn a_serial_is_taken_until_its_svid_ends() {
     );
     cluster.sleep(1);
     cluster.accept(server_actor(1), Body::PruneExpired(PruneExpired {}));
-    assert_eq!(cluster.state.live_serial_count(), 0);
+    assert_eq!(cluster.state.unexpired_serial_count(), 0);
     assert_eq!(reuse(&mut cluster), Refusal::Unspecified);
 }
 

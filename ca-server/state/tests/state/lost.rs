@@ -121,7 +121,7 @@ fn an_evicted_agent_whose_svid_has_expired_neither_stops_issuing_nor_returns() {
     assert_eq!(judge(&cluster, &old), UnknownAgentAction::Refuse);
     assert_eq!(
         judge(&cluster, &proof),
-        UnknownAgentAction::RetryAfterConfirmation
+        UnknownAgentAction::AwaitRestoreConfirmation
     );
     let now = cluster.now;
     begin_epoch(&mut cluster, now, &[]);

@@ -873,7 +873,7 @@ impl Observer {
         applied: &ApplyOutcome,
         after: &State,
     ) {
-        let now = after.command_time().unix_millis();
+        let now = after.last_command_time().unix_millis();
         self.live_serials.retain(|_, not_after| *not_after >= now);
         let Body::IssueBatch(batch) = body else {
             return;
@@ -916,7 +916,7 @@ impl Observer {
 
     fn check_authorities(&mut self, before: &State, applied: &ApplyOutcome, after: &State) {
         use AuthorityState::{Active, Old, Published, Revoked};
-        let now = after.command_time();
+        let now = after.last_command_time();
         for kind in [AuthorityKind::X509, AuthorityKind::Jwt, AuthorityKind::Wit] {
             let active = after
                 .authorities(kind)

@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::raft::v1::{
     TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
-use mintmark_state::PodOnNode;
+use mintmark_state::ScheduledPod;
 use mintmark_state::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
 
@@ -22,8 +22,8 @@ fn parsed(texts: &[&str]) -> Selectors {
 }
 
 /// A pod of the service account `web`, on a node that has no agent.
-fn pod(agent: &str) -> PodOnNode {
-    PodOnNode {
+fn pod(agent: &str) -> ScheduledPod {
+    ScheduledPod {
         selectors: parsed(&["k8s:ns:shop", "k8s:sa:web", "k8s:pod-name:web-1"]),
         agent_id: test_spiffe_id(agent),
         node_selectors: parsed(&["k8s_psat:cluster:prod"]),
@@ -61,7 +61,7 @@ fn issue(cluster: &mut TestCluster, change: impl FnOnce(&mut Intent)) -> ItemRes
 #[test]
 fn a_pod_gets_the_entry_that_an_agent_would_name_first() {
     let mut cluster = cluster();
-    let found = |cluster: &TestCluster, pod: &PodOnNode| {
+    let found = |cluster: &TestCluster, pod: &ScheduledPod| {
         let entry = cluster.state.entry_for_pod(pod, cluster.timestamp());
         entry.map(|entry| entry.id.to_string())
     };
@@ -70,19 +70,19 @@ fn a_pod_gets_the_entry_that_an_agent_would_name_first() {
     cluster.create(entry("later", "/nodes", "/later", &["k8s:ns:shop"]));
     assert_eq!(found(&cluster, &pod(AGENT)).as_deref(), Some("web"));
 
-    let elsewhere = PodOnNode {
+    let elsewhere = ScheduledPod {
         node_selectors: parsed(&["k8s_psat:cluster:test"]),
         ..pod(AGENT)
     };
     assert_eq!(found(&cluster, &elsewhere), None);
-    let other = PodOnNode {
+    let other = ScheduledPod {
         selectors: parsed(&["k8s:ns:other", "k8s:sa:web"]),
         ..pod(AGENT)
     };
     assert_eq!(found(&cluster, &other), None);
     cluster.create(entry("one", AGENT, "/one", &["k8s:ns:other"]));
     assert_eq!(found(&cluster, &other).as_deref(), Some("one"));
-    let moved = PodOnNode {
+    let moved = ScheduledPod {
         agent_id: test_spiffe_id(OTHER),
         ..other
     };

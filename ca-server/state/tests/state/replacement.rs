@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::raft::v1::{
     TaintAuthority, WrapDataKey, acknowledge_bundle::Acknowledgement,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, WrappedDataKey};
-use mintmark_state::rotation::{RotationStep, TAINTED_SVID_REPLACEMENT_MIN, due_steps};
+use mintmark_state::rotation::{RotationStep, TAINTED_SVID_SPREAD_MIN, due_steps};
 use mintmark_state::testing::*;
 use mintmark_state::{DataKeyStep, FORMAT_AUTHORITY_REPLACEMENT, ReplacementPhase, State};
 
@@ -113,7 +113,7 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
 
     let taint = RotationStep::Taint {
         id: "x0".into(),
-        spread: TAINTED_SVID_REPLACEMENT_MIN,
+        spread: TAINTED_SVID_SPREAD_MIN,
     };
     assert_eq!(due(&cluster), std::slice::from_ref(&taint));
     take(&mut cluster, &taint, 0);
@@ -121,7 +121,7 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
     cluster.sleep(20 * SECOND);
     let parts = cluster.state.replacement_progress(cluster.timestamp());
     assert_eq!(parts[0].waiting_for, [spiffe_id_text(AGENT)]);
-    assert_eq!((parts[0].agents, parts[0].agents_done), (1, 0));
+    assert_eq!((parts[0].agents_total, parts[0].agents_done), (1, 0));
     assert_eq!(due(&cluster), [], "the agent still has an SVID of x0");
 
     let said = replaced_everything(&cluster, AGENT);

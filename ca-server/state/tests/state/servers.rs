@@ -362,7 +362,7 @@ fn a_server_that_is_leaving_counts_for_nothing_but_its_vote_and_cannot_stay_afte
     let forget = Body::ForgetServer(ForgetServer { node_id: 2 });
     cluster.accept(server_actor(1), forget);
     let left_at = cluster.state.server_left_at();
-    assert_eq!(left_at, cluster.state.command_time());
+    assert_eq!(left_at, cluster.state.last_command_time());
     let decoded = State::decode(&cluster.state.encode()).unwrap();
     assert_eq!(decoded.server_left_at(), left_at);
 }

@@ -37,7 +37,7 @@ fn change(mode: Option<WitnessMode>, policy: Option<Vec<u8>>) -> Body {
 #[test]
 fn keys_with_ml_dsa_wait_until_every_server_knows_them() {
     let mut cluster = observing();
-    let signer = WitnessSigner::post_quantum("w1", &[1; 32]).unwrap();
+    let signer = WitnessSigner::ml_dsa_from_seed("w1", &[1; 32]).unwrap();
     let policy = format!("witness w1 {} http://w1\nquorum w1\n", signer.key());
     let change = change(None, Some(policy.into_bytes()));
     cluster.refuse(local_actor(), change.clone(), Refusal::Invalid);
@@ -274,7 +274,10 @@ fn strict_begins_only_where_a_quorum_has_cosigned_lately() {
         |cluster: &TestCluster| cluster.state.missing_quorum_effect(cluster.timestamp());
     assert_eq!(strictness(&cluster), MissingQuorumEffect::AllowAll);
     cluster.sleep(1_000);
-    assert_eq!(strictness(&cluster), MissingQuorumEffect::RefuseNew);
+    assert_eq!(
+        strictness(&cluster),
+        MissingQuorumEffect::RefuseNewIdentities
+    );
 }
 
 #[test]

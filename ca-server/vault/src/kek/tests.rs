@@ -72,13 +72,13 @@ fn a_key_file_is_made_once_and_opens_what_it_sealed() {
         .unwrap();
     assert_eq!(place.open(&source).unwrap().unwrap().public_key(), &public);
     assert_eq!(
-        place.disk().metadata_mode(&place.path("kek")).unwrap() & 0o777,
+        place.disk().permission_bits(&place.path("kek")).unwrap() & 0o777,
         0o600
     );
     assert_eq!(
         place
             .disk()
-            .metadata_mode(&place.path("vault.key"))
+            .permission_bits(&place.path("vault.key"))
             .unwrap()
             & 0o777,
         0o600
@@ -164,7 +164,7 @@ fn key_files_of_wrong_length_or_open_to_others_are_refused() {
     let path = place.path("vault.key");
     let short = KekSource::File(place.write("short", &[1; 31], 0o600));
     let made = SealedKeyPair::create(place.disk(), &path, &short, &entropy);
-    assert!(matches!(made, Err(KekError::KeyLength { .. })));
+    assert!(matches!(made, Err(KekError::WrongKeyLength { .. })));
     let open = KekSource::File(place.write("open", &[1; 32], 0o644));
     let made = SealedKeyPair::create(place.disk(), &path, &open, &entropy);
     assert!(matches!(

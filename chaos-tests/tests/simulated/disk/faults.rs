@@ -213,7 +213,7 @@ fn a_rolled_back_disk_is_as_it_was_and_a_replaced_one_is_empty() {
     assert!(!disk.is_alive());
     let disk = disk.restart();
     assert_eq!(disk.read(path).unwrap(), b"old");
-    assert_eq!(disk.metadata_mode(path).unwrap(), 0o644);
+    assert_eq!(disk.permission_bits(path).unwrap(), 0o644);
     disk.set_image(&DiskImage::default());
     let disk = disk.restart();
     assert_eq!(disk.list(Path::new("/")).unwrap(), [""; 0]);

@@ -13,14 +13,14 @@ use serde::Serialize;
 
 use crate::command::daemon::{self, RunArgs};
 use crate::command::init::server_config_file::write_config;
-use crate::connect::address;
+use crate::connect::parse_address_flag;
 use crate::connect::{send_request, socket_channel};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::installation::{DaemonPaths, Installation};
 use crate::join_token;
 use crate::output::{print_error, print_note};
-use crate::service::{DaemonRole, DaemonStart, RunMode, SetupArgs, print_start_instructions};
+use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start_instructions};
 
 /// How the agent finds its servers.
 #[derive(Debug, Args)]
@@ -102,7 +102,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     args.setup.check_root_privileges()?;
     let manner = args.setup.run_mode();
     let installation = Installation::new(args.setup.dir.as_deref());
-    let places = installation.agent();
+    let places = installation.agent_paths();
     let is_there = context.host.disk.exists(&places.config).unwrap_or(false);
     let token = join_token::read_join_token(
         args.token.as_ref(),
@@ -115,9 +115,9 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     } else {
         write(&args, &installation, &places, context)?;
     }
-    context.make_directory(&places.state, 0o700)?;
+    context.make_directory(&places.state_dir, 0o700)?;
     if let Some(token) = &token {
-        context.write_secret(&places.state, &places.token(), token)?;
+        context.write_secret(&places.state_dir, &places.join_token_file(), token)?;
     }
     match manner {
         RunMode::WriteFilesOnly => {
@@ -158,7 +158,7 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
         let what = format!("{path} is there already, for an agent of {there}");
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
-            .next("to start over, move the file away"));
+            .with_next_step("to start over, move the file away"));
     }
     let pin = args.pin.trim_start_matches("sha256:").to_ascii_lowercase();
     let pinned = config.trust_domain_key.map(hex::encode);
@@ -172,7 +172,7 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
         let stop = DaemonRole::Agent.stop_command(file);
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
-            .next(format!(
+            .with_next_step(format!(
                 "if the key was replaced: {stop}, then repeat the command"
             )));
     }
@@ -200,19 +200,19 @@ fn write(
     let servers = args.servers.iter();
     let servers = servers.map(|one| {
         let port = ca_server::config::checked::DEFAULT_API_PORT;
-        Ok(address("--server", one, port)?.to_string())
+        Ok(parse_address_flag("--server", one, port)?.to_string())
     });
     let file = AgentFile {
         trust_domain: trust_domain.to_string(),
         server_addresses: servers.collect::<Result<_, Failure>>()?,
-        data_dir: paths.data(),
-        keys_dir: paths.keys(),
+        data_dir: paths.data_dir(),
+        keys_dir: paths.keys_dir(),
         socket_path: installation.workload_socket(),
         admin_socket_path: &paths.admin_socket,
-        join_token_file: args.k8s_cluster.is_none().then(|| paths.token()),
+        join_token_file: args.k8s_cluster.is_none().then(|| paths.join_token_file()),
         trust_domain_key: &args.pin,
         // Only root may write where it is otherwise.
-        cache_key_dir: installation.directory().map(|_| paths.keys()),
+        cache_key_dir: installation.directory().map(|_| paths.keys_dir()),
         attestation: args.k8s_cluster.as_deref().map(|cluster| Attestation {
             k8s_psat: Cluster { cluster },
         }),
@@ -228,7 +228,7 @@ async fn start(
     paths: &DaemonPaths,
     context: &Context,
 ) -> Result<(), Failure> {
-    let mut service = DaemonStart::start(DaemonRole::Agent, run_mode, paths, context).await?;
+    let mut service = StartingDaemon::start(DaemonRole::Agent, run_mode, paths, context).await?;
     service.wait_until_ready(args.setup.wait).await?;
     let mut client = AgentAdminClient::new(socket_channel(&context.host, &paths.admin_socket));
     let status = send_request("ask the agent", client.get_status(GetStatusRequest {})).await?;

@@ -66,7 +66,7 @@ fn with_name<'a>(agents: &'a [AgentDocument], given: &str) -> Vec<&'a str> {
 fn unknown(given: &str) -> Failure {
     let what = format!("there is no agent `{given}`");
     Failure::new("MM-3203", Exit::Usage, what)
-        .next("give the ID or the name that `mintmark agent list` shows")
+        .with_next_step("give the ID or the name that `mintmark agent list` shows")
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
 }
 
 fn show(agents: &[AgentDocument], what: &str, context: &Context) -> Result<(), Failure> {
-    context.output.list(agents, "agents to remove")?;
+    context.output.print_list(agents, "agents to remove")?;
     if !agents.is_empty() && !context.output.is_machine_readable() {
         print_note(&format!("{what}: {}", agents.len()));
     }

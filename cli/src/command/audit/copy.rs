@@ -114,7 +114,7 @@ async fn check_older(
                 older.lines().next().unwrap_or_default(),
                 verifier.name()
             ))
-            .next(
+            .with_next_step(
                 "copy this one to a folder of its own; after a restore, a cluster writes a new log",
             ));
     }
@@ -154,7 +154,7 @@ impl LogCopier<'_> {
         {
             let what = "the leaves are not shown there";
             let next = "copy the hashes only, without --leaves";
-            return Err(Failure::new("MM-3504", Exit::NotFound, what).next(next));
+            return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
         }
         let mut not_shown = Vec::new();
         log.read(lowest, wanted, |stretch| {
@@ -195,7 +195,7 @@ impl LogCopier<'_> {
             if !is_erased {
                 let what = format!("{name} is missing there, but not marked as erased");
                 let next = "run the command again later; it copies only what is missing. To copy just the hashes, omit --leaves";
-                return Err(Failure::new("MM-3504", Exit::NotFound, what).next(next));
+                return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
             }
             self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?;
         }

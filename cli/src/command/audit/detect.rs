@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use ca_server::app::detection::read_rules;
 use clap::Args;
+use mintmark_audit::detection::event::LeafEvent;
 use mintmark_audit::detection::rule::{DetectionRule, parse_rules};
 use mintmark_audit::detection::{Finding, SuspiciousActivityDetector};
-use mintmark_audit::document::LeafDocument;
 use serde_json::Value;
 
-use super::search::{SearchStart, read_leaves_between};
+use super::search::{DateOrAge, read_leaves_between};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
@@ -23,7 +23,7 @@ use crate::output::{TableRow, print_note};
 pub struct DetectArgs {
     /// Look at leaves since then: 30d, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "24h")]
-    since: SearchStart,
+    since: DateOrAge,
     /// Look at a copy of the log with one JSON object on each line, or - for standard input, and ask no server.
     #[arg(long, value_name = "FILE", conflicts_with = "since")]
     file: Option<PathBuf>,
@@ -43,21 +43,20 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
             let now = context.now();
             let since = args.since.resolve(now);
             read_leaves_between(since..now, context, |leaf| {
-                let event = serde_json::to_value(LeafDocument::from(leaf));
-                found.extend(detector.observe(&event.unwrap_or_default()));
+                found.extend(detector.observe(&LeafEvent::from(leaf)));
                 Ok(())
             })
             .await?;
         }
     }
-    context.output.list(&found, "findings")?;
+    context.output.print_list(&found, "findings")?;
     let is_severe = |one: &&Finding| matches!(one.level, "high" | "critical");
     let severe = found.iter().filter(is_severe).count();
     if severe == 0 {
         return Ok(());
     }
     let what = format!("{severe} findings are of level high or critical");
-    Err(Failure::new("MM-3680", Exit::Unhealthy, what).next(
+    Err(Failure::new("MM-3680", Exit::Unhealthy, what).with_next_step(
         "`mintmark audit tail` shows the leaves, and `mintmark incident open` keeps notes and deadlines",
     ))
 }
@@ -88,7 +87,7 @@ fn observe_file(
     for (number, line) in (1_u64..).zip(context.open(file)?.lines()) {
         let wrong = |why: &dyn std::error::Error| {
             let what = format!("line {number} of {name} is no leaf of an audit log");
-            Failure::new("MM-3003", Exit::Usage, what).with_cause(why).next(
+            Failure::new("MM-3003", Exit::Usage, what).with_cause(why).with_next_step(
                 "use a file that `mintmark audit tail --from 0 -o json` or an audit sink of a server wrote, in UTF-8",
             )
         };
@@ -108,7 +107,7 @@ fn observe_file(
 }
 
 impl TableRow for Finding {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["RULE", "LEVEL", "TIME", "LEAF", "ABOUT", "TITLE"]
     }
 

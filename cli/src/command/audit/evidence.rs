@@ -78,7 +78,7 @@ pub struct Evidence {
 }
 
 /// The hexadecimal SHA-256 of some bytes.
-pub fn sha256(bytes: &[u8]) -> String {
+pub fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
@@ -86,7 +86,7 @@ fn sums(files: &FilesByName) -> Vec<u8> {
     let mut text = String::new();
     for (name, content) in files.iter().filter(|(name, _)| *name != CHECKSUMS_FILE) {
         // Writing to a string does not fail.
-        let _ = writeln!(text, "{}  {name}", sha256(content));
+        let _ = writeln!(text, "{}  {name}", sha256_hex(content));
     }
     text.into_bytes()
 }
@@ -140,7 +140,7 @@ impl Evidence {
     }
 
     /// The document about the incident, if there is one.
-    pub fn incident(&self) -> Option<&str> {
+    pub fn incident_document(&self) -> Option<&str> {
         std::str::from_utf8(self.files.get(INCIDENT_FILE)?).ok()
     }
 

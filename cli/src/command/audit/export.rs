@@ -11,7 +11,7 @@ use clap::Args;
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::config::load;
 use mintmark_runtime::disk::MODE_SECRET;
-use mintmark_tlog::checked_tiles::{edge_tiles, tile_with_node};
+use mintmark_tlog::checked_tiles::{edge_tiles, tile_containing_node};
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::tile::{
     LEVEL_MAX, TILE_HEIGHT, TILE_WIDTH, TileId, TileLevel, encode_bundle, encode_hashes,
@@ -24,7 +24,7 @@ use super::leaf_time::first_leaf_since;
 use super::log_args::LogArgs;
 use super::log_source::CHECKPOINT_PATH;
 use super::redacted_config::redact_config;
-use super::search::SearchStart;
+use super::search::DateOrAge;
 use super::signed_log::{LeafContents, SignedLog, tampered_log_error};
 use crate::command::bundle;
 use crate::context::Context;
@@ -42,10 +42,10 @@ pub struct ExportArgs {
     file: PathBuf,
     /// Leaves since then: 24h, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME")]
-    since: SearchStart,
+    since: DateOrAge,
     /// Leaves before then (default: now).
     #[arg(long, value_name = "TIME")]
-    until: Option<SearchStart>,
+    until: Option<DateOrAge>,
     /// Configuration file of the server (default: where `mintmark init` puts it).
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -58,25 +58,25 @@ pub struct ExportArgs {
 
 /// What is exported about an incident.
 #[derive(Debug)]
-pub struct IncidentEvidence {
+pub struct IncidentExport {
     /// The file to write.
-    pub file: PathBuf,
+    pub output_path: PathBuf,
     pub since: Timestamp,
     pub until: Timestamp,
-    pub config: Option<PathBuf>,
+    pub config_path: Option<PathBuf>,
     /// The incident as a document.
-    pub incident: Vec<u8>,
+    pub incident_document: Vec<u8>,
 }
 
 /// Writes evidence with a document about an incident in it.
-pub async fn export_incident(evidence: IncidentEvidence, context: &Context) -> Result<(), Failure> {
+pub async fn export_incident(evidence: IncidentExport, context: &Context) -> Result<(), Failure> {
     let args = ExportArgs {
-        file: evidence.file,
-        since: SearchStart::At(evidence.since),
-        until: Some(SearchStart::At(evidence.until)),
-        config: evidence.config,
+        file: evidence.output_path,
+        since: DateOrAge::At(evidence.since),
+        until: Some(DateOrAge::At(evidence.until)),
+        config: evidence.config_path,
         log_args: LogArgs::default(),
-        incident: Some(evidence.incident),
+        incident: Some(evidence.incident_document),
     };
     run(args, context).await
 }
@@ -116,7 +116,7 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     context.write_with_owner(None, &args.file, &content, MODE_SECRET)?;
     let document = ExportSummary {
         file: args.file.display().to_string(),
-        sha256: evidence::sha256(&content),
+        sha256: evidence::sha256_hex(&content),
         about,
     };
     document.report(&verifier, context)
@@ -178,7 +178,7 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
     for leaf in tiles.map(|tile_index| tile_index.saturating_mul(TILE_WIDTH)) {
         // The tile itself, and those above it.
         let levels = (0..=LEVEL_MAX).map(|level| level.saturating_mul(TILE_HEIGHT));
-        proving.extend(levels.filter_map(|level| tile_with_node(level, leaf >> level, size)));
+        proving.extend(levels.filter_map(|level| tile_containing_node(level, leaf >> level, size)));
     }
     proving.sort_unstable();
     proving.dedup();
@@ -197,7 +197,7 @@ async fn add_surroundings(
     files: &mut FilesByName,
     context: &Context,
 ) -> Result<(), Failure> {
-    if args.log_args.is_server() {
+    if args.log_args.is_server_log() {
         let channel = context.args.connect_server(&context.host).await?;
         let bundle = bundle::fetch_bundle(channel).await?;
         files.insert("bundle.json".to_owned(), bundle.to_document());
@@ -205,7 +205,7 @@ async fn add_surroundings(
     let usual = || {
         let installed = context.args.installation(&context.host);
         let installed = installed.unwrap_or_else(|| Installation::new(None));
-        let config = installed.server().config;
+        let config = installed.server_paths().config;
         context.host.disk.is_file(&config).then_some(config)
     };
     if let Some(config) = args.config.clone().or_else(usual) {

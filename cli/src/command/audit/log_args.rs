@@ -41,14 +41,14 @@ pub struct LogKeyArgs {
 impl LogKeyArgs {
     /// The key that was given.
     pub fn verifier(&self) -> Result<Option<NoteVerifier>, Failure> {
-        self.vkey.as_deref().map(parse_key).transpose()
+        self.vkey.as_deref().map(parse_verifier_key).transpose()
     }
 
     /// The key, where nobody else can say it.
     pub fn required_verifier(&self) -> Result<NoteVerifier, Failure> {
         self.verifier()?.ok_or_else(|| {
             let what = "checking this takes the public key of the log";
-            Failure::new("MM-3503", Exit::Usage, what).next(
+            Failure::new("MM-3503", Exit::Usage, what).with_next_step(
                 "give it with --vkey KEY; the operator of the cluster gets it from `mintmark audit verify`",
             )
         })
@@ -56,7 +56,7 @@ impl LogKeyArgs {
 }
 
 /// Reads a key.
-pub fn parse_key(vkey: &str) -> Result<NoteVerifier, Failure> {
+pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
     NoteVerifier::parse(vkey.trim()).map_err(|e| {
         Failure::new("MM-3503", Exit::Usage, "the key of the log cannot be read").with_cause(&e)
     })
@@ -76,7 +76,7 @@ impl LogArgs {
     }
 
     /// Whether it is the log of the cluster's own server.
-    pub fn is_server(&self) -> bool {
+    pub fn is_server_log(&self) -> bool {
         self.source.is_none()
     }
 
@@ -92,7 +92,7 @@ impl LogArgs {
             Some(verifier) => verifier,
             None => {
                 let info = client.get_log_info(GetLogInfoRequest {});
-                parse_key(&send_request("read the log", info).await?.vkey)?
+                parse_verifier_key(&send_request("read the log", info).await?.vkey)?
             }
         };
         Ok((

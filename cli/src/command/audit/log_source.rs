@@ -88,7 +88,7 @@ impl LogSource {
     }
 
     /// What people call it.
-    pub fn name(&self) -> String {
+    pub fn display_name(&self) -> String {
         match self {
             Self::Server(..) => "the server".to_owned(),
             Self::Web(site) => site.to_string(),
@@ -125,14 +125,14 @@ impl LogSource {
     /// The last checkpoint, a signed note.
     pub async fn checkpoint(&self) -> Result<String, Failure> {
         let note = self.get(CHECKPOINT_PATH).await?;
-        let note = note.ok_or_else(|| missing_file_error(&self.name(), CHECKPOINT_PATH))?;
+        let note = note.ok_or_else(|| missing_file_error(&self.display_name(), CHECKPOINT_PATH))?;
         Ok(String::from_utf8_lossy(&note).into_owned())
     }
 
     /// The hashes of a tile. Where a partial one is gone, the full one has them.
-    pub async fn hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
+    pub async fn fetch_hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
         let tile = self.either(id).await?;
-        let tile = tile.ok_or_else(|| missing_file_error(&self.name(), &id.to_string()))?;
+        let tile = tile.ok_or_else(|| missing_file_error(&self.display_name(), &id.to_string()))?;
         let hashes = decode_hashes(&tile).unwrap_or_default();
         Ok(hashes.iter().take(id.width.into()).copied().collect())
     }
@@ -159,12 +159,13 @@ impl LogSource {
     }
 
     /// Whether the place says that leaves of this bundle are erased. What is only not there may come back.
-    pub async fn is_marked_erased(&self, bundle: TileId) -> Result<bool, Failure> {
-        let marker = format!("{bundle}{ERASED_SUFFIX}");
+    pub async fn is_marked_erased(&self, entry_tile: TileId) -> Result<bool, Failure> {
+        let marker = format!("{entry_tile}{ERASED_SUFFIX}");
         match self {
             Self::Server(..) => Ok(false),
             Self::Web(site) => {
-                Ok(site.is_gone(&bundle.to_string()).await? || site.get(&marker).await?.is_some())
+                Ok(site.is_gone(&entry_tile.to_string()).await?
+                    || site.get(&marker).await?.is_some())
             }
             Self::Folder(folder) => Ok(folder.read(&marker)?.is_some()),
             Self::InMemoryFiles(files) => Ok(files.contains_key(&marker)),

@@ -22,7 +22,7 @@ const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// What finds an SVID's leaf.
 #[derive(Debug)]
 pub struct LoggedSvid {
-    pub(super) hash: Vec<u8>,
+    pub(super) svid_hash: Vec<u8>,
     /// Since when it is valid: a few seconds before its leaf.
     pub valid_from: Timestamp,
 }
@@ -40,16 +40,16 @@ impl LoggedSvid {
             let token = token.trim();
             let svid = UnverifiedJwtSvid::parse(token).map_err(|e| wrong(&e))?;
             return Ok(Self {
-                hash: svid_hash_of_token(token).to_vec(),
+                svid_hash: svid_hash_of_token(token).to_vec(),
                 valid_from: svid.issued_at.unwrap_or(Timestamp::from_unix_secs(0)),
             });
         }
         let chain = inspect::parse_certificates(file, text)?;
         let certificate = chain.first().map(|it| it.as_ref()).unwrap_or_default();
-        let hash = svid_hash_of_certificate(certificate).map_err(|e| wrong(&e))?;
+        let svid_hash = svid_hash_of_certificate(certificate).map_err(|e| wrong(&e))?;
         let certificate = Certificate::parse(certificate).map_err(|e| wrong(&e))?;
         Ok(Self {
-            hash: hash.to_vec(),
+            svid_hash: svid_hash.to_vec(),
             valid_from: certificate.content.validity.not_before,
         })
     }
@@ -76,6 +76,6 @@ impl LoggedSvid {
     /// Whether a leaf says that this SVID was issued.
     pub fn is_recorded_in(&self, leaf: &Leaf) -> bool {
         let issuance = leaf.issuance.as_ref();
-        leaf.decision == "accepted" && issuance.is_some_and(|it| it.svid_hash == self.hash)
+        leaf.decision == "accepted" && issuance.is_some_and(|it| it.svid_hash == self.svid_hash)
     }
 }

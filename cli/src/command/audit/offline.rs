@@ -31,7 +31,7 @@ use crate::output::print_note;
 use crate::time_format::format_unix_millis;
 
 /// How leaves name the text of an incident, where they name the kind of a report.
-pub const INCIDENT_KIND: &str = "incident";
+pub const INCIDENT_REPORT_KIND: &str = "incident";
 /// What a proof begins with.
 const PROOF_PREFIX: &[u8] = b"c2sp.org/tlog-proof";
 
@@ -63,13 +63,13 @@ pub struct OfflineArgs {
 pub async fn run(
     url_or_path: &str,
     args: &OfflineArgs,
-    key: &LogKeyArgs,
+    log_key: &LogKeyArgs,
     quorum: &WitnessQuorum,
     context: &Context,
 ) -> Result<(), Failure> {
-    let verifier = match (&key.vkey, quorum.log_key()) {
+    let verifier = match (&log_key.vkey, quorum.log_key()) {
         (None, Some(log)) => log.clone(),
-        _ => key.required_verifier()?,
+        _ => log_key.required_verifier()?,
     };
     let path = Path::new(url_or_path);
     if !url_or_path.starts_with("http") && context.host.disk.is_file(path) {
@@ -89,13 +89,13 @@ pub async fn run(
         let expected = ExpectedLeaves {
             range: evidence.range(),
             incident: evidence
-                .incident()
-                .map(|text| report::leaf_subject(INCIDENT_KIND, text)),
+                .incident_document()
+                .map(|text| report::leaf_subject(INCIDENT_REPORT_KIND, text)),
         };
         let source = LogSource::InMemoryFiles(evidence.into_files());
         return verify_log(&source, expected, args, &verifier, quorum, context).await;
     }
-    let source = LogSource::open(url_or_path, key.ca.as_deref(), context)?;
+    let source = LogSource::open(url_or_path, log_key.ca.as_deref(), context)?;
     let expected = ExpectedLeaves {
         range: 0..u64::MAX,
         incident: None,
@@ -120,7 +120,7 @@ impl ExpectedLeaves {
 
 /// A proof that verified, as it is printed.
 #[derive(Debug, Serialize)]
-struct ProvedSvid {
+struct VerifiedSvidProof {
     valid: bool,
     origin: String,
     leaf: u64,
@@ -166,14 +166,14 @@ fn verify_proof(
     if args.print {
         return leaf::print_leaf(leaf, context.output);
     }
-    let document = ProvedSvid {
+    let document = VerifiedSvidProof {
         witnesses,
-        ..ProvedSvid::new(&leaf, &checkpoint, args.svid.is_some())
+        ..VerifiedSvidProof::new(&leaf, &checkpoint, args.svid.is_some())
     };
     document.report(&leaf, context)
 }
 
-impl ProvedSvid {
+impl VerifiedSvidProof {
     fn new(leaf: &wire::Leaf, checkpoint: &Checkpoint, svid_given: bool) -> Self {
         let issuance = leaf.issuance.clone().unwrap_or_default();
         Self {
@@ -240,8 +240,9 @@ async fn verify_log(
 ) -> Result<(), Failure> {
     if let Some(file) = &args.svid {
         let what = format!("{} can only be compared with a proof", file.display());
-        return Err(Failure::new("MM-3508", Exit::Usage, what)
-            .next("find its leaf with `mintmark audit prove SVID --source DIR --vkey KEY`"));
+        return Err(Failure::new("MM-3508", Exit::Usage, what).with_next_step(
+            "find its leaf with `mintmark audit prove SVID --source DIR --vkey KEY`",
+        ));
     }
     let mut log = SignedLog::open(source, verifier).await?;
     let held = expected.range.clone();
@@ -253,11 +254,13 @@ async fn verify_log(
     let size = log.size().min(held.end);
     let from = args.from.unwrap_or(held.start);
     if from < held.start || (from >= size && args.from.is_some()) {
-        let what = format!("leaf {from} is not in {}", source.name());
-        return Err(Failure::new("MM-3504", Exit::NotFound, what).next(format!(
-            "choose one from {} on, and before {size}",
-            held.start
-        )));
+        let what = format!("leaf {from} is not in {}", source.display_name());
+        return Err(
+            Failure::new("MM-3504", Exit::NotFound, what).with_next_step(format!(
+                "choose one from {} on, and before {size}",
+                held.start
+            )),
+        );
     }
     let end = size.min(from.saturating_add(args.limit.unwrap_or(u64::MAX)));
     let tiles = match from < end {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mintmark_consensus::store::erased::{is_erased, is_lost};
+use mintmark_consensus::store::erased::{is_erased, is_lost_leaf_placeholder};
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::leaf_hash;
 use mintmark_tlog::note::NoteVerifier;
@@ -73,7 +73,7 @@ pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
                 "{} leaves from the time when it was issued have been erased or lost; only their hashes are left",
                 textless.count
             ))
-            .next("look for an older proof, copy or export; `mintmark cluster settings` shows how long leaves are kept"));
+            .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows how long leaves are kept"));
     }
     let what = format!("{} is not in the log", args.svid.display());
     let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
@@ -81,7 +81,7 @@ pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
         verifier.name()
     ));
     Err(match is_new {
-        true => failure.next("it was issued just now: try again in a minute"),
+        true => failure.with_next_step("it was issued just now: try again in a minute"),
         false => failure,
     })
 }
@@ -117,7 +117,7 @@ pub async fn prove_leaf(
         tokio::time::sleep(RETRY_DELAY).await;
     }
     let what = format!("no checkpoint of the log has leaf {index} yet");
-    Err(Failure::new("MM-3509", Exit::NotFound, what).next("try again in a minute"))
+    Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
 }
 
 fn show(proof: &OfflineProof, verifier: &NoteVerifier, context: &Context) -> Result<(), Failure> {
@@ -140,7 +140,7 @@ struct ErasedLeaves {
 
 impl ErasedLeaves {
     fn see(&mut self, bytes: &[u8], leaf: &Leaf, svid: &LoggedSvid) {
-        if is_lost(bytes) {
+        if is_lost_leaf_placeholder(bytes) {
             self.lost = self
                 .lost
                 .saturating_add(u64::from(!svid.was_issued_long_before(leaf)));
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn leaves_without_text_count_if_the_svid_may_be_in_them() {
         let svid = LoggedSvid {
-            hash: vec![1],
+            svid_hash: vec![1],
             valid_from: Timestamp::from_unix_secs(10_000),
         };
         let [long_ago, early, then, late] = [1_000, 5_000, 10_010, 20_000].map(issued);

@@ -84,10 +84,10 @@ pub struct ListArgs {
     denied: bool,
     /// Only leaves since then: 24h, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME")]
-    since: Option<SearchStart>,
+    since: Option<DateOrAge>,
     /// Only leaves before then, in the same forms.
     #[arg(long, value_name = "TIME")]
-    until: Option<SearchStart>,
+    until: Option<DateOrAge>,
     /// Stop after this many leaves.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -135,14 +135,14 @@ pub fn parse_serial(text: &str) -> Option<Vec<u8>> {
 
 /// How long ago, or when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SearchStart {
+pub enum DateOrAge {
     /// So long before now.
     Ago(std::time::Duration),
     /// At this moment.
     At(Timestamp),
 }
 
-impl SearchStart {
+impl DateOrAge {
     /// The time that is meant.
     pub fn resolve(self, now: Timestamp) -> Timestamp {
         match self {
@@ -152,7 +152,7 @@ impl SearchStart {
     }
 }
 
-impl std::str::FromStr for SearchStart {
+impl std::str::FromStr for DateOrAge {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -166,8 +166,7 @@ impl std::str::FromStr for SearchStart {
 
 impl ListArgs {
     fn query(&self, now: Timestamp) -> wire::SearchRequest {
-        let time =
-            |time: Option<SearchStart>| time.map_or(0, |time| time.resolve(now).unix_millis());
+        let time = |time: Option<DateOrAge>| time.map_or(0, |time| time.resolve(now).unix_millis());
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         wire::SearchRequest {
             spiffe_id: text(&self.spiffe_id),
@@ -218,17 +217,17 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
 
 /// Hands over each leaf of a time that the caller sees, also those of which only the hash is left.
 pub async fn read_leaves_between(
-    times: Range<Timestamp>,
+    time_range: Range<Timestamp>,
     context: &Context,
     on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let query = wire::SearchRequest {
-        since_ms: times.start.unix_millis(),
-        until_ms: times.end.unix_millis(),
+        since_ms: time_range.start.unix_millis(),
+        until_ms: time_range.end.unix_millis(),
         ..wire::SearchRequest::default()
     };
     let client = super::connect(context).await?;
-    full_scan::read_leaves(client, query, Consistency::default(), on_leaf).await
+    full_scan::scan_leaves_quietly(client, query, Consistency::default(), on_leaf).await
 }
 
 /// Hands over each leaf that fits.
@@ -299,10 +298,10 @@ mod tests {
     fn a_time_is_a_point_or_how_long_ago() {
         assert_eq!(
             "24h".parse(),
-            Ok(SearchStart::Ago(Duration::from_secs(86_400)))
+            Ok(DateOrAge::Ago(Duration::from_secs(86_400)))
         );
         let newyear = Timestamp::from_unix_secs(1_798_761_600);
-        assert_eq!("2027-01-01".parse(), Ok(SearchStart::At(newyear)));
-        assert!("yesterday".parse::<SearchStart>().is_err());
+        assert_eq!("2027-01-01".parse(), Ok(DateOrAge::At(newyear)));
+        assert!("yesterday".parse::<DateOrAge>().is_err());
     }
 }

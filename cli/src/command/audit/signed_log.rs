@@ -11,7 +11,7 @@ use std::ops::Range;
 use futures_util::{StreamExt as _, stream};
 use mintmark_consensus::store::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
-    CheckedTiles, TileNodes, TileReadError, TileReader, edge_tiles, tile_with_node,
+    CheckedTiles, TileHashReader, TileReadError, TileReader, edge_tiles, tile_containing_node,
 };
 use mintmark_tlog::checkpoint::OpenCheckpointError;
 use mintmark_tlog::note::NoteVerifier;
@@ -68,7 +68,7 @@ impl TileLeaves<'_> {
 
 /// Something that was altered, or belongs to another log.
 pub fn tampered_log_error(description: impl Into<String>) -> Failure {
-    Failure::new("MM-3501", Exit::Unhealthy, description).next(
+    Failure::new("MM-3501", Exit::Unhealthy, description).with_next_step(
         "do not rely on it; keep what you got, and ask for the log at another server or copy of it",
     )
 }
@@ -82,7 +82,7 @@ pub fn verify_checkpoint(
     Checkpoint::open(note, verifier).map_err(|error| {
         let refused = tampered_log_error(format!("the checkpoint of {log_location} does not verify")).with_cause(&error);
         match error {
-            OpenCheckpointError::Signature(_) | OpenCheckpointError::OriginMismatch => refused.next(format!(
+            OpenCheckpointError::Signature(_) | OpenCheckpointError::OriginMismatch => refused.with_next_step(format!(
                 "compare its first line with the name in your key, {}: after a restore a log has a new name and a new key",
                 verifier.name()
             )),
@@ -95,10 +95,10 @@ impl<'a> SignedLog<'a> {
     /// Reads the checkpoint and the end of the log.
     pub async fn open(source: &'a LogSource, verifier: &NoteVerifier) -> Result<Self, Failure> {
         let note = source.checkpoint().await?;
-        let checkpoint = verify_checkpoint(&note, verifier, &source.name())?;
+        let checkpoint = verify_checkpoint(&note, verifier, &source.display_name())?;
         let mut edge = Vec::new();
         for id in edge_tiles(checkpoint.size) {
-            edge.push(source.hashes(id).await?);
+            edge.push(source.fetch_hashes(id).await?);
         }
         let tiles =
             CheckedTiles::open(&checkpoint, edge).map_err(|e| tampered_log_error(e.to_string()))?;
@@ -156,7 +156,7 @@ impl<'a> SignedLog<'a> {
     /// A tile, checked.
     pub async fn tile(&mut self, level: u8, tile_index: u64) -> Result<&[Hash], Failure> {
         while let Some(id) = self.tiles.next_missing(level, tile_index) {
-            let hashes = self.source.hashes(id).await?;
+            let hashes = self.source.fetch_hashes(id).await?;
             self.add(id, hashes)?;
         }
         let tile = self.tiles.get(level, tile_index);
@@ -192,7 +192,7 @@ impl<'a> SignedLog<'a> {
             };
             // A partial tile is at the end of the log, which is here.
             let hashes = match u64::from(width) == TILE_WIDTH {
-                true => source.hashes(id).await?,
+                true => source.fetch_hashes(id).await?,
                 false => Vec::new(),
             };
             let leaves = match leaves != LeafContents::Omitted {
@@ -201,7 +201,7 @@ impl<'a> SignedLog<'a> {
                     if found.is_none() && leaves == LeafContents::Required {
                         let level = TileLevel::Entries;
                         let name = TileId { level, ..id }.to_string();
-                        return Err(missing_file_error(&source.name(), &name));
+                        return Err(missing_file_error(&source.display_name(), &name));
                     }
                     found
                 }
@@ -218,7 +218,7 @@ impl<'a> SignedLog<'a> {
                 let tile = if wanted == id {
                     std::mem::take(&mut hashes)
                 } else {
-                    self.source.hashes(wanted).await?
+                    self.source.fetch_hashes(wanted).await?
                 };
                 self.add(wanted, tile)?;
             }
@@ -241,7 +241,7 @@ impl<'a> SignedLog<'a> {
         let (old, new) = (older.size, self.size());
         if old > new {
             // A cache or a copy that nobody renews: nothing in it contradicts what was seen.
-            let place = self.source.name();
+            let place = self.source.display_name();
             let what = format!("{place} is behind: it shows {new} leaves, and the log had {old}");
             return Err(Failure::new("MM-3568", Exit::Unavailable, what));
         }
@@ -266,23 +266,23 @@ impl<'a> SignedLog<'a> {
     /// Makes a proof, and fetches the tiles that this takes. They are not checked: the proof is, by whoever uses it.
     async fn prove(
         &self,
-        make: impl Fn(&TileNodes<&FetchedTiles>) -> Result<Vec<Hash>, ProofError>,
+        make: impl Fn(&TileHashReader<&FetchedTiles>) -> Result<Vec<Hash>, ProofError>,
     ) -> Result<Vec<Hash>, Failure> {
         let mut fetched = FetchedTiles::default();
         loop {
-            let (level, index) = match make(&TileNodes(&fetched)) {
+            let (level, index) = match make(&TileHashReader(&fetched)) {
                 Ok(proof) => return Ok(proof),
                 Err(ProofError::Read(ReadError::Missing { level, index })) => (level, index),
                 Err(error) => return Err(tampered_log_error(error.to_string())),
             };
-            let id = tile_with_node(level, index, self.size());
+            let id = tile_containing_node(level, index, self.size());
             let place = id.and_then(|id| match id.level {
                 TileLevel::Hashes(level) => Some((id, (level, id.index))),
                 TileLevel::Entries => None,
             });
             match place {
                 Some((id, place)) if !fetched.0.contains_key(&place) => {
-                    fetched.0.insert(place, self.source.hashes(id).await?);
+                    fetched.0.insert(place, self.source.fetch_hashes(id).await?);
                 }
                 _ => {
                     return Err(tampered_log_error(

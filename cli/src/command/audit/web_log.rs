@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
 use mintmark_runtime::http::client::{HttpClient, HttpError};
-use mintmark_runtime::http::web::{system_web_trust, web_target};
+use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
 use mintmark_runtime::tls::web::WebTrust;
 
 use super::log_source::CHECKPOINT_PATH;
@@ -47,25 +47,26 @@ impl fmt::Display for WebLog {
 }
 
 impl WebLog {
-    /// Reads a URL. `roots` is a file with certificates that vouch for the server instead of the machine's.
-    pub fn parse(url: &str, roots: Option<&Path>, context: &Context) -> Result<Self, Failure> {
+    /// Reads a URL. `ca_file` is a file with certificates that vouch for the server instead of the machine's.
+    pub fn parse(url: &str, ca_file: Option<&Path>, context: &Context) -> Result<Self, Failure> {
         let place: BaseUrl = url.parse().map_err(|why: BaseUrlError| {
             Failure::new("MM-3505", Exit::Usage, format!("{url} {why}"))
         })?;
-        let trust = match roots {
-            _ if !place.is_secure() => None,
+        let trust = match ca_file {
+            _ if !place.is_https() => None,
             Some(file) => Some(WebTrust {
                 roots: inspect::read_certificates(file, context)?,
                 ..WebTrust::default()
             }),
             None => Some(system_web_trust(&context.host)),
         };
-        let target = web_target(&context.host, place.host_and_port(), trust).map_err(|error| {
-            let what = "no certificate can vouch for the web server";
-            Failure::new("MM-3505", Exit::Usage, what)
-                .with_cause(&error)
-                .next("name a file with its authority: --ca FILE")
-        })?;
+        let target =
+            web_dial_target(&context.host, place.host_and_port(), trust).map_err(|error| {
+                let what = "no certificate can vouch for the web server";
+                Failure::new("MM-3505", Exit::Usage, what)
+                    .with_cause(&error)
+                    .with_next_step("name a file with its authority: --ca FILE")
+            })?;
         Ok(Self {
             client: HttpClient {
                 network: Arc::clone(&context.host.network),
@@ -79,24 +80,26 @@ impl WebLog {
     }
 
     /// A file below the place; `None` when it is not there, or not shown.
-    pub async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Failure> {
-        let answer = self.answer(name).await?;
+    pub async fn get(&self, file_name: &str) -> Result<Option<Vec<u8>>, Failure> {
+        let answer = self.answer(file_name).await?;
         match answer.status() {
             StatusCode::OK => Ok(Some(answer.into_body().into())),
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => Ok(None),
             // The time of its leaves is over. A checkpoint that is gone is that of a log that ended.
-            StatusCode::GONE if name != CHECKPOINT_PATH => Ok(None),
+            StatusCode::GONE if file_name != CHECKPOINT_PATH => Ok(None),
             status => {
                 let text = String::from_utf8_lossy(answer.body());
                 let text: String = text.trim().chars().take(SHOWN_MAX).collect();
-                Err(self.failed(name).with_reason(format!("{status}: {text}")))
+                Err(self
+                    .failed(file_name)
+                    .with_reason(format!("{status}: {text}")))
             }
         }
     }
 
     /// Whether the server says that a file is gone for good.
-    pub async fn is_gone(&self, name: &str) -> Result<bool, Failure> {
-        Ok(self.answer(name).await?.status() == StatusCode::GONE)
+    pub async fn is_gone(&self, file_name: &str) -> Result<bool, Failure> {
+        Ok(self.answer(file_name).await?.status() == StatusCode::GONE)
     }
 
     /// The answer of a server, which may be busy for a while.

@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::audit::v1 as wire;
 use serde::Serialize;
 
 use super::Client;
-use super::search::{SearchStart, search_leaves};
+use super::search::{DateOrAge, search_leaves};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -34,7 +34,7 @@ pub struct WhoHeldArgs {
     spiffe_id: SpiffeId,
     /// When: 24h for that long ago, a date such as 2027-01-31, or 2027-01-31T18:00:00Z (default: now).
     #[arg(long, value_name = "TIME")]
-    at: Option<SearchStart>,
+    at: Option<DateOrAge>,
     #[command(flatten)]
     consistency: ConsistencyArgs,
 }
@@ -74,7 +74,7 @@ impl HeldSvid {
 }
 
 impl TableRow for HeldSvid {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["KIND", "HOLDER", "ISSUED", "UNTIL", "LEAF"];
         if wide {
             titles.extend(["SERIAL", "ENTRY"]);
@@ -117,7 +117,7 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
     };
     let consistency = args.consistency.consistency;
     search_leaves(client.clone(), query, consistency, keep).await?;
-    context.output.list(&held, "SVIDs")?;
+    context.output.print_list(&held, "SVIDs")?;
     if held.iter().any(|one| one.holder == ANONYMOUS_ACTOR) {
         print_note(
             "Nobody with an SVID of their own held it: it was issued for a token, such as that of a CI job. `mintmark audit list \

@@ -79,7 +79,7 @@ impl WitnessQuorum {
         let note = SignedNote::parse(note).map_err(|error| wrong(&error))?;
         let judgement = policy.evaluate(&note).map_err(|error| wrong(&error))?;
         let (mut cosigners, mut missing) = (Vec::new(), Vec::new());
-        for (witness, time) in policy.witnesses().iter().zip(&judgement.cosigned) {
+        for (witness, time) in policy.witnesses().iter().zip(&judgement.cosignature_times) {
             let name = witness.name.clone();
             match time.and_then(|time| i64::try_from(time).ok()) {
                 Some(time) => cosigners.push(Cosigner {
@@ -89,7 +89,7 @@ impl WitnessQuorum {
                 None => missing.push(name),
             }
         }
-        if judgement.is_quorum {
+        if judgement.meets_quorum {
             return Ok(Some(cosigners));
         }
         let what = "too few witnesses have cosigned the checkpoint";

@@ -14,7 +14,7 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::kind_name;
-use crate::approvals::{send_and_report_approval, send_with_approval};
+use crate::approvals::{send_with_approval, send_with_approval_status};
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, invalid_response_error};
@@ -136,7 +136,7 @@ async fn start(
         keep_old: args.keep_old,
     };
     let call = async |asked| client.replace_authorities(asked).await;
-    let sent = send_and_report_approval(context, "rotate the authorities", asked, call).await;
+    let sent = send_with_approval_status(context, "rotate the authorities", asked, call).await;
     let (answer, was_approved) = sent?;
     if !answer.started && !was_approved {
         print_note("this rotation was started before; here is how far it has got");
@@ -182,7 +182,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
                 return Err(
                     Failure::new(SERVERS_UNREACHABLE_CODE, Exit::Unavailable, what)
                         .with_reason(failure.reason())
-                        .next(next),
+                        .with_next_step(next),
                 );
             }
         }

@@ -44,9 +44,9 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
         let what = format!("cannot write {}", file.display());
         let failure = Failure::new("MM-3416", Exit::Failure, what).with_cause(error);
         if error.kind() == io::ErrorKind::AlreadyExists {
-            return failure.next("choose another name: it may be an older backup");
+            return failure.with_next_step("choose another name: it may be an older backup");
         }
-        failure.next("check the directory's permissions and space")
+        failure.with_next_step("check the directory's permissions and space")
     };
     let disk = context.host.disk.clone();
     let mut new = NewBackupFile::create(disk, file).map_err(|error| unwritable(&error))?;

@@ -23,7 +23,7 @@ pub struct EntriesArgs {
 }
 
 /// Runs `mintmark backup entries`.
-pub async fn entries(args: EntriesArgs, context: &Context) -> Result<(), Failure> {
+pub async fn run(args: EntriesArgs, context: &Context) -> Result<(), Failure> {
     let present = match &args.except {
         Some(file) => {
             let text = context.read_text(file)?;
@@ -31,7 +31,7 @@ pub async fn entries(args: EntriesArgs, context: &Context) -> Result<(), Failure
         }
         None => Vec::new(),
     };
-    let examined = args.opening.unlock(context)?.verify().await?;
+    let examined = args.opening.load_keys(context)?.verify().await?;
     let entries = examined.verified.state.entries();
     let entries = entries.map(|entry| EntryDocument::from_wire(&entry_to_spire(entry, None)));
     let ids: BTreeSet<&str> = present.iter().map(|entry| entry.id.as_str()).collect();

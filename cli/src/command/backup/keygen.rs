@@ -27,7 +27,7 @@ pub fn keygen(
         let what = format!("{} exists", file.display());
         return Err(Failure::new("MM-3550", Exit::Conflict, what)
             .with_reason("it may be the only key to your backups")
-            .next("choose another name"));
+            .with_next_step("choose another name"));
     }
     let failed = |error: &dyn std::error::Error| {
         Failure::new("MM-3000", Exit::Failure, "no key can be made").with_cause(error)

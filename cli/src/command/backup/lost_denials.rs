@@ -11,8 +11,8 @@ use mintmark_identity::clock::Timestamp;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::server_leaves::ServerLeaves;
-use crate::command::audit::SearchStart;
+use super::server_leaves::ServerLeafReader;
+use crate::command::audit::DateOrAge;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
@@ -27,7 +27,7 @@ pub struct LostDenialsArgs {
     skip: Vec<DenialKind>,
     /// Skip them only if they were made at this time or later: 24h, 2027-01-31, or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", requires = "skip")]
-    since: Option<SearchStart>,
+    since: Option<DateOrAge>,
     /// Show how many changes of each kind would be applied again, and do nothing.
     #[arg(long)]
     dry_run: bool,
@@ -63,7 +63,7 @@ struct DenialGroup {
 }
 
 impl TableRow for DenialGroup {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["KIND", "COUNT", "FIRST", "LAST", "APPLIED AGAIN"]
     }
 
@@ -107,14 +107,14 @@ impl LostDenialsArgs {
     }
 
     /// A dry run only warns of this refusal, so that its numbers can be seen while the cluster runs.
-    pub fn refuse_unless_dry_run(&self, refusal: Failure) -> Result<(), Failure> {
+    pub fn refuse_unless_dry_run(&self, error: Failure) -> Result<(), Failure> {
         if !self.dry_run {
-            return Err(refusal);
+            return Err(error);
         }
         print_note(&format!(
             "{}. Without --dry-run, this command is refused ({}): do not delete any data yet",
-            refusal.message(),
-            refusal.code()
+            error.message(),
+            error.code()
         ));
         Ok(())
     }
@@ -140,16 +140,16 @@ impl LostDenialsArgs {
     /// The same beside a server that runs, whose log has `log_size` leaves.
     pub async fn read_log_copy_with_server(
         &self,
-        server: Channel,
+        channel: Channel,
         log_size: u64,
         context: &Context,
     ) -> Result<Option<LostPeriod>, Failure> {
         let Some(path) = &self.evidence.audit else {
             return Ok(None);
         };
-        let mut leaves = ServerLeaves::new(server, log_size);
+        let mut leaves = ServerLeafReader::new(channel, log_size);
         let known = async |index| leaves.get(index).await;
-        let told = log_copy::read_from_fork(context.open(path)?, known).await;
+        let told = log_copy::read_log_copy_after_fork(context.open(path)?, known).await;
         told.map(Some)
     }
 
@@ -158,27 +158,27 @@ impl LostDenialsArgs {
         move |kind, at| !self.skip.contains(&kind) || since.is_some_and(|since| at < since)
     }
 
-    /// Shows what a copy tells, by kind. Without a copy, shows what happens to the cluster's `key_count` API keys.
+    /// Shows what a copy tells, by kind. Without a copy, shows what happens to the cluster's `api_key_count` API keys.
     pub fn print_summary(
         &self,
         lost_period: Option<&LostPeriod>,
-        key_count: usize,
+        api_key_count: usize,
         context: &Context,
     ) -> Result<(), Failure> {
         let Some(told) = lost_period else {
-            return self.print_summary_without_copy(key_count, context);
+            return self.print_summary_without_copy(api_key_count, context);
         };
         let wants = self.wants(context.now());
         let mut rows = groups(&told.denials(&wants)?, YES);
         // A denial that cannot be read no longer matters, now that its kind is left out.
         let skipped = told.denials(|kind, at| !wants(kind, at));
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
-        context.output.list(&rows, "denials after that")
+        context.output.print_list(&rows, "denials after that")
     }
 
     fn print_summary_without_copy(
         &self,
-        key_count: usize,
+        api_key_count: usize,
         context: &Context,
     ) -> Result<(), Failure> {
         print_note(
@@ -186,21 +186,21 @@ impl LostDenialsArgs {
         );
         let keeps_keys = self.skip.contains(&DenialKind::ApiKeys);
         let mut rows = Vec::new();
-        if key_count > 0 {
+        if api_key_count > 0 {
             if !keeps_keys {
                 print_note(&format!(
-                    "all API keys ({key_count}) would be revoked, because nobody can tell which ones were. To keep them, add `--skip keys`"
+                    "all API keys ({api_key_count}) would be revoked, because nobody can tell which ones were. To keep them, add `--skip keys`"
                 ));
             }
             rows.push(DenialGroup {
                 kind: DenialKind::ApiKeys.name(),
-                count: key_count,
+                count: api_key_count,
                 first: None,
                 last: None,
                 applied: if keeps_keys { "no" } else { YES },
             });
         }
-        context.output.list(&rows, "API keys to revoke")
+        context.output.print_list(&rows, "API keys to revoke")
     }
 
     /// The denials to repeat; prints what is lost. Without a copy these are all API keys of `api_key_ids`.
@@ -258,15 +258,15 @@ impl From<LogCopyError> for Failure {
                 let what = "the backup and the copy of the audit log are of two clusters";
                 Self::new("MM-3635", Exit::Unhealthy, what)
                     .with_cause(&error)
-                    .next("compare the pin that `mintmark backup verify` shows with that of your cluster; if the backup is yours, name the right copy")
+                    .with_next_step("compare the pin that `mintmark backup verify` shows with that of your cluster; if the backup is yours, name the right copy")
             }
-            LogCopyError::ErasedLeaf { .. } => failure.next(
+            LogCopyError::ErasedLeaf { .. } => failure.with_next_step(
                 "name an older copy that still has the text of this leaf, or leave out its kind with --skip",
             ),
-            LogCopyError::RedactedLeaf { .. } => failure.next(
+            LogCopyError::RedactedLeaf { .. } => failure.with_next_step(
                 "name a copy that shows SPIFFE IDs, such as the output of `mintmark audit tail --from 0 -o json`, or leave out its kind with --skip",
             ),
-            _ => failure.next("name a later copy, or accept the loss with --accept-lost-denials"),
+            _ => failure.with_next_step("name a later copy, or accept the loss with --accept-lost-denials"),
         }
     }
 }

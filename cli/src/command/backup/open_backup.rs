@@ -52,7 +52,7 @@ pub struct EncryptedBackup<'a> {
 
 impl BackupFileArgs {
     /// Reads the keys.
-    pub fn unlock(self, context: &Context) -> Result<EncryptedBackup<'_>, Failure> {
+    pub fn load_keys(self, context: &Context) -> Result<EncryptedBackup<'_>, Failure> {
         let keys = self.keys(context)?;
         Ok(EncryptedBackup {
             file: self.file,
@@ -66,7 +66,9 @@ impl BackupFileArgs {
         let what = || format!("{} holds no key for backups", self.identity.display());
         let content = Zeroizing::new(context.read(&self.identity)?);
         let content = match passphrase::is_encrypted(&content) {
-            true => self.passphrase.open(&self.identity, &content, context)?,
+            true => self
+                .passphrase
+                .decrypt_key_file(&self.identity, &content, context)?,
             false => content,
         };
         let text = decode_text(&self.identity, &content)?;
@@ -93,7 +95,7 @@ impl EncryptedBackup<'_> {
             .with_reason(
                 "a restore reads the backup twice: first to verify all of it, then to use it",
             )
-            .next("save the backup as a file, and name that"))
+            .with_next_step("save the backup as a file, and name that"))
     }
 
     /// Reads all of it.
@@ -102,7 +104,7 @@ impl EncryptedBackup<'_> {
             let what = format!("{} cannot be used as a backup", self.file.display());
             Failure::new("MM-3552", Exit::Unhealthy, what)
                 .with_cause(error)
-                .next("use another copy of the file, or the key that belongs to it")
+                .with_next_step("use another copy of the file, or the key that belongs to it")
         };
         // Says which file is missing or cannot be read.
         let input = self.context.open(&self.file)?;

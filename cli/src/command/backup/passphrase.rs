@@ -35,7 +35,7 @@ pub struct NewPassphraseArgs {
 
 impl PassphraseFileArgs {
     /// The content of a key's file that has a passphrase.
-    pub fn open(
+    pub fn decrypt_key_file(
         &self,
         key_path: &Path,
         content: &[u8],
@@ -49,7 +49,9 @@ impl PassphraseFileArgs {
             let what = format!("{} cannot be opened", key_path.display());
             Failure::new("MM-3636", Exit::Usage, what)
                 .with_cause(&error)
-                .next("repeat the command with the passphrase that the key was protected with")
+                .with_next_step(
+                    "repeat the command with the passphrase that the key was protected with",
+                )
         })
     }
 }
@@ -87,7 +89,7 @@ fn read(file: &Path, context: &Context) -> Result<Zeroizing<String>, Failure> {
 fn unusable(why: &str) -> Failure {
     Failure::new("MM-3636", Exit::Usage, "there is no passphrase")
         .with_reason(why)
-        .next("type it at a terminal, or name a file that has it in the first line with --passphrase-file")
+        .with_next_step("type it at a terminal, or name a file that has it in the first line with --passphrase-file")
 }
 
 /// Asks at the terminal.

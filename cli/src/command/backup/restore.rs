@@ -40,7 +40,7 @@ pub struct RestoreArgs {
 pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let (path, lost) = (args.config, args.lost);
     let config = load_stopped_server_config(&path, context)?;
-    let backup = args.opening.unlock(context)?;
+    let backup = args.opening.load_keys(context)?;
     backup.check_rereadable()?;
     let ExaminedBackup {
         verified,
@@ -96,7 +96,7 @@ fn check_origin(
         let known = hex::encode(join.pin);
         return Err(Failure::new("MM-3635", Exit::Unhealthy, what)
             .with_reason(format!("the key with the pin {pin} sealed it, and `join.pin` is {known}"))
-            .next(format!(
+            .with_next_step(format!(
                 "restore a backup of that cluster. If its key was replaced since, and the pin of the backup is \
                  the right one, add --pin {pin}"
             )));
@@ -110,7 +110,7 @@ fn check_origin(
             "the trust-domain key with the pin {pin} sealed it, and anybody who knows the public key for backups can \
              make one of another cluster"
         ))
-        .next(format!(
+        .with_next_step(format!(
             "compare the pin with `trust_domain_key` in the configuration of an agent, or `join.pin` in that of a \
              server. If it is the same, repeat the command with --pin {pin}"
         )))
@@ -162,7 +162,7 @@ pub async fn check_no_server_runs(
     );
     Err(Failure::new("MM-3554", Exit::Conflict, what)
         .with_reason("there would be two clusters with the same identities")
-        .next("let a new server join instead: `mintmark token server`. To give up that server, stop it first"))
+        .with_next_step("let a new server join instead: `mintmark token server`. To give up that server, stop it first"))
 }
 
 /// A restore that did not happen.

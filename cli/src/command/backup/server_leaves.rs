@@ -15,25 +15,25 @@ use crate::failure::Failure;
 const READ_AHEAD_LEAVES: u64 = 1_000;
 
 /// Leaves of a server, read ahead.
-pub struct ServerLeaves {
+pub struct ServerLeafReader {
     client: AuditClient<Channel>,
-    size: u64,
+    log_size: u64,
     ahead: VecDeque<Leaf>,
 }
 
-impl ServerLeaves {
+impl ServerLeafReader {
     /// The leaves of a log of this size.
-    pub fn new(server: Channel, size: u64) -> Self {
+    pub fn new(channel: Channel, log_size: u64) -> Self {
         Self {
-            client: AuditClient::new(server).max_decoding_message_size(RESPONSE_BYTES_MAX),
-            size,
+            client: AuditClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
+            log_size,
             ahead: VecDeque::new(),
         }
     }
 
     /// The leaf at an index; `None` beyond the end.
     pub async fn get(&mut self, index: u64) -> Result<Option<KnownLeaf>, Failure> {
-        if index >= self.size {
+        if index >= self.log_size {
             return Ok(None);
         }
         while self.ahead.front().is_some_and(|leaf| leaf.index < index) {

@@ -195,7 +195,7 @@ pub fn print_restore_report(
         known_until: report.known_until.to_string(),
         entries: report.entries,
         agents: report.agents,
-        repeated_denials: report.denials,
+        repeated_denials: report.replayed_denial_count,
         trust_domain_key_pin: hex::encode(report.pin),
         by_hand: by_hand(&report.manual_denials),
     };

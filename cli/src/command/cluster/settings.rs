@@ -2,7 +2,9 @@
 //!
 //! Always: only what a flag names changes; whether the values fit together, the cluster decides.
 
-use ca_server::cluster::settings::{FOREVER, SettingChange, diff_settings, to_key_values};
+use ca_server::cluster::settings::{
+    RETENTION_FOREVER, SettingChange, diff_settings, to_key_values,
+};
 use clap::Args;
 use mintmark_identity::openid::check_issuer;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -11,7 +13,7 @@ use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_and_report_approval;
+use crate::approvals::send_with_approval_status;
 use crate::command::dev::cluster_options::PostQuantumMode;
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -88,10 +90,12 @@ impl std::str::FromStr for RetentionArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text.trim().eq_ignore_ascii_case(FOREVER) {
+        if text.trim().eq_ignore_ascii_case(RETENTION_FOREVER) {
             return Ok(Self(0));
         }
-        let Seconds(seconds) = text.parse().map_err(|e| format!("{e}, or {FOREVER}"))?;
+        let Seconds(seconds) = text
+            .parse()
+            .map_err(|e| format!("{e}, or {RETENTION_FOREVER}"))?;
         Ok(Self(seconds.into()))
     }
 }
@@ -259,9 +263,9 @@ pub async fn run(
         "change the settings"
     };
     let call = async |asked| client.change_settings(asked).await;
-    let answer = send_and_report_approval(context, operation, asked, call).await;
+    let answer = send_with_approval_status(context, operation, asked, call).await;
     let (answer, was_approved) = answer.map_err(|failure| match failure.exit() {
-        Exit::Usage => failure.next(
+        Exit::Usage => failure.with_next_step(
             "repeat the command with values that fit; it can change several settings at once",
         ),
         _ => failure,

@@ -193,7 +193,7 @@ pub async fn run(
     let call = async |asked| client.change_witnesses(asked).await;
     let answer = send_with_approval(context, operation, asked, call).await;
     let answer = answer.map_err(|failure| match failure.exit() {
-        Exit::Usage => failure.next(
+        Exit::Usage => failure.with_next_step(
             "docs/guides/audit.md shows a policy; `mintmark witness run` prints the line of a witness",
         ),
         _ => failure,

@@ -42,7 +42,7 @@ impl BundleFile {
         let servers = plan.servers.iter();
         Self {
             host: host.clone(),
-            path: layout.bundle(),
+            path: layout.bundle_path(),
             servers: servers.map(|s| layout.admin_socket(&s.name)).collect(),
             sequence: None,
         }

@@ -1,7 +1,7 @@
 //! What a development cluster is made with: which lifetimes and which signatures.
 
 use clap::ValueEnum;
-use mintmark_identity::validity::{TtlError, TtlPolicy, TtlRequest};
+use mintmark_identity::validity::{RequestedTtls, TtlError, TtlPolicy};
 use serde::{Deserialize, Serialize};
 
 use crate::duration::Seconds;
@@ -43,11 +43,11 @@ impl ClusterOptions {
     ///
     /// # Errors
     /// When they do not fit into each other.
-    pub fn lifetimes(self) -> Result<TtlPolicy, TtlError> {
-        TtlPolicy::resolve(TtlRequest {
+    pub fn ttl_policy(self) -> Result<TtlPolicy, TtlError> {
+        TtlPolicy::resolve(RequestedTtls {
             ca: self.ca_ttl.map(Seconds::duration),
             x509_svid: Some(self.x509_ttl.duration()),
-            ..TtlRequest::default()
+            ..RequestedTtls::default()
         })
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::cluster_options::ClusterOptions;
-use super::layout::{DevDirectory, PlannedServer};
+use super::layout::{DevDirectory, DevServerSpec};
 use crate::failure::{Exit, Failure};
 
 /// A ca-server's file.
@@ -86,15 +86,15 @@ pub fn server_config(
     options: ClusterOptions,
     layout: &DevDirectory,
     trust_domain: &str,
-    server: &PlannedServer,
+    server: &DevServerSpec,
     join: Option<JoinConfig<'_>>,
 ) -> Result<String, Failure> {
     let audit_file = layout.root().join("audit.jsonl");
     let file = ServerFile {
         trust_domain,
         name: &server.name,
-        data_dir: &layout.data(&server.name),
-        keys_dir: &layout.keys(&server.name),
+        data_dir: &layout.data_dir(&server.name),
+        keys_dir: &layout.keys_dir(&server.name),
         listen: Listen {
             api: &server.api,
             peer: &server.peer,
@@ -142,19 +142,19 @@ struct AgentFile<'a> {
 pub fn agent_config(
     layout: &DevDirectory,
     trust_domain: &str,
-    servers: &[PlannedServer],
+    servers: &[DevServerSpec],
     token_file: &Path,
     pin: &str,
 ) -> Result<String, Failure> {
     to_toml(&AgentFile {
         trust_domain,
         server_addresses: servers.iter().map(|server| server.api.as_str()).collect(),
-        data_dir: &layout.data("agent"),
-        keys_dir: &layout.keys("agent"),
+        data_dir: &layout.data_dir("agent"),
+        keys_dir: &layout.keys_dir("agent"),
         socket_path: &layout.workload_socket(),
         admin_socket_path: &layout.admin_socket("agent"),
         // Beside the other keys, so that it goes away with them.
-        cache_key_dir: &layout.keys("agent"),
+        cache_key_dir: &layout.keys_dir("agent"),
         join_token_file: token_file,
         trust_domain_key: pin,
     })

@@ -34,7 +34,7 @@ pub async fn run_command(
 ) -> Result<u8, Failure> {
     let Some((program, arguments)) = command.split_first() else {
         return Err(Failure::new("MM-3130", Exit::Usage, "no command to run")
-            .next("write it after --exec --"));
+            .with_next_step("write it after --exec --"));
     };
     let mut child = Command::new(program);
     child
@@ -72,7 +72,7 @@ pub fn exit_code(status: ExitStatus) -> u8 {
 pub fn spawn_error(program: &str, error: &std::io::Error, disk: &dyn Disk) -> Failure {
     Failure::new("MM-3131", Exit::Usage, format!("cannot run `{program}`"))
         .with_cause(error)
-        .next(advice(program, error.kind(), disk))
+        .with_next_step(advice(program, error.kind(), disk))
 }
 
 fn advice(program: &str, kind: std::io::ErrorKind, disk: &dyn Disk) -> String {

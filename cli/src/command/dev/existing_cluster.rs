@@ -47,13 +47,15 @@ impl ExistingDevCluster {
         format!(
             "mintmark token generate --spiffe-id spiffe://{}/node/dev --write {}",
             self.spec.trust_domain,
-            quote_path(&self.layout.token(AGENT_NAME))
+            quote_path(&self.layout.join_token_path(AGENT_NAME))
         )
     }
 
     /// Whether `mintmark dev` runs, which alone restarts daemons.
     pub fn is_supervisor_running(&self, host: &Host) -> bool {
-        host.disk.exists(&self.layout.endpoints()).unwrap_or(false)
+        host.disk
+            .exists(&self.layout.endpoints_path())
+            .unwrap_or(false)
     }
 
     /// Whether none of its daemons answers. One that may not be asked counts as running.
@@ -96,7 +98,7 @@ pub async fn wait_for_previous_daemons_to_exit(
             };
             return Err(Failure::new("MM-3100", Exit::Failure, what)
                 .with_reason(format!("{name} runs on it already"))
-                .next(format!("stop it: somebody started it with {command}")));
+                .with_next_step(format!("stop it: somebody started it with {command}")));
         }
         if waited > SILENCE_MAX && !is_told {
             is_told = true;
@@ -113,14 +115,14 @@ pub async fn wait_for_previous_daemons_to_exit(
 mod tests {
     use std::os::unix::net::UnixListener;
 
-    use super::super::layout::PlannedServer;
+    use super::super::layout::DevServerSpec;
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_daemon_that_somebody_started_by_hand_is_named_and_one_that_ends_is_waited_for() {
         let (folder, host) = (tempfile::tempdir().unwrap(), Host::os());
         let layout = DevDirectory::new(folder.path().to_owned()).unwrap();
-        let server = PlannedServer {
+        let server = DevServerSpec {
             name: "server-1".to_owned(),
             api: String::new(),
             peer: String::new(),

@@ -26,7 +26,7 @@ pub struct DevClusterSpec {
     /// Name of the trust domain.
     pub trust_domain: String,
     /// The servers, in the order they were made.
-    pub servers: Vec<PlannedServer>,
+    pub servers: Vec<DevServerSpec>,
     /// What the cluster is made with; unknown of a directory that is older than this field.
     #[serde(default)]
     pub shape: Option<ClusterOptions>,
@@ -34,7 +34,7 @@ pub struct DevClusterSpec {
 
 /// One server of the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlannedServer {
+pub struct DevServerSpec {
     /// Its name and the name of its directory.
     pub name: String,
     /// gRPC address for agents and clients.
@@ -70,7 +70,7 @@ impl DevDirectory {
                 "{} is longer than the {SOCKET_PATH_MAX} bytes that Linux allows",
                 longest.display()
             ))
-            .next("choose a shorter directory with --dir"));
+            .with_next_step("choose a shorter directory with --dir"));
         }
         Ok(layout)
     }
@@ -86,45 +86,45 @@ impl DevDirectory {
     }
 
     /// Addresses and sockets, for scripts.
-    pub fn endpoints(&self) -> PathBuf {
+    pub fn endpoints_path(&self) -> PathBuf {
         self.root.join("endpoints.json")
     }
 
     /// The trust bundle in PEM, for scripts.
-    pub fn bundle(&self) -> PathBuf {
+    pub fn bundle_path(&self) -> PathBuf {
         self.root.join("bundle.pem")
     }
 
     /// Data of a daemon: sealed, can be copied.
-    pub fn data(&self, daemon: &str) -> PathBuf {
+    pub fn data_dir(&self, daemon: &str) -> PathBuf {
         self.root.join("data").join(daemon)
     }
 
     /// Keys of a daemon: what opens its data, never beside it.
-    pub fn keys(&self, daemon: &str) -> PathBuf {
+    pub fn keys_dir(&self, daemon: &str) -> PathBuf {
         self.root.join("keys").join(daemon)
     }
 
     /// Configuration of a daemon.
-    pub fn config(&self, daemon: &str) -> PathBuf {
+    pub fn config_path(&self, daemon: &str) -> PathBuf {
         self.root.join("config").join(format!("{daemon}.toml"))
     }
 
     /// Removes what a daemon knows and has, so that the next one of its name starts again.
     pub fn remove_daemon_data(&self, daemon: &str, disk: &dyn Disk) -> std::io::Result<()> {
         // First what says that there is one.
-        disk.remove_file(&self.config(daemon))?;
-        clear(disk, &self.data(daemon))?;
-        clear(disk, &self.keys(daemon))
+        disk.remove_file(&self.config_path(daemon))?;
+        clear(disk, &self.data_dir(daemon))?;
+        clear(disk, &self.keys_dir(daemon))
     }
 
     /// Token that a daemon joins with.
-    pub fn token(&self, daemon: &str) -> PathBuf {
+    pub fn join_token_path(&self, daemon: &str) -> PathBuf {
         self.root.join("config").join(format!("{daemon}.token"))
     }
 
     /// Log of a daemon.
-    pub fn log(&self, daemon: &str) -> PathBuf {
+    pub fn log_path(&self, daemon: &str) -> PathBuf {
         self.root.join(LOGS_DIRECTORY).join(format!("{daemon}.log"))
     }
 
@@ -146,8 +146,9 @@ impl DevDirectory {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {
                 let what = format!("{} is a file", self.root.display());
-                return Err(Failure::new("MM-3100", Exit::Failure, what)
-                    .next("name a directory with --dir; it is made if it does not exist"));
+                return Err(Failure::new("MM-3100", Exit::Failure, what).with_next_step(
+                    "name a directory with --dir; it is made if it does not exist",
+                ));
             }
             Err(e) => return Err(unreadable(&path, &e)),
         };
@@ -159,7 +160,7 @@ impl DevDirectory {
                 Exit::Usage,
                 format!("{} was written by another version", path.display()),
             )
-            .next("use another directory, or the version that made this one"));
+            .with_next_step("use another directory, or the version that made this one"));
         }
         Ok(Some(plan))
     }
@@ -206,5 +207,5 @@ fn unreadable(path: &Path, cause: &dyn std::error::Error) -> Failure {
         format!("cannot read {}", path.display()),
     )
     .with_cause(cause)
-    .next("choose another directory with --dir")
+    .with_next_step("choose another directory with --dir")
 }

@@ -41,14 +41,14 @@ fn rewrite(
     disk: &dyn Disk,
     change: impl Fn(&mut toml::Table, &str) -> bool,
 ) -> Result<(), Failure> {
-    let Some(folder) = layout.config("any").parent().map(Path::to_owned) else {
+    let Some(folder) = layout.config_path("any").parent().map(Path::to_owned) else {
         return Ok(());
     };
     for name in disk.list(&folder).unwrap_or_default() {
         let Some(daemon) = name.strip_suffix(".toml") else {
             continue;
         };
-        let path = layout.config(daemon);
+        let path = layout.config_path(daemon);
         let failed = |e: &dyn std::error::Error| {
             let what = format!("cannot change {}", path.display());
             Failure::new("MM-3103", Exit::Failure, what).with_cause(e)
@@ -107,7 +107,7 @@ mod tests {
     fn daemons_use_the_directory_that_they_lie_in() {
         let folder = tempfile::tempdir().unwrap();
         let layout = DevDirectory::new(folder.path().to_owned()).unwrap();
-        let config = layout.config("server-1");
+        let config = layout.config_path("server-1");
         std::fs::create_dir_all(config.parent().unwrap()).unwrap();
         let text = "trust_domain = 'a'\ndata_dir = '/old/data/server-1'\n[listen]\nadmin_socket = '/old/admin/s'\n\
                     [[audit.file]]\npath = '/old/audit.jsonl'\n[log]\nlevel = '/older'\n";

@@ -36,14 +36,14 @@ pub fn server_count(args: &DevArgs) -> usize {
 /// # Errors
 /// When its cluster is not what is asked for now; when there is none, and the lifetimes that are asked for
 /// do not fit into each other.
-pub fn load_earlier_spec(
+pub fn load_existing_spec(
     args: &DevArgs,
     layout: &DevDirectory,
     disk: &dyn Disk,
 ) -> Result<Option<DevClusterSpec>, Failure> {
     let Some(plan) = layout.read_spec(disk)? else {
         // A server would say the same, later.
-        cluster_options(args).lifetimes().map_err(|e| {
+        cluster_options(args).ttl_policy().map_err(|e| {
             let what = "the lifetimes do not fit together";
             Failure::new("MM-3106", Exit::Usage, what).with_cause(&e)
         })?;
@@ -54,7 +54,7 @@ pub fn load_earlier_spec(
         let what = "the directory holds another trust domain";
         return Err(Failure::new("MM-3105", Exit::Conflict, what)
             .with_reason(format!("{} is not {asked}", plan.trust_domain))
-            .next("omit --trust-domain, or choose another directory"));
+            .with_next_step("omit --trust-domain, or choose another directory"));
     }
     let differences = differences(args, &plan);
     if differences.is_empty() {
@@ -66,7 +66,7 @@ pub fn load_earlier_spec(
     );
     Err(Failure::new("MM-3107", Exit::Conflict, what)
         .with_reason(differences.join("\n"))
-        .next(
+        .with_next_step(
             "nothing was changed: omit these flags to start it as it is, or make another cluster with \
              another --dir",
         ))
@@ -104,7 +104,7 @@ fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
         args.ca_ttl.map(|ttl| ttl.to_string()),
         // Without the flag the servers chose, and it may be asked for by its value.
         shape
-            .and_then(|shape| shape.lifetimes().ok())
+            .and_then(|shape| shape.ttl_policy().ok())
             .map(|ttl| seconds(ttl.ca)),
     );
     differences
@@ -114,7 +114,7 @@ fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
 mod tests {
     use clap::Parser as _;
 
-    use super::super::layout::PlannedServer;
+    use super::super::layout::DevServerSpec;
     use super::*;
     use crate::args::{Cli, Command};
 
@@ -128,7 +128,7 @@ mod tests {
 
     fn plan(flags: &[&str]) -> DevClusterSpec {
         let args = args(flags);
-        let server = PlannedServer {
+        let server = DevServerSpec {
             name: "server".to_owned(),
             api: String::new(),
             peer: String::new(),

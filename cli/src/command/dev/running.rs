@@ -104,16 +104,18 @@ impl RunningDaemons {
                     continue;
                 }
                 let name = daemon.name();
-                if was_removed(status, &layout.log(name), disk) {
+                if was_removed(status, &layout.log_path(name), disk) {
                     let what = removed(layout, name, disk);
-                    return Err(
-                        Failure::new("MM-3121", Exit::Failure, what).next("start it once more")
-                    );
+                    return Err(Failure::new("MM-3121", Exit::Failure, what)
+                        .with_next_step("start it once more"));
                 }
                 let what = format!("{name} ended: {status}");
                 return Err(Failure::new("MM-3121", Exit::Failure, what)
-                    .with_reason(read_exit_message(&layout.log(name), disk))
-                    .next(format!("the whole log is {}", layout.log(name).display())));
+                    .with_reason(read_exit_message(&layout.log_path(name), disk))
+                    .with_next_step(format!(
+                        "the whole log is {}",
+                        layout.log_path(name).display()
+                    )));
             }
         }
         Ok(())
@@ -123,7 +125,7 @@ impl RunningDaemons {
     pub fn failed_to_bind(&mut self, layout: &DevDirectory, disk: &dyn Disk) -> bool {
         self.daemons.iter_mut().any(|daemon| {
             daemon.exit_status().is_some_and(|status| !status.success())
-                && read_exit_message(&layout.log(daemon.name()), disk)
+                && read_exit_message(&layout.log_path(daemon.name()), disk)
                     .starts_with(BIND_ERROR_PREFIX)
         })
     }
@@ -137,7 +139,7 @@ impl RunningDaemons {
     }
 
     /// Stays until too little is left, and says who ends.
-    pub async fn run_until_unusable(
+    pub async fn supervise(
         &mut self,
         layout: &DevDirectory,
         workload: &DevWorkload,
@@ -162,7 +164,7 @@ impl RunningDaemons {
                     return Err(Failure::new("MM-3122", Exit::Failure, what));
                 }
                 if !told.insert(name.clone()) {
-                    let token = disk.read(&layout.token(&name)).ok();
+                    let token = disk.read(&layout.join_token_path(&name)).ok();
                     if name == AGENT_NAME && !in_use && token.is_some() && token != spent_token {
                         print_note("the agent joins again with the new token");
                         *daemon = daemon.restart()?;
@@ -173,9 +175,9 @@ impl RunningDaemons {
                 if name == AGENT_NAME && in_use {
                     print_note("another agent runs on this directory");
                 } else if name == AGENT_NAME {
-                    spent_token = disk.read(&layout.token(&name)).ok();
+                    spent_token = disk.read(&layout.join_token_path(&name)).ok();
                     print_note(&denied(layout, workload, disk));
-                } else if was_removed(status, &layout.log(&name), disk) {
+                } else if was_removed(status, &layout.log_path(&name), disk) {
                     print_note(&removed(layout, &name, disk));
                 } else {
                     print_note(&format!("{name} ended: {status}"));
@@ -192,7 +194,7 @@ impl RunningDaemons {
         let names: Vec<String> = self
             .daemons
             .iter()
-            .map(|daemon| layout.log(daemon.name()).display().to_string())
+            .map(|daemon| layout.log_path(daemon.name()).display().to_string())
             .collect();
         if !names.is_empty() {
             print_note(&format!("logs: {}", names.join(" ")));
@@ -234,8 +236,8 @@ fn denied(layout: &DevDirectory, workload: &DevWorkload, disk: &dyn Disk) -> Str
          \x20   mintmark audit tail\n\
          \x20 To give this node a new identity, make a new token. The agent then starts again by itself:\n\
          \x20   mintmark token generate --spiffe-id {} --write {}",
-        read_exit_message(&layout.log(AGENT_NAME), disk),
+        read_exit_message(&layout.log_path(AGENT_NAME), disk),
         workload.node_alias,
-        layout.token(AGENT_NAME).display(),
+        layout.join_token_path(AGENT_NAME).display(),
     )
 }

@@ -29,7 +29,7 @@ use tonic::transport::Channel;
 use super::bundle_file::BundleFile;
 use super::children::DaemonProcess;
 use super::config::{self, JoinConfig};
-use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory, LOGS_DIRECTORY, PlannedServer};
+use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec, LOGS_DIRECTORY};
 use super::requested_cluster::cluster_options;
 use super::running::RunningDaemons;
 use super::{DevArgs, DevWorkload};
@@ -80,7 +80,7 @@ struct StartedCluster<'a> {
 struct LeadingServer<'a> {
     status: cluster::Status,
     /// The server that said so: others may have been started, and not listen yet.
-    by: &'a PlannedServer,
+    by: &'a DevServerSpec,
 }
 
 impl StartedCluster<'_> {
@@ -127,18 +127,18 @@ impl StartedCluster<'_> {
 
     /// Whether it is a member, and was not removed since. One whose first start was cut off joins with another
     /// token: its own may have run out.
-    fn is_known(&self, server: &PlannedServer) -> bool {
+    fn is_known(&self, server: &DevServerSpec) -> bool {
         let disk = &*self.context.host.disk;
-        let config = self.layout.config(&server.name);
+        let config = self.layout.config_path(&server.name);
         disk.exists(&config).unwrap_or(false)
-            && ca_server::app::was_admitted(disk, &self.layout.data(&server.name))
+            && ca_server::app::was_admitted(disk, &self.layout.data_dir(&server.name))
     }
 
     /// Starts a server that joins through a member.
     async fn join(
         &self,
-        server: &PlannedServer,
-        member: &PlannedServer,
+        server: &DevServerSpec,
+        member: &DevServerSpec,
         running: &mut RunningDaemons,
     ) -> Result<(), Failure> {
         let asked = cluster::CreateServerTokenRequest {
@@ -162,7 +162,7 @@ impl StartedCluster<'_> {
 
     fn server_file(
         &self,
-        server: &PlannedServer,
+        server: &DevServerSpec,
         join: Option<JoinConfig<'_>>,
     ) -> Result<String, Failure> {
         config::server_config(
@@ -269,7 +269,7 @@ impl StartedCluster<'_> {
     ) -> Result<(), Failure> {
         let disk = &*self.context.host.disk;
         if !disk
-            .exists(&self.layout.config(AGENT_NAME))
+            .exists(&self.layout.config_path(AGENT_NAME))
             .unwrap_or(false)
         {
             let token_file = self.agent_token(leading_server, workload).await?;
@@ -433,7 +433,7 @@ impl StartedCluster<'_> {
         role: &str,
         running: &mut RunningDaemons,
     ) -> Result<(), Failure> {
-        let path = self.layout.log(name);
+        let path = self.layout.log_path(name);
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
@@ -442,28 +442,28 @@ impl StartedCluster<'_> {
         running.add(DaemonProcess::start(
             name,
             role,
-            &self.layout.config(name),
+            &self.layout.config_path(name),
             &log,
         )?);
         Ok(())
     }
 
     fn write_config(&self, name: &str, text: &str) -> Result<(), Failure> {
-        let path = self.layout.config(name);
+        let path = self.layout.config_path(name);
         let disk = &*self.context.host.disk;
         disk.write_atomic(&path, text.as_bytes(), 0o600)
             .map_err(|e| super::unusable(&path, &e))
     }
 
     fn write_token(&self, daemon: &str, text: &str) -> Result<std::path::PathBuf, Failure> {
-        let path = self.layout.token(daemon);
+        let path = self.layout.join_token_path(daemon);
         let disk = &*self.context.host.disk;
         disk.write_atomic(&path, text.as_bytes(), 0o600)
             .map_err(|e| super::unusable(&path, &e))?;
         Ok(path)
     }
 
-    fn admin(&self, server: &PlannedServer) -> Channel {
+    fn admin(&self, server: &DevServerSpec) -> Channel {
         self.channel_to(&server.name)
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use mintmark_identity::clock::Timestamp;
 
 use super::document::EntryDocument;
-use super::selector_typos::{describe_problem, spire_only_prefix};
+use super::selector_typos::{describe_problem, spire_only_selector_prefix};
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
@@ -47,7 +47,9 @@ pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
     );
     Err(Failure::new("MM-3202", Exit::Usage, what)
         .with_reason(why)
-        .next("correct it; `mintmark explain --pid PID` lists the selectors of a process"))
+        .with_next_step(
+            "correct it; `mintmark explain --pid PID` lists the selectors of a process",
+        ))
 }
 
 /// Warns about entries that were made.
@@ -77,7 +79,7 @@ fn of_spire(entries: &[EntryDocument]) -> Option<String> {
     for entry in entries {
         let selectors = entry.selectors.iter().map(ToString::to_string);
         let found: Vec<String> = selectors
-            .filter_map(|text| spire_only_prefix(&text))
+            .filter_map(|text| spire_only_selector_prefix(&text))
             .collect();
         count = count.saturating_add(usize::from(!found.is_empty()));
         foreigners.extend(found);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use ca_server::api::entry::origin::EntryOrigin;
 use clap::Args;
 use mintmark_identity::scope::Scope;
-use mintmark_proto::convert::entry::ALL_FIELDS;
+use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use serde::Serialize;
@@ -154,7 +154,7 @@ pub async fn diff(
     let changes = entry_files_args.changes(client, context).await?;
     if changes.is_empty() {
         print_note("no difference");
-        return context.output.diff(&Vec::<Difference<'_>>::new(), "");
+        return context.output.print_diff(&Vec::<Difference<'_>>::new(), "");
     }
     let whole = |change, entry: &'_ EntryDocument| (change, entry.clone(), Vec::new());
     let created = changes.create.iter();
@@ -180,7 +180,7 @@ pub async fn diff(
             fields: fields.collect(),
         });
     }
-    context.output.diff(&documents, &text)?;
+    context.output.print_diff(&documents, &text)?;
     let updated = changes.update.iter().map(|one| &one.entry);
     let planned = changes.create.iter().map(|one| &one.entry).chain(updated);
     parents::warn_about_ids_outside_trust_domain(planned, changes.trust_domain.clone(), context)
@@ -292,8 +292,9 @@ fn files(path: &Path, context: &Context) -> Result<Vec<PathBuf>, Failure> {
         .collect();
     if found.is_empty() {
         let what = format!("{} has no YAML or JSON file", path.display());
-        return Err(Failure::new("MM-3003", Exit::Usage, what)
-            .next("give the directory that has the files; directories below it are not searched"));
+        return Err(Failure::new("MM-3003", Exit::Usage, what).with_next_step(
+            "give the directory that has the files; directories below it are not searched",
+        ));
     }
     Ok(found)
 }
@@ -326,9 +327,9 @@ async fn make(
     }
     if !changes.update.is_empty() {
         let updates = changes.update.iter();
-        let wire = updates.map(|one| one.entry.to_update(one.expected_revision));
+        let wire = updates.map(|one| one.entry.to_wire_at_revision(one.expected_revision));
         let wire = wire.collect::<Result<_, _>>()?;
-        let outcomes = requests::update(client, wire, ALL_FIELDS, context).await;
+        let outcomes = requests::update(client, wire, FULL_ENTRY_MASK, context).await;
         let entries: Vec<_> = changes.update.into_iter().map(|one| one.entry).collect();
         applied.updated = requests::collect_results(outcomes, &entries, "update", &mut failure);
     }
@@ -376,7 +377,7 @@ impl ApplySummary {
             return Ok(());
         };
         text.push_str(&summary);
-        context.output.lines(&text)
+        context.output.print_lines(&text)
     }
 
     /// The last line; none if all that was to change was refused, which the error says.

@@ -130,7 +130,7 @@ pub fn check_no_duplicates(desired_entries: &[DesiredEntry]) -> Result<(), Failu
                     "in {} and in {}",
                     other.source_file, one.source_file
                 ))
-                .next("keep one of them"));
+                .with_next_step("keep one of them"));
         }
     }
     Ok(())

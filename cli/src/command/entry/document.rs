@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::entries_file::parse_entries;
 pub use self::selector_document::SelectorDocument;
-use self::selector_document::selectors;
-use super::field_formats::{self, ExpiryTime, or_default};
+use self::selector_document::deserialize_selectors;
+use super::field_formats::{self, ExpiryTime, null_as_default};
 use crate::failure::{Exit, Failure};
 use crate::output::TableRow;
 
@@ -27,59 +27,67 @@ use crate::output::TableRow;
 #[serde(deny_unknown_fields)]
 pub struct EntryDocument {
     /// Identifier; chosen by the server when empty.
-    #[serde(default, alias = "entry_id", deserialize_with = "or_default")]
+    #[serde(default, alias = "entry_id", deserialize_with = "null_as_default")]
     pub id: String,
     /// The identity it gives.
-    #[serde(deserialize_with = "field_formats::spiffe_id")]
+    #[serde(deserialize_with = "field_formats::deserialize_spiffe_id")]
     pub spiffe_id: String,
     /// The agent, node alias or server that may hand it out.
-    #[serde(deserialize_with = "field_formats::spiffe_id")]
+    #[serde(deserialize_with = "field_formats::deserialize_spiffe_id")]
     pub parent_id: String,
     /// What a workload must have, all of it.
-    #[serde(alias = "selector", deserialize_with = "selectors")]
+    #[serde(alias = "selector", deserialize_with = "deserialize_selectors")]
     pub selectors: Vec<SelectorDocument>,
     /// Lifetime of X.509-SVIDs, in seconds or as `10m`; 0: the cluster's.
-    #[serde(default, alias = "ttl", deserialize_with = "field_formats::ttl")]
+    #[serde(
+        default,
+        alias = "ttl",
+        deserialize_with = "field_formats::deserialize_ttl"
+    )]
     pub x509_svid_ttl: u32,
     /// Lifetime of JWT-SVIDs, in seconds or as `10m`; 0: the cluster's.
-    #[serde(default, deserialize_with = "field_formats::ttl")]
+    #[serde(default, deserialize_with = "field_formats::deserialize_ttl")]
     pub jwt_svid_ttl: u32,
     /// Trust domains whose bundles the workload gets.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub federates_with: Vec<String>,
     /// The identity may administer the cluster.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub admin: bool,
     /// The identity may run a downstream cluster.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub downstream: bool,
     /// DNS names of the X.509-SVID.
-    #[serde(default, alias = "dns_name", deserialize_with = "or_default")]
+    #[serde(default, alias = "dns_name", deserialize_with = "null_as_default")]
     pub dns_names: Vec<String>,
     /// Tells SVIDs of one workload apart.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub hint: String,
     /// The agent stores the SVID instead of serving it.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub store_svid: bool,
     /// When the entry goes away: a date, or seconds since 1970; 0: never.
     #[serde(default, alias = "entry_expiry")]
     pub expires_at: ExpiryTime,
     /// The agent issues on demand only.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub disable_x509_svid_prefetch: bool,
     /// JWT-SVIDs carry a `jti`.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub jwt_svid_include_jti: bool,
     /// Goes up with each change, and begins above those of deleted entries. A file that has it was written when the entry was
     /// like that, and undoes no later change.
-    #[serde(default, deserialize_with = "field_formats::number")]
+    #[serde(default, deserialize_with = "field_formats::deserialize_number")]
     pub revision: i64,
     /// What a server of SPIRE counted, which says nothing about the entry here; not read.
-    #[serde(default, skip_serializing, deserialize_with = "field_formats::number")]
+    #[serde(
+        default,
+        skip_serializing,
+        deserialize_with = "field_formats::deserialize_number"
+    )]
     pub revision_number: i64,
     /// When it was made, seconds since 1970; not read.
-    #[serde(default, deserialize_with = "field_formats::number")]
+    #[serde(default, deserialize_with = "field_formats::deserialize_number")]
     pub created_at: i64,
     /// Where SPIRE's exports have the two fields before these.
     #[serde(default, skip_serializing)]
@@ -143,7 +151,7 @@ impl EntryDocument {
     }
 
     /// For an update of all fields, of the entry as it was at this revision; 0: as it is.
-    pub fn to_update(&self, revision: i64) -> Result<types::Entry, Failure> {
+    pub fn to_wire_at_revision(&self, revision: i64) -> Result<types::Entry, Failure> {
         Ok(types::Entry {
             revision_number: revision,
             ..self.to_wire()?
@@ -236,7 +244,7 @@ impl TableRow for EntryDocument {
         true
     }
 
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["ID", "SPIFFE ID", "SELECTORS"];
         if wide {
             titles.extend(["PARENT", "X509 TTL", "JWT TTL", "REVISION", "CREATED"]);
@@ -272,7 +280,7 @@ pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Fai
             format!("{field} is not a SPIFFE ID: `{text}`"),
         )
         .with_cause(&e)
-        .next("write spiffe://<trust domain>/<path>")
+        .with_next_step("write spiffe://<trust domain>/<path>")
     })?;
     Ok(types::Spiffeid {
         trust_domain: parsed.trust_domain().as_str().to_owned(),

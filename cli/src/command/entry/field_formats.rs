@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 const SECONDS_MAX: i64 = 253_402_300_799;
 
 /// Takes a field that is empty for one that is absent.
-pub fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+pub fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
@@ -36,7 +36,7 @@ enum TtlField {
 }
 
 /// Reads a lifetime in seconds: `600`, `"600"` or `10m`; 0 when there is none.
-pub fn ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+pub fn deserialize_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
     match Option::deserialize(deserializer)? {
         None => Ok(0),
         Some(TtlField::Seconds(seconds)) => Ok(seconds),
@@ -179,7 +179,9 @@ impl FromStr for ExpiryArg {
 }
 
 /// Reads a SPIFFE ID: text, or `{trust_domain, path}` as SPIRE exports it.
-pub fn spiffe_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+pub fn deserialize_spiffe_id<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<String, D::Error> {
     #[derive(Deserialize)]
     #[serde(
         untagged,
@@ -196,7 +198,7 @@ pub fn spiffe_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D
 }
 
 /// Reads a number that some programs write as text.
-pub fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
+pub fn deserialize_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a number")]
     enum Form {

@@ -28,9 +28,9 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
             (
                 "X.509",
                 entry.x509_svid_ttl,
-                TtlPolicy::x509_svid_for as fn(&_, _) -> _,
+                TtlPolicy::x509_svid_ttl_for as fn(&_, _) -> _,
             ),
-            ("JWT", entry.jwt_svid_ttl, TtlPolicy::jwt_svid_for),
+            ("JWT", entry.jwt_svid_ttl, TtlPolicy::jwt_svid_ttl_for),
         ] {
             let wish = Duration::from_secs(wish.into());
             if wish.is_zero() {

@@ -204,7 +204,7 @@ pub fn collect_results(
 fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Failure {
     if let Some(existing) = existing.filter(|_| refused.exit() == Exit::Conflict) {
         let id = &existing.id;
-        return refused.next(format!(
+        return refused.with_next_step(format!(
             "use that one, or change it with `mintmark entry update {id}` and the fields that differ; for files, \
              `mintmark entry apply` does both"
         ));
@@ -213,7 +213,7 @@ fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Fail
     if verb != "create" || !is_for_tenants {
         return refused;
     }
-    refused.next(
+    refused.with_next_step(
         "with the role developer there, you can create an entry that ends within 24 hours: add `--expires-at 8h`, or \
          `expires_at` in a file. For one that stays, ask an admin for the role tenant (`mintmark grant create`)",
     )

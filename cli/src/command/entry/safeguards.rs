@@ -36,7 +36,7 @@ fn stale(update: &EntryUpdate) -> Failure {
         .with_reason(format!(
             "the file has revision {expected_revision} of entry {id}, and the cluster has {revision}"
         ))
-        .next(format!(
+        .with_next_step(format!(
             "see what it is now with `mintmark entry show {id}`, and put into the file what should stay of it. Then write \
              `revision: {revision}` there"
         ))
@@ -50,7 +50,7 @@ fn too_many(changes: &EntryChanges, allowed: Option<usize>) -> Option<Failure> {
         let what = format!("--prune would delete {count} of {all} entries, so nothing was applied");
         Failure::new("MM-3656", Exit::Usage, what)
             .with_reason("the files may be incomplete")
-            .next(format!(
+            .with_next_step(format!(
                 "look at the list with --dry-run. If it is right, add `--prune-max {count}`"
             ))
     })

@@ -99,7 +99,7 @@ fn problem_of_path(text: &str) -> Option<String> {
 }
 
 /// What is in front of a selector that only SPIRE's agents give: `systemd`, or `k8s:ns-label`.
-pub fn spire_only_prefix(text: &str) -> Option<String> {
+pub fn spire_only_selector_prefix(text: &str) -> Option<String> {
     let (kind, value) = text.split_once(':')?;
     if SPIRE_ONLY_TYPES.contains(&kind) {
         return Some(kind.to_owned());
@@ -223,7 +223,7 @@ mod tests {
             "github:repository_id:1",
         ] {
             assert_eq!(
-                (describe_problem(text), spire_only_prefix(text)),
+                (describe_problem(text), spire_only_selector_prefix(text)),
                 (None, None),
                 "{text}"
             );
@@ -234,7 +234,7 @@ mod tests {
             ("systemd:id:web.service", "systemd"),
         ] {
             assert_eq!(
-                (describe_problem(text), spire_only_prefix(text)),
+                (describe_problem(text), spire_only_selector_prefix(text)),
                 (None, Some(expected.to_owned()))
             );
         }

@@ -3,7 +3,7 @@
 //! Responsible for the words of a parser's error, in YAML and in JSON. Always: another name is never taken for the right
 //! one, it is only told. Not here: which fields there are (`document`).
 
-use mintmark_runtime::config::{closest_word, split_unknown_field};
+use mintmark_runtime::config::{closest_word, parse_unknown_field_error};
 
 /// Names that SPIRE's Kubernetes objects and other tools use, or that people guess, without case and underscores.
 const FIELD_SYNONYMS: [(&str, &str); 29] = [
@@ -65,7 +65,7 @@ pub fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
 /// The same for JSON.
 pub fn describe_json_error(error: &serde_json::Error) -> String {
     let text = error.to_string();
-    match split_unknown_field(&text) {
+    match parse_unknown_field_error(&text) {
         Some((field, known)) => {
             let what = describe_unknown_field(&field, &known);
             format!("line {}: {what}", error.line())

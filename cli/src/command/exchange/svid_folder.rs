@@ -33,7 +33,7 @@ pub struct ExchangedSvid {
     /// When the certificate ends.
     pub not_after: Timestamp,
     /// When the first of certificate and tokens ends.
-    pub earliest_expiry: Timestamp,
+    pub svid_or_token_expiry: Timestamp,
     identities: X509Update,
     tokens: Vec<String>,
 }
@@ -49,7 +49,7 @@ impl ExchangedSvid {
             Failure::new("MM-3426", Exit::Failure, what).with_cause(&e)
         })?;
         let not_after = Timestamp::from_unix_millis(response.not_after_ms);
-        let earliest_expiry = match response.jwt_not_after_ms {
+        let svid_or_token_expiry = match response.jwt_not_after_ms {
             0 => not_after,
             end => not_after.min(Timestamp::from_unix_millis(end)),
         };
@@ -64,7 +64,7 @@ impl ExchangedSvid {
         Ok(Self {
             spiffe_id: response.spiffe_id.clone(),
             not_after,
-            earliest_expiry,
+            svid_or_token_expiry,
             identities: X509Update {
                 identities: vec![identity],
                 federated: BTreeMap::new(),

@@ -98,7 +98,7 @@ impl TokenSource {
             "name a file that holds one with --token-file".to_owned()
         };
         let what = "this job has no token that could be exchanged";
-        Err(Failure::new("MM-3671", Exit::NotFound, what).next(next))
+        Err(Failure::new("MM-3671", Exit::NotFound, what).with_next_step(next))
     }
 
     /// Whether it gives another token when this one is spent.

@@ -316,7 +316,7 @@ impl Explanation {
     }
 
     /// What fits on a small screen: what the process has, and what is nearest to it.
-    pub(super) fn short_fields(&self) -> Vec<(&'static str, String)> {
+    pub(super) fn summary_fields(&self) -> Vec<(&'static str, String)> {
         if self.is_for_any_machine {
             let near = first(&self.registered, 5, RegisteredEntry::difference);
             return vec![("verdict", self.verdict.clone()), ("entries", near)];

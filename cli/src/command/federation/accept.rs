@@ -31,7 +31,7 @@ use crate::shell::quote;
 
 /// How the server at a URL shows who it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ProfileName {
+pub enum EndpointProfileArg {
     /// By a certificate that browsers accept.
     #[value(name = "https_web")]
     HttpsWeb,
@@ -50,7 +50,7 @@ pub struct AcceptArgs {
     url: Option<EndpointUrl>,
     /// How the server at the URL shows who it is.
     #[arg(long, value_enum, requires = "url")]
-    profile: Option<ProfileName>,
+    profile: Option<EndpointProfileArg>,
     /// For https_spiffe: SPIFFE ID of that server.
     #[arg(
         long,
@@ -72,7 +72,7 @@ pub struct AcceptArgs {
 }
 
 /// The line for the other side.
-pub fn write_accept_command(invitation: &Invitation) -> String {
+pub fn format_accept_command(invitation: &Invitation) -> String {
     let endpoint = invitation.endpoint.clone().unwrap_or_default();
     let mut line = format!(
         "mintmark federation accept {}",
@@ -99,8 +99,8 @@ impl AcceptArgs {
             return Ok(None);
         };
         let name = match profile {
-            ProfileName::HttpsWeb => "https_web",
-            ProfileName::HttpsSpiffe => "https_spiffe",
+            EndpointProfileArg::HttpsWeb => "https_web",
+            EndpointProfileArg::HttpsSpiffe => "https_spiffe",
         };
         let profile = EndpointProfile::parse(name, self.endpoint_id.as_deref());
         let profile = profile.map_err(|error| {
@@ -313,7 +313,7 @@ mod tests {
             authorities: vec![first.clone(), second.clone()],
             valid_until_ms: 0,
         };
-        let line = write_accept_command(&invitation);
+        let line = format_accept_command(&invitation);
         let (args, context) = parse(&line).unwrap();
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(invitation.endpoint, Some((&endpoint).into()));
@@ -327,7 +327,7 @@ mod tests {
         assert!(refused.contains("MM-3662"), "{refused}");
 
         invitation.endpoint.as_mut().unwrap().spiffe_id.clear();
-        let (args, context) = parse(&write_accept_command(&invitation)).unwrap();
+        let (args, context) = parse(&format_accept_command(&invitation)).unwrap();
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(endpoint.profile, EndpointProfile::HttpsWeb);
         assert_eq!(args.bundle(&context).unwrap(), None);

@@ -8,7 +8,7 @@ use crate::output::TableRow;
 
 /// What the servers know of another trust domain.
 #[derive(Debug, Serialize)]
-pub struct DomainDocument {
+pub struct FederatedDomainDocument {
     trust_domain: String,
     /// `ok`, `failing` (the last bundle still counts), or `no bundle`.
     state: &'static str,
@@ -33,7 +33,7 @@ pub struct DomainDocument {
     entries: u64,
 }
 
-impl DomainDocument {
+impl FederatedDomainDocument {
     pub fn new(domain: &wire::Domain) -> Self {
         let time =
             |millis: i64| (millis > 0).then(|| Timestamp::from_unix_millis(millis).to_string());
@@ -90,8 +90,8 @@ impl DomainDocument {
     }
 }
 
-impl TableRow for DomainDocument {
-    fn titles(wide: bool) -> Vec<&'static str> {
+impl TableRow for FederatedDomainDocument {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["TRUST DOMAIN", "STATE", "LAST ANSWER", "ENTRIES"];
         if wide {
             titles.extend(["PROFILE", "URL", "PROBLEM"]);

@@ -104,7 +104,7 @@ impl GrantFileEntry {
         let role: OperatorRole = self.role.parse().map_err(|e| format!("{e}"))?;
         let scope = match self.scope {
             Some(scope) => scope,
-            None if role.takes_scope() => {
+            None if role.can_be_scoped() => {
                 return Err(format!("role {role} needs a scope, such as /acme"));
             }
             None => Scope::whole_trust_domain(),

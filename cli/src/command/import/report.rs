@@ -19,14 +19,16 @@ pub struct ImportReport {
     /// Authorities of SPIRE that workloads here accept from now on.
     pub authorities: Vec<String>,
     /// Authorities of this cluster that SPIRE's workloads accept from now on.
-    pub given_authorities: Vec<String>,
+    #[serde(rename = "given_authorities")]
+    pub authorities_added_to_spire: Vec<String>,
     /// Trust domains.
     pub federations: Vec<String>,
     pub entries: Vec<EntryDocument>,
     /// How much was there already.
     pub unchanged: usize,
     /// What is there and says something else.
-    pub different: Vec<String>,
+    #[serde(rename = "different")]
+    pub conflicts: Vec<String>,
     /// What cannot be taken, by the reason.
     pub left_out: BTreeMap<String, Vec<String>>,
     /// What the reader has to know.
@@ -40,15 +42,15 @@ impl ImportReport {
         names.push(item.into());
     }
 
-    pub fn record_difference(&mut self, description: String) {
-        self.different.push(description);
+    pub fn record_conflict(&mut self, description: String) {
+        self.conflicts.push(description);
     }
 
     pub fn print(&self, context: &Context) -> Result<(), Failure> {
         if context.output.is_machine_readable() {
             return context.output.print_structured(self);
         }
-        context.output.lines(&self.text())?;
+        context.output.print_lines(&self.text())?;
         for (why, names) in &self.left_out {
             print_note(&format!("not taken: {}\n  {why}", shortened(names)));
         }
@@ -67,7 +69,7 @@ impl ImportReport {
         for id in &self.authorities {
             lines.push(format!("{verb}  authority {id} of SPIRE"));
         }
-        for id in &self.given_authorities {
+        for id in &self.authorities_added_to_spire {
             lines.push(format!("{verb}  authority {id} to SPIRE's bundle"));
         }
         for domain in &self.federations {
@@ -76,15 +78,15 @@ impl ImportReport {
         for entry in &self.entries {
             lines.push(format!("{verb}  {}  {}", entry.spiffe_id, entry.id));
         }
-        for what in &self.different {
+        for what in &self.conflicts {
             lines.push(format!("differs, stays as it is here  {what}"));
         }
         let left_out: usize = self.left_out.values().map(Vec::len).sum();
-        let added = lines.len() - self.different.len();
+        let added = lines.len() - self.conflicts.len();
         lines.push(format!(
             "{verb}: {added}, there already: {}, different: {}, not taken: {left_out}",
             self.unchanged,
-            self.different.len()
+            self.conflicts.len()
         ));
         lines.join("\n")
     }

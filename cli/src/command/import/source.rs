@@ -27,7 +27,7 @@ use tonic::transport::Channel;
 
 use super::unless_unknown;
 use crate::command::entry::document::EntryDocument;
-use crate::command::entry::field_formats::{number, or_default};
+use crate::command::entry::field_formats::{deserialize_number, null_as_default};
 use crate::command::entry::requests;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request, socket_channel};
 use crate::consistency::Consistency;
@@ -144,11 +144,11 @@ fn read<T: DeserializeOwned>(value: Value) -> Result<T, String> {
 #[derive(Deserialize)]
 struct BundleRecord {
     trust_domain: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     x509_authorities: Vec<X509Record>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     jwt_authorities: Vec<JwtRecord>,
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     refresh_hint: i64,
 }
 
@@ -165,7 +165,7 @@ struct JwtRecord {
     #[serde(deserialize_with = "base64_bytes")]
     public_key: Vec<u8>,
     key_id: String,
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     expires_at: i64,
     #[serde(default)]
     tainted: bool,
@@ -270,12 +270,15 @@ fn parse_text(text: &str, own: &TrustDomain, records: &mut SpireRecords) -> Resu
 }
 
 /// Asks a SPIRE server for everything.
-pub async fn read_server(socket: &Path, context: &Context) -> Result<SpireRecords, Failure> {
+pub async fn fetch_from_spire_server(
+    socket: &Path,
+    context: &Context,
+) -> Result<SpireRecords, Failure> {
     if let Err(error) = context.host.network.connect_unix(socket).await {
         let what = format!("cannot reach the SPIRE server at {}", socket.display());
         return Err(Failure::new("MM-3021", Exit::Unavailable, what)
             .with_cause(&error)
-            .next(
+            .with_next_step(
                 "run the command as root on the machine of the SPIRE server, and name the `socket_path` of its \
                  configuration with --spire-socket",
             ));

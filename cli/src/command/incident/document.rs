@@ -102,7 +102,7 @@ impl IncidentDocument {
 }
 
 impl TableRow for IncidentDocument {
-    fn titles(_wide: bool) -> Vec<&'static str> {
+    fn column_titles(_wide: bool) -> Vec<&'static str> {
         vec!["NUMBER", "STATE", "NOTICED", "NEXT DEADLINE", "TEXT"]
     }
 

@@ -11,7 +11,7 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::network::Address;
 
 use super::{InitArgs, server_config_file};
-use crate::connect::{address, invalid_flag_error};
+use crate::connect::{invalid_flag_error, parse_address_flag};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::installation::DaemonPaths;
@@ -63,11 +63,11 @@ impl InitAnswers {
                 machine.as_deref(),
             )?,
         };
-        let api = address("--address", &own, DEFAULT_API_PORT)?;
+        let api = parse_address_flag("--address", &own, DEFAULT_API_PORT)?;
         let next = api.port().saturating_add(1);
         let peer = match &args.peer_address {
-            Some(given) => address("--peer-address", given, next)?,
-            None => address("--peer-address", &bracketed(api.host()), next)?,
+            Some(given) => parse_address_flag("--peer-address", given, next)?,
+            None => parse_address_flag("--peer-address", &bracketed(api.host()), next)?,
         };
         Ok(Self {
             trust_domain: trust_domain.to_string(),
@@ -86,7 +86,7 @@ impl InitAnswers {
 /// Answers may not contradict a configuration that is there. Only a server that has no cluster yet may join another one than
 /// the file says: its disk was lost, or it was given up.
 /// Tells whether the file changed.
-pub fn check_existing_config(
+pub fn reconcile_existing_config(
     args: &InitArgs,
     paths: &DaemonPaths,
     context: &Context,
@@ -119,7 +119,7 @@ pub fn check_existing_config(
             let there = there.unwrap_or_else(|| "nothing".to_owned());
             return Err(Failure::new("MM-3514", Exit::Conflict, what)
                 .with_reason(format!("it has {there}; nothing was changed"))
-                .next(
+                .with_next_step(
                     "omit the flag to continue with that server; to start over, move the file away",
                 ));
         }
@@ -140,7 +140,7 @@ fn join(args: &InitArgs) -> Result<Option<JoinAnswers>, Failure> {
         return Ok(None);
     };
     Ok(Some(JoinAnswers {
-        address: address("--join", given, DEFAULT_API_PORT)?,
+        address: parse_address_flag("--join", given, DEFAULT_API_PORT)?,
         pin: pin.clone(),
     }))
 }
@@ -161,7 +161,9 @@ async fn own_address(cluster: &Address, context: &Context) -> Result<String, Fai
         let what = format!("this machine has no route to {cluster}");
         Failure::new("MM-3515", Exit::Unavailable, what)
             .with_cause(&e)
-            .next("check the name and the network; name this machine's address with --address")
+            .with_next_step(
+                "check the name and the network; name this machine's address with --address",
+            )
     })?;
     Ok(bracketed(&own.to_string()))
 }
@@ -177,7 +179,7 @@ fn given_or_asked(
     }
     let missing = || {
         Failure::new("MM-3516", Exit::Usage, format!("{what}, is missing"))
-            .next(format!("give it with {flag}"))
+            .with_next_step(format!("give it with {flag}"))
     };
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Err(missing());

@@ -16,7 +16,10 @@ use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::Failure;
 
 /// The agent that joined with this name, unless it is banned or was evicted.
-pub async fn agent_with_name(name: &str, channel: &Channel) -> Result<Option<String>, Failure> {
+pub async fn find_active_agent_by_name(
+    name: &str,
+    channel: &Channel,
+) -> Result<Option<String>, Failure> {
     let mut entries =
         EntryClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let asked = entries.list_entries(ListEntriesRequest {

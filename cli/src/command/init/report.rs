@@ -68,7 +68,7 @@ struct RemoteCommand {
 impl InitReport<'_> {
     /// Describes the server, which is ready; `pid` is its process if no service manager looks after it.
     pub async fn print_ready(&self, pid: Option<u32>) -> Result<(), Failure> {
-        let places = self.installation.server();
+        let places = self.installation.server_paths();
         let channel = socket_channel(&self.context.host, &places.admin_socket);
         let mut client = ClusterClient::new(channel.clone());
         let asked = client.get_status(wire::GetStatusRequest {});
@@ -83,7 +83,7 @@ impl InitReport<'_> {
             }
             for name in &self.args.agents {
                 let id = format!("spiffe://{}/node/{name}", invitation.trust_domain);
-                match machine_name::agent_with_name(&id, &channel).await? {
+                match machine_name::find_active_agent_by_name(&id, &channel).await? {
                     Some(agent) => named_agents.push(NamedAgent {
                         spiffe_id: id,
                         agent,
@@ -110,7 +110,7 @@ impl InitReport<'_> {
         if self.context.output.is_machine_readable() {
             return self.context.output.print_structured(&document);
         }
-        self.context.output.lines(&self.text(&document))
+        self.context.output.print_lines(&self.text(&document))
     }
 
     async fn server_line(
@@ -126,7 +126,7 @@ impl InitReport<'_> {
         let join = to.for_server(&made.token);
         Ok(RemoteCommand {
             spiffe_id: None,
-            to_paste: join.paste_text(),
+            to_paste: join.text_to_paste(),
             command: join.command,
             expires_at: Timestamp::from_unix_millis(made.expires_at_ms).unix_secs(),
         })
@@ -148,7 +148,7 @@ impl InitReport<'_> {
         let join = to.for_agent(&made.value);
         Ok(RemoteCommand {
             spiffe_id: Some(id),
-            to_paste: join.paste_text(),
+            to_paste: join.text_to_paste(),
             command: join.command,
             expires_at: made.expires_at,
         })

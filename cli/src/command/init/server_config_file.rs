@@ -83,14 +83,14 @@ pub fn write_server_config(
     };
     let join = answers.join.as_ref().map(|join| Join {
         address: join.address.to_string(),
-        token_file: paths.token(),
+        token_file: paths.join_token_file(),
         pin: &join.pin,
     });
     let file = ServerFile {
         trust_domain: &answers.trust_domain,
         name: &answers.name,
-        data_dir: paths.data(),
-        keys_dir: paths.keys(),
+        data_dir: paths.data_dir(),
+        keys_dir: paths.keys_dir(),
         listen: Listen {
             api: listen(&answers.api),
             advertise_api: answers.api.to_string(),
@@ -121,7 +121,7 @@ pub fn update_join_target(
     let part = Part {
         join: Join {
             address: join.address.to_string(),
-            token_file: paths.token(),
+            token_file: paths.join_token_file(),
             pin: &join.pin,
         },
     };
@@ -133,7 +133,7 @@ pub fn update_join_target(
     if new.trim_end() == old.trim_end() {
         return Ok(false);
     }
-    let mode = context.host.disk.metadata_mode(path);
+    let mode = context.host.disk.permission_bits(path);
     context.write(path, &new, mode.unwrap_or(MODE_PUBLIC))?;
     Ok(true)
 }
@@ -165,7 +165,7 @@ pub fn write_config<T: Serialize>(
     let text = toml::to_string(file).map_err(|e| {
         Failure::new("MM-3104", Exit::Failure, "cannot write a configuration").with_cause(&e)
     })?;
-    context.make_directory(&paths.state, 0o700)?;
+    context.make_directory(&paths.state_dir, 0o700)?;
     if let Some(folder) = paths.config.parent() {
         context.make_directory(folder, 0o755)?;
     }

@@ -106,21 +106,21 @@ impl TokenRequest<'_> {
 
     fn into_failure(self, error: Result<ClientError, Failure>) -> Failure {
         match error {
-            Ok(error) => token_failure(self.spiffe_id, &error),
+            Ok(error) => token_fetch_failure(self.spiffe_id, &error),
             Err(failure) => failure,
         }
     }
 }
 
 /// Why there is no token. Who wants to act for a person needs that person, not another entry.
-pub fn token_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) -> Failure {
+pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) -> Failure {
     let is_person = spiffe_id.is_some_and(|id| id.operator().is_some());
     match error {
         ClientError::NoIdentity(_) if is_person => {
             let what = "nobody with this SPIFFE ID lets this program act for them";
             Failure::new("MM-3417", Exit::Denied, what)
                 .with_cause(error)
-                .next("that person runs `mintmark delegation create`, with the SPIFFE ID of this program and the same audience")
+                .with_next_step("that person runs `mintmark delegation create`, with the SPIFFE ID of this program and the same audience")
         }
         error => workload_api_failure(FETCH_OPERATION, error),
     }

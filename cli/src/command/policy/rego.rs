@@ -4,7 +4,7 @@
 //!
 //! Not here: bounds on time and memory, which the process has that runs this.
 
-use ca_server::site_policy::{PolicyEvent, PolicyQuestion, PolicyVerdict};
+use ca_server::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
 use regorus::{Engine, Value};
 use serde::de::DeserializeOwned;
 
@@ -16,8 +16,8 @@ const DENY: &str = "deny";
 const APPROVALS: &str = "approvals";
 
 /// Judges each event.
-pub fn evaluate_policy(question: PolicyQuestion) -> Vec<PolicyVerdict> {
-    let PolicyQuestion { policy, events } = question;
+pub fn evaluate_policy(question: PolicyQuery) -> Vec<PolicyVerdict> {
+    let PolicyQuery { policy, events } = question;
     let mut engine = load_policy(policy);
     let judge = |event: &PolicyEvent| {
         let engine = engine.as_mut().map_err(|error| error.clone())?;
@@ -110,7 +110,7 @@ approvals contains 2 if payments
             }),
             ..Leaf::default()
         };
-        let question = PolicyQuestion {
+        let question = PolicyQuery {
             policy: policy.to_owned(),
             events: vec![PolicyEvent::from(&leaf)],
         };

@@ -13,17 +13,17 @@ const CONTROLS: &str = include_str!("controls.toml");
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ControlFile {
-    topic: BTreeMap<String, Topic>,
+    topic: BTreeMap<String, ControlTopic>,
     framework: BTreeMap<String, FrameworkTable>,
 }
 
 /// What the product does, what shows it, and what others have to do.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Topic {
-    pub says: String,
-    pub shown_by: Vec<String>,
-    pub not_ours: String,
+pub struct ControlTopic {
+    pub product_behavior: String,
+    pub evidence_queries: Vec<String>,
+    pub out_of_scope: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -38,12 +38,12 @@ struct FrameworkTable {
 struct ControlEntry {
     id: String,
     #[serde(default)]
-    before: String,
+    previous_edition_id: String,
     title: String,
     #[serde(default)]
     topics: Vec<String>,
     #[serde(default)]
-    not_ours: String,
+    out_of_scope: String,
 }
 
 /// One control, with its topics.
@@ -51,10 +51,10 @@ struct ControlEntry {
 pub struct Control {
     pub id: String,
     /// Its number in the edition before.
-    pub before: String,
+    pub previous_edition_id: String,
     pub title: String,
-    pub topics: Vec<Topic>,
-    pub not_ours: String,
+    pub topics: Vec<ControlTopic>,
+    pub out_of_scope: String,
 }
 
 /// What a report is about.
@@ -67,7 +67,7 @@ pub struct Framework {
 }
 
 /// The controls of a framework.
-pub fn load_controls(kind: &str) -> Result<Framework, Failure> {
+pub fn load_framework(kind: &str) -> Result<Framework, Failure> {
     let wrong = |why: String| {
         Failure::new("MM-3002", Exit::Failure, "the list of controls is damaged").with_reason(why)
     };
@@ -81,10 +81,10 @@ pub fn load_controls(kind: &str) -> Result<Framework, Failure> {
         });
         Ok(Control {
             id: entry.id.clone(),
-            before: entry.before.clone(),
+            previous_edition_id: entry.previous_edition_id.clone(),
             title: entry.title.clone(),
             topics: topics.collect::<Result<_, Failure>>()?,
-            not_ours: entry.not_ours.clone(),
+            out_of_scope: entry.out_of_scope.clone(),
         })
     };
     Ok(Framework {
@@ -114,13 +114,13 @@ mod tests {
         let mut ids = BTreeSet::new();
         let mut topics = BTreeSet::new();
         for kind in file.framework.keys() {
-            for control in load_controls(kind).unwrap().controls {
+            for control in load_framework(kind).unwrap().controls {
                 assert!(
                     ids.insert((kind.clone(), control.id.clone())),
                     "{}",
                     control.id
                 );
-                let is_answered = !control.topics.is_empty() || !control.not_ours.is_empty();
+                let is_answered = !control.topics.is_empty() || !control.out_of_scope.is_empty();
                 assert!(is_answered, "{kind} {}", control.id);
             }
             let table = file.framework.get(kind).unwrap();
@@ -128,7 +128,10 @@ mod tests {
         }
         let all: BTreeSet<String> = file.topic.keys().cloned().collect();
         assert_eq!(topics, all, "each topic is used");
-        let used = file.topic.values().flat_map(|topic| &topic.shown_by);
+        let used = file
+            .topic
+            .values()
+            .flat_map(|topic| &topic.evidence_queries);
         let used: BTreeSet<&str> = used.map(String::as_str).collect();
         let leaves = LEAF_QUERIES.iter().map(|query| query.name);
         let known: BTreeSet<&str> = leaves

@@ -87,7 +87,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
     let cluster = facts.cluster_wide.ok_or_else(|| {
         let what = "only roles for the whole cluster see its keys";
         Failure::new("MM-3011", Exit::Denied, what)
-            .next("ask somebody with role `auditor`, or run the command on a server")
+            .with_next_step("ask somebody with role `auditor`, or run the command on a server")
     })?;
     let mut audit = AuditClient::new(channel);
     let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
@@ -99,7 +99,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
             context.now(),
         ));
     }
-    context.output.list(&keys, "keys")
+    context.output.print_list(&keys, "keys")
 }
 
 fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
@@ -308,7 +308,7 @@ impl KeyUse {
 }
 
 impl TableRow for KeyUse {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["KEY", "ID", "STATE", "ALGORITHMS", "UNTIL"];
         titles.extend(wide.then_some("PURPOSE"));
         titles

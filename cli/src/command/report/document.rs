@@ -28,7 +28,8 @@ pub const FORMAT: &str = "mintmark-report/1";
 pub struct Report {
     pub format: String,
     /// As the command names it: soc2.
-    pub report: String,
+    #[serde(rename = "report")]
+    pub framework: String,
     pub title: String,
     pub trust_domain: String,
     pub since: String,
@@ -44,7 +45,8 @@ pub struct Report {
     /// Leaves that show something, each with its proof.
     pub samples: Vec<SampleLeaf>,
     /// The log's name and public key. Whoever checks the report has the key from elsewhere.
-    pub log: String,
+    #[serde(rename = "log")]
+    pub log_origin: String,
     pub vkey: String,
     /// What the proofs of the samples lead to.
     pub checkpoint: String,
@@ -54,14 +56,17 @@ pub struct Report {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ControlAssessment {
     pub control: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub before: String,
+    #[serde(rename = "before", default, skip_serializing_if = "String::is_empty")]
+    pub previous_edition_id: String,
     pub title: String,
     pub answer: ControlStatus,
-    pub says: Vec<String>,
-    pub figures: Vec<QueryResult>,
+    #[serde(rename = "says")]
+    pub product_behavior: Vec<String>,
+    #[serde(rename = "figures")]
+    pub query_results: Vec<QueryResult>,
     pub gaps: Vec<String>,
-    pub not_ours: Vec<String>,
+    #[serde(rename = "not_ours")]
+    pub out_of_scope: Vec<String>,
 }
 
 /// The answer in a word.
@@ -69,21 +74,21 @@ pub struct ControlAssessment {
 pub enum ControlStatus {
     /// The product shows it.
     #[serde(rename = "shown")]
-    Shown,
+    Evidenced,
     /// Something is missing.
     #[serde(rename = "gap")]
     Gap,
     /// Somebody else's job.
     #[serde(rename = "not this product's")]
-    NotOurs,
+    OutOfScope,
 }
 
 impl ControlStatus {
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Shown => "shown",
+            Self::Evidenced => "shown",
             Self::Gap => "gap",
-            Self::NotOurs => "not this product's",
+            Self::OutOfScope => "not this product's",
         }
     }
 }
@@ -92,7 +97,8 @@ impl ControlStatus {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct QueryResult {
     pub query: String,
-    pub says: String,
+    #[serde(rename = "says")]
+    pub summary: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     /// Indexes of leaves among `samples`.
@@ -143,25 +149,25 @@ impl Report {
         let shown: BTreeMap<u64, ()> = samples.iter().map(|one| (one.index, ())).collect();
         let controls = framework.controls.iter().map(|control| {
             let mut answer = ControlAssessment::new(control, facts, counts, made_at);
-            for figure in &mut answer.figures {
+            for figure in &mut answer.query_results {
                 figure.leaves.retain(|index| shown.contains_key(index));
             }
             answer
         });
         Self {
             format: FORMAT.to_owned(),
-            report: framework.kind.clone(),
+            framework: framework.kind.clone(),
             title: framework.title.clone(),
             trust_domain: trust_domain.to_owned(),
             since: since.to_string(),
             until: until.to_string(),
             made_at: made_at.to_string(),
             made_by: facts.caller.clone(),
-            scope: facts.scope(),
+            scope: facts.describe_scope(),
             leaves: counts.leaves,
             controls: controls.collect(),
             samples,
-            log: prover.origin().to_owned(),
+            log_origin: prover.origin().to_owned(),
             vkey: prover.vkey().to_owned(),
             checkpoint: prover.checkpoint().to_owned(),
         }
@@ -175,7 +181,7 @@ impl Report {
 
     /// A table for people, without the proofs.
     pub fn print_summary(&self, context: &Context) -> Result<(), Failure> {
-        context.output.list(&self.controls, "controls")?;
+        context.output.print_list(&self.controls, "controls")?;
         print_note(&format!(
             "{}, {} to {}, about {}. For auditors: -o html or -o json, which others can verify.",
             self.title, self.since, self.until, self.scope
@@ -186,36 +192,42 @@ impl Report {
 
 impl ControlAssessment {
     fn new(control: &Control, facts: &ClusterFacts, counts: &LeafCounts, now: Timestamp) -> Self {
-        let (mut figures, mut gaps) = (Vec::<QueryResult>::new(), Vec::new());
-        let names = control.topics.iter().flat_map(|topic| &topic.shown_by);
+        let (mut query_results, mut gaps) = (Vec::<QueryResult>::new(), Vec::new());
+        let names = control
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.evidence_queries);
         for name in names {
-            if figures.iter().any(|figure| figure.query == *name) {
+            if query_results.iter().any(|figure| figure.query == *name) {
                 continue;
             }
             let (figure, gap) = answer_query(name, facts, counts, now);
-            figures.push(figure);
+            query_results.push(figure);
             gaps.extend(gap);
         }
         let answer = match (control.topics.is_empty(), gaps.is_empty()) {
-            (true, _) => ControlStatus::NotOurs,
-            (false, true) => ControlStatus::Shown,
+            (true, _) => ControlStatus::OutOfScope,
+            (false, true) => ControlStatus::Evidenced,
             (false, false) => ControlStatus::Gap,
         };
-        let not_ours = control.topics.iter().map(|topic| &topic.not_ours);
-        let not_ours = not_ours.chain([&control.not_ours]);
+        let out_of_scope = control.topics.iter().map(|topic| &topic.out_of_scope);
+        let out_of_scope = out_of_scope.chain([&control.out_of_scope]);
         Self {
             control: control.id.clone(),
-            before: control.before.clone(),
+            previous_edition_id: control.previous_edition_id.clone(),
             title: control.title.clone(),
             answer,
-            says: control
+            product_behavior: control
                 .topics
                 .iter()
-                .map(|topic| topic.says.clone())
+                .map(|topic| topic.product_behavior.clone())
                 .collect(),
-            figures,
+            query_results,
             gaps,
-            not_ours: not_ours.filter(|text| !text.is_empty()).cloned().collect(),
+            out_of_scope: out_of_scope
+                .filter(|text| !text.is_empty())
+                .cloned()
+                .collect(),
         }
     }
 }
@@ -227,9 +239,9 @@ fn answer_query(
     counts: &LeafCounts,
     now: Timestamp,
 ) -> (QueryResult, Option<String>) {
-    let figure = |says: String| QueryResult {
+    let figure = |summary: String| QueryResult {
         query: name.to_owned(),
-        says,
+        summary,
         count: None,
         leaves: Vec::new(),
     };
@@ -244,8 +256,8 @@ fn answer_query(
     let query = STATE_QUERIES.iter().find(|query| query.name == name);
     match (query, &facts.cluster_wide) {
         (Some(query), Some(cluster)) => {
-            let answer = (query.answer)(cluster, now);
-            (figure(answer.says), answer.gap)
+            let answer = (query.evaluate)(cluster, now);
+            (figure(answer.summary), answer.gap)
         }
         _ => (
             figure("Only roles for the whole cluster see this.".to_owned()),
@@ -255,7 +267,7 @@ fn answer_query(
 }
 
 impl TableRow for ControlAssessment {
-    fn titles(wide: bool) -> Vec<&'static str> {
+    fn column_titles(wide: bool) -> Vec<&'static str> {
         let mut titles = vec!["CONTROL", "TITLE", "ANSWER", "GAPS"];
         titles.extend(wide.then_some("FIGURES"));
         titles
@@ -269,8 +281,12 @@ impl TableRow for ControlAssessment {
             self.gaps.join("\n"),
         ];
         if wide {
-            let figures: Vec<_> = self.figures.iter().map(|one| one.says.as_str()).collect();
-            cells.push(figures.join("\n"));
+            let query_results: Vec<_> = self
+                .query_results
+                .iter()
+                .map(|one| one.summary.as_str())
+                .collect();
+            cells.push(query_results.join("\n"));
         }
         cells
     }

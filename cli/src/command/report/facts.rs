@@ -64,7 +64,7 @@ impl ClusterFacts {
     }
 
     /// What the report is about, in words.
-    pub fn scope(&self) -> String {
+    pub fn describe_scope(&self) -> String {
         match &self.cluster_wide {
             Some(_) => "the whole cluster".to_owned(),
             None => format!(

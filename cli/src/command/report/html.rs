@@ -52,27 +52,27 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
 fn write_control(html: &mut HtmlWriter, control: &ControlAssessment) {
     html.markup("<section class=\"")
         .markup(match control.answer {
-            ControlStatus::Shown => "shown",
+            ControlStatus::Evidenced => "shown",
             ControlStatus::Gap => "gap",
-            ControlStatus::NotOurs => "others",
+            ControlStatus::OutOfScope => "others",
         });
     html.markup("\">\n<h2>").text(&control.control);
     html.markup(" ").text(&control.title);
-    if !control.before.is_empty() {
+    if !control.previous_edition_id.is_empty() {
         html.markup(" <small>2013: ")
-            .text(&control.before)
+            .text(&control.previous_edition_id)
             .markup("</small>");
     }
     html.markup("</h2>\n<p class=\"answer\">")
         .markup(control.answer.name())
         .markup("</p>\n");
-    for says in &control.says {
+    for says in &control.product_behavior {
         html.markup("<p>").untruncated_text(says).markup("</p>\n");
     }
     write_list(html, "<ul class=\"gaps\">\n", &control.gaps);
     html.markup("<ul>\n");
-    for figure in &control.figures {
-        html.markup("<li>").untruncated_text(&figure.says);
+    for figure in &control.query_results {
+        html.markup("<li>").untruncated_text(&figure.summary);
         for leaf in &figure.leaves {
             let leaf = leaf.to_string();
             html.markup(" <a href=\"#leaf-").text(&leaf);
@@ -81,9 +81,9 @@ fn write_control(html: &mut HtmlWriter, control: &ControlAssessment) {
         html.markup("</li>\n");
     }
     html.markup("</ul>\n");
-    if !control.not_ours.is_empty() {
+    if !control.out_of_scope.is_empty() {
         html.markup("<p>Not this product's:</p>\n");
-        write_list(html, "<ul>\n", &control.not_ours);
+        write_list(html, "<ul>\n", &control.out_of_scope);
     }
     html.markup("</section>\n");
 }

@@ -102,7 +102,7 @@ fn is_done(leaf: &Leaf, actions: &[&str]) -> bool {
 
 /// What was counted by one query.
 #[derive(Debug, Clone, Default)]
-pub struct LeafCount {
+pub struct LeafQueryMatches {
     pub count: u64,
     /// The last ones that say something.
     pub samples: VecDeque<Leaf>,
@@ -111,7 +111,7 @@ pub struct LeafCount {
 /// What was counted by all queries.
 #[derive(Debug)]
 pub struct LeafCounts {
-    by_query: Vec<LeafCount>,
+    by_query: Vec<LeafQueryMatches>,
     /// Leaves that were read.
     pub leaves: u64,
 }
@@ -119,7 +119,7 @@ pub struct LeafCounts {
 impl LeafCounts {
     pub fn new() -> Self {
         Self {
-            by_query: vec![LeafCount::default(); LEAF_QUERIES.len()],
+            by_query: vec![LeafQueryMatches::default(); LEAF_QUERIES.len()],
             leaves: 0,
         }
     }
@@ -139,7 +139,7 @@ impl LeafCounts {
     }
 
     /// What the query of this name has found, with what it counts.
-    pub fn get(&self, name: &str) -> Option<(&'static str, &LeafCount)> {
+    pub fn get(&self, name: &str) -> Option<(&'static str, &LeafQueryMatches)> {
         let mut all = LEAF_QUERIES.iter().zip(&self.by_query);
         let (query, found) = all.find(|(query, _)| query.name == name)?;
         Some((query.description, found))

@@ -115,7 +115,7 @@ impl LogProver {
         }
         let what = format!("the log has not been signed since leaf {index}");
         Err(Failure::new("MM-3012", Exit::Unavailable, what)
-            .next("run `mintmark doctor` on a server, then repeat the command"))
+            .with_next_step("run `mintmark doctor` on a server, then repeat the command"))
     }
 
     async fn prove_leaf(&mut self, index: u64, leaf: Vec<u8>) -> Result<OfflineProof, Failure> {
@@ -160,7 +160,7 @@ async fn last_checkpoint(
 /// Nobody who checks a report looks at the signatures of witnesses, and what nobody looks at could be changed.
 fn own_signature_only(note: &str, verifier: &NoteVerifier) -> String {
     let parsed = SignedNote::parse(note).ok();
-    let own =
-        parsed.and_then(|note| note.with_signatures(|line| verifier.matches_name_and_key_id(line)));
+    let own = parsed
+        .and_then(|note| note.filter_signatures(|line| verifier.matches_name_and_key_id(line)));
     own.map_or_else(|| note.to_owned(), |own| own.to_string())
 }

@@ -41,13 +41,13 @@ pub struct TextWithProof<'a> {
 
 impl ProofEmbedding {
     /// The document up to where the proof comes.
-    pub fn strip_closing_text(self, document: &str) -> &str {
+    pub fn strip_document_end(self, document: &str) -> &str {
         let document = document.trim_end();
         document.strip_suffix(self.end).unwrap_or(document)
     }
 
     /// The document with the proof.
-    pub fn seal(self, content: &str, proof: &OfflineProof) -> Result<String, Failure> {
+    pub fn embed_proof(self, content: &str, proof: &OfflineProof) -> Result<String, Failure> {
         let text = serde_json::to_string(&proof.to_string()).map_err(|error| {
             Failure::new("MM-3002", Exit::Failure, "cannot write the proof").with_cause(&error)
         })?;
@@ -59,13 +59,13 @@ impl ProofEmbedding {
         let proof: String = serde_json::from_str(rest.strip_suffix(self.after)?).ok()?;
         let proof = proof.parse().ok()?;
         // Another spelling of the same proof is a change too.
-        let same = self.seal(content, &proof).ok()?;
+        let same = self.embed_proof(content, &proof).ok()?;
         (same == text).then_some(TextWithProof { content, proof })
     }
 }
 
 /// Undoes what programs change when they save a text.
-pub fn normalize_saved_text(text: &str) -> Cow<'_, str> {
+pub fn normalize_line_endings(text: &str) -> Cow<'_, str> {
     let text = text.strip_suffix('\n').unwrap_or(text);
     let text = text.strip_suffix('\r').unwrap_or(text);
     match text.contains("\r\n") {

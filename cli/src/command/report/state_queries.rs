@@ -13,66 +13,66 @@ use super::facts::ClusterWideFacts;
 /// An answer: a sentence, and what is missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateFinding {
-    pub says: String,
+    pub summary: String,
     pub gap: Option<String>,
 }
 
 /// One question about the state.
 pub struct StateQuery {
     pub name: &'static str,
-    pub answer: fn(&ClusterWideFacts, Timestamp) -> StateFinding,
+    pub evaluate: fn(&ClusterWideFacts, Timestamp) -> StateFinding,
 }
 
 /// All of them.
 pub const STATE_QUERIES: &[StateQuery] = &[
     StateQuery {
         name: "roles",
-        answer: roles,
+        evaluate: roles,
     },
     StateQuery {
         name: "admins",
-        answer: admins,
+        evaluate: admins,
     },
     StateQuery {
         name: "reviews",
-        answer: reviews,
+        evaluate: reviews,
     },
     StateQuery {
         name: "approvals",
-        answer: approvals,
+        evaluate: approvals,
     },
     StateQuery {
         name: "api-keys",
-        answer: api_keys,
+        evaluate: api_keys,
     },
     StateQuery {
         name: "signing-keys",
-        answer: signing_keys,
+        evaluate: signing_keys,
     },
     StateQuery {
         name: "retention",
-        answer: retention,
+        evaluate: retention,
     },
     StateQuery {
         name: "witnesses",
-        answer: witnesses,
+        evaluate: witnesses,
     },
     StateQuery {
         name: "last-backup",
-        answer: last_backup,
+        evaluate: last_backup,
     },
     StateQuery {
         name: "deadlines",
-        answer: deadlines,
+        evaluate: deadlines,
     },
 ];
 
 /// A backup is old after this time, in seconds, as for the alert.
 const BACKUP_MAX_AGE_SECONDS: i64 = 8 * 86_400;
 
-fn answer(says: impl Into<String>, gap: Option<&str>) -> StateFinding {
+fn answer(summary: impl Into<String>, gap: Option<&str>) -> StateFinding {
     StateFinding {
-        says: says.into(),
+        summary: summary.into(),
         gap: gap.map(str::to_owned),
     }
 }
@@ -294,7 +294,7 @@ mod tests {
     fn a_cluster_in_order_has_no_gap_and_each_fault_is_one() {
         let gaps = |cluster: &ClusterWideFacts| -> Vec<&str> {
             let all = STATE_QUERIES.iter();
-            let open = all.filter(|one| (one.answer)(cluster, NOW).gap.is_some());
+            let open = all.filter(|one| (one.evaluate)(cluster, NOW).gap.is_some());
             open.map(|one| one.name).collect()
         };
         assert_eq!(gaps(&in_order()), [""; 0]);

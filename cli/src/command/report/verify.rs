@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::document::{FORMAT, Report, SampleLeaf};
 use super::html::embedded_report;
-use super::seal::{TextWithProof, extract_proof, leaf_subject, normalize_saved_text};
+use super::seal::{TextWithProof, extract_proof, leaf_subject, normalize_line_endings};
 use crate::command::audit::leaf::read_leaf_at;
 use crate::command::audit::{LogKeyArgs, tampered_log_error};
 use crate::context::{Context, decode_text};
@@ -74,11 +74,11 @@ pub fn verify_report(
 ) -> Result<(), Failure> {
     let name = path.display();
     let text = decode_text(path, content)?;
-    let text = normalize_saved_text(&text);
+    let text = normalize_line_endings(&text);
     let verified = check(&text, verifier).map_err(|why| {
         tampered_log_error(format!("{name} is not a report as it was made"))
             .with_reason(why)
-            .next("get the file again from whoever made it, and the key from the operator of the cluster")
+            .with_next_step("get the file again from whoever made it, and the key from the operator of the cluster")
     })?;
     let fields = [
         (
@@ -117,7 +117,7 @@ fn check(text: &str, verifier: &NoteVerifier) -> Result<VerifiedReport, String> 
     let report = read_content(content).ok_or("its data cannot be read")?;
     if leaf.action != "report.create"
         || leaf.decision != "accepted"
-        || leaf.subject != leaf_subject(&report.report, content)
+        || leaf.subject != leaf_subject(&report.framework, content)
     {
         return Err(
             "the log has another text of this report, so something in it was changed".into(),
@@ -128,7 +128,7 @@ fn check(text: &str, verifier: &NoteVerifier) -> Result<VerifiedReport, String> 
     }
     Ok(VerifiedReport {
         valid: true,
-        report: report.report,
+        report: report.framework,
         since: report.since,
         until: report.until,
         scope: report.scope,

@@ -42,7 +42,7 @@ pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Fail
     }
     let id = &request.id;
     let others = format!("somebody else has to run `mintmark request approve {id}`");
-    failure.next(match request.emergency {
+    failure.with_next_step(match request.emergency {
         true => others,
         false => format!("{others}. To withdraw the request, run `mintmark request deny {id}`"),
     })

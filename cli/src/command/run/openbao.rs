@@ -18,7 +18,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::client::HttpClient;
-use mintmark_runtime::http::web::{system_web_trust, web_target};
+use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
 use mintmark_runtime::tls::web::WebTrust;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -283,10 +283,10 @@ impl OpenBaoServer {
         let address = args.bao_address.clone().ok_or_else(|| {
             let what = "nothing says where OpenBao or Vault is";
             Failure::new("MM-3752", Exit::Usage, what)
-                .next("add --bao-address https://HOST:8200, or set BAO_ADDR")
+                .with_next_step("add --bao-address https://HOST:8200, or set BAO_ADDR")
         })?;
         let trust = match &args.bao_ca {
-            _ if !address.is_secure() => None,
+            _ if !address.is_https() => None,
             Some(file) => Some(WebTrust {
                 roots: read_certificates(file, context)?,
                 ..WebTrust::default()
@@ -294,11 +294,11 @@ impl OpenBaoServer {
             None => Some(system_web_trust(&context.host)),
         };
         let target =
-            web_target(&context.host, address.host_and_port(), trust).map_err(|error| {
+            web_dial_target(&context.host, address.host_and_port(), trust).map_err(|error| {
                 let what = "no certificate can vouch for OpenBao";
                 Failure::new("MM-3752", Exit::Usage, what)
                     .with_cause(&error)
-                    .next("name a file with its authority: --bao-ca FILE")
+                    .with_next_step("name a file with its authority: --bao-ca FILE")
             })?;
         let client = HttpClient {
             network: Arc::clone(&context.host.network),

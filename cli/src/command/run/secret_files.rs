@@ -142,7 +142,7 @@ fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
         .find(|place| is_in_memory(place));
     let above = above.ok_or_else(|| {
         let what = "this machine has no place in memory for files with secrets";
-        Failure::new("MM-3753", Exit::Usage, what).next(format!(
+        Failure::new("MM-3753", Exit::Usage, what).with_next_step(format!(
             "mount a tmpfs at {SHARED_MEMORY}, or name one in XDG_RUNTIME_DIR; or use --secret instead of --secret-file"
         ))
     })?;

@@ -70,7 +70,7 @@ fn refused(name: &SecretName, status: Status) -> Failure {
             Some("MM-2010") => "none of its entries has a secret of this name",
             _ => status.message(),
         };
-        return Failure::new("MM-3751", Exit::Denied, what).with_reason(why).next(
+        return Failure::new("MM-3751", Exit::Denied, what).with_reason(why).with_next_step(
             "let an entry have it that matches `mintmark run` itself, by its user for example: the path of the program behind -- does \
              not count. `mintmark explain --uid UID` shows the entries of a user",
         );

@@ -19,7 +19,7 @@ use mintmark_identity::secret::SecretBytes;
 const COOKIE: &str = "mintmark";
 
 /// The secrets of one page.
-pub struct PageAccess {
+pub struct UiAuthenticator {
     secret_path_prefix: String,
     cookie: String,
     key: String,
@@ -36,7 +36,7 @@ fn is_same(secret: &str, shown: &str) -> bool {
     SecretBytes::new(secret.as_bytes().to_vec()).ct_eq(shown.as_bytes())
 }
 
-impl PageAccess {
+impl UiAuthenticator {
     pub fn new(entropy: &dyn Entropy) -> Self {
         Self {
             secret_path_prefix: draw_secret(entropy),
@@ -94,7 +94,7 @@ impl PageAccess {
 }
 
 /// Whether a request is for this machine by a name that nobody else can own.
-pub fn is_for_loopback(headers: &HeaderMap) -> bool {
+pub fn has_loopback_host(headers: &HeaderMap) -> bool {
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next().and_then(|host| host.to_str().ok());
     let Some(host) = host.filter(|_| hosts.next().is_none()) else {
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn an_address_lets_a_browser_in_and_the_one_for_once_only_once() {
-        let access = PageAccess::new(&SeededEntropy::new(1));
+        let access = UiAuthenticator::new(&SeededEntropy::new(1));
         let key = |link: String| link.strip_prefix("/?key=").unwrap().to_owned();
         let (printed, once) = (key(access.login_link()), key(access.one_time_login_link()));
         assert!(access.exchange_key_for_cookie(&once).is_some());
@@ -153,13 +153,13 @@ mod tests {
         assert!(!has_valid_cookie(&[
             &cookie.replace("mintmark=", "mintmark=x")
         ]));
-        let other = PageAccess::new(&SeededEntropy::new(2));
+        let other = UiAuthenticator::new(&SeededEntropy::new(2));
         assert!(!other.has_valid_cookie(&headers(header::COOKIE, &[cookie])));
     }
 
     #[test]
     fn only_names_of_this_machine_are_answered() {
-        let ours = |hosts: &[&str]| is_for_loopback(&headers(header::HOST, hosts));
+        let ours = |hosts: &[&str]| has_loopback_host(&headers(header::HOST, hosts));
         for host in ["127.0.0.1:8500", "127.0.0.1", "localhost:9", "[::1]:80"] {
             assert!(ours(&[host]), "{host}");
         }

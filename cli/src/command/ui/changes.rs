@@ -24,14 +24,14 @@ pub struct ChangesQuery {
     /// A SPIFFE ID, or the ID of an entry, an operator or a certificate.
     pub about: String,
     /// Whether issued SVIDs are shown too.
-    pub with_issuances: bool,
+    pub include_issuances: bool,
     /// The time and number of the last leaf on the page before.
     pub older_than: Option<(i64, u64)>,
 }
 
 impl ChangesQuery {
     fn to_search(&self) -> SearchRequest {
-        let actions = match self.with_issuances {
+        let actions = match self.include_issuances {
             true => Vec::new(),
             false => CHANGE_ACTIONS.map(str::to_owned).to_vec(),
         };
@@ -69,12 +69,12 @@ impl ChangesQuery {
 
 /// The last changes, or those of something.
 pub async fn list_changes(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     query: &ChangesQuery,
 ) -> Result<PageContent, Failure> {
     let mut search = query.to_search();
-    let mut leaves = find(cluster, channel, &search, query.older_than).await?;
+    let mut leaves = find(connection, channel, &search, query.older_than).await?;
     let serial = parse_serial(&query.about);
     if leaves.is_empty()
         && !search.entry_id.is_empty()
@@ -86,7 +86,7 @@ pub async fn list_changes(
             serial,
             ..search
         };
-        leaves = find(cluster, channel, &search, query.older_than).await?;
+        leaves = find(connection, channel, &search, query.older_than).await?;
     }
     let next = leaves.get(PAGE_SIZE).is_some();
     leaves.truncate(PAGE_SIZE);
@@ -104,12 +104,12 @@ pub async fn list_changes(
             .filter(|(_, value)| !value.is_empty());
         page_url("changes", &given.collect::<Vec<_>>())
     };
-    let issued = if query.with_issuances { "yes" } else { "" };
+    let issued = if query.include_issuances { "yes" } else { "" };
     if let Some(last) = leaves.last().filter(|_| next) {
         let older_than = format!("{}-{}", last.time_ms, last.index);
         links.push(("Older", all(issued, &older_than)));
     }
-    links.push(match query.with_issuances {
+    links.push(match query.include_issuances {
         true => ("Without issued SVIDs", all("", "")),
         false => ("With issued SVIDs", all("yes", "")),
     });
@@ -122,13 +122,13 @@ pub async fn list_changes(
             empty_message: "The audit log has nothing about this that you may see.",
         }],
         links,
-        command: cluster.command(&command(&search)),
+        command: connection.command(&command(&search)),
     })
 }
 
 /// The leaves that fit, the last ones first; one more than a page has, if there is one.
 async fn find(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     search: &SearchRequest,
     older_than: Option<(i64, u64)>,
@@ -143,7 +143,7 @@ async fn find(
     search_leaves(
         audit_client(channel),
         search.clone(),
-        cluster.consistency,
+        connection.consistency,
         take,
     )
     .await?;

@@ -18,7 +18,7 @@ pub struct PageDefinition {
     /// In the menu.
     pub menu_label: &'static str,
     pub title: &'static str,
-    pub field: Option<SearchField>,
+    pub search_field: Option<SearchField>,
 }
 
 /// What a question is about.
@@ -32,13 +32,13 @@ pub const EXPIRING: PageDefinition = PageDefinition {
     path: "expiring",
     menu_label: "Expires next",
     title: "What expires next?",
-    field: None,
+    search_field: None,
 };
 pub const IDENTITIES: PageDefinition = PageDefinition {
     path: "identities",
     menu_label: "Identities",
     title: "Who has this identity?",
-    field: Some(SearchField {
+    search_field: Some(SearchField {
         name: "text",
         label: "Words in a SPIFFE ID, a selector, a DNS name or a hint",
     }),
@@ -47,7 +47,7 @@ pub const EXPLAIN_MISSING_IDENTITY: PageDefinition = PageDefinition {
     path: "why",
     menu_label: "Why none?",
     title: "Why does this process or pod have no identity?",
-    field: Some(SearchField {
+    search_field: Some(SearchField {
         name: "subject",
         label: "Process ID, pod (namespace/name), selectors or SPIFFE ID",
     }),
@@ -56,7 +56,7 @@ pub const CHANGES: PageDefinition = PageDefinition {
     path: "changes",
     menu_label: "Changes",
     title: "Who changed it?",
-    field: Some(SearchField {
+    search_field: Some(SearchField {
         name: "about",
         label: "SPIFFE ID, ID of an entry or operator, or serial number; empty for everything",
     }),
@@ -92,7 +92,7 @@ impl Page<'_> {
             None => {
                 html.markup("<h1>What do you want to know?</h1><div class=\"questions\">");
                 for definition in QUESTIONS {
-                    if definition.field.is_some() {
+                    if definition.search_field.is_some() {
                         html.markup("<section><h2>")
                             .markup(definition.title)
                             .markup("</h2>");
@@ -150,7 +150,7 @@ impl Page<'_> {
     }
 
     fn form(&self, html: &mut HtmlWriter, definition: PageDefinition, id: &'static str) {
-        let Some(field) = definition.field else {
+        let Some(field) = definition.search_field else {
             return;
         };
         html.markup("<form role=\"search\" action=\"")
@@ -273,7 +273,7 @@ fn render_failure(html: &mut HtmlWriter, failure: &Failure) {
 }
 
 /// What somebody sees whom this command did not let in.
-pub fn render_refusal() -> String {
+pub fn render_access_denied() -> String {
     let mut html = HtmlWriter::default();
     html.markup("<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Mintmark</title>")
         .markup("<p>This page is for the browser of who started it. Open the address that <code>mintmark ui</code> printed in ")
@@ -315,7 +315,7 @@ mod tests {
         };
         let failure = Failure::new("MM-3021", Exit::Unavailable, evil)
             .with_reason(evil)
-            .next(evil);
+            .with_next_step(evil);
         for html in [render(evil, Ok(answer)), render(evil, Err(failure))] {
             assert_eq!(html.matches("<script").count(), 1, "only our own: {html}");
             assert!(!html.contains("\"><script>alert") && !html.contains('\u{202e}'));

@@ -11,25 +11,28 @@ use crate::failure::Failure;
 const HOME_EXPIRING_LIMIT: u32 = 5;
 const EXPIRING_PAGE_LIMIT: u32 = 200;
 
-pub async fn home(cluster: &OperatorConnection, channel: &Channel) -> Result<PageContent, Failure> {
-    expiring(cluster, channel, HOME_EXPIRING_LIMIT).await
+pub async fn home_page(
+    connection: &OperatorConnection,
+    channel: &Channel,
+) -> Result<PageContent, Failure> {
+    expiring(connection, channel, HOME_EXPIRING_LIMIT).await
 }
 
 /// What expires next?
 pub async fn expiring_page(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
 ) -> Result<PageContent, Failure> {
-    expiring(cluster, channel, EXPIRING_PAGE_LIMIT).await
+    expiring(connection, channel, EXPIRING_PAGE_LIMIT).await
 }
 
 async fn expiring(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     limit: u32,
 ) -> Result<PageContent, Failure> {
-    let now = cluster.now();
-    let found = list_expiring(channel, limit, cluster.consistency, now).await?;
+    let now = connection.now();
+    let found = list_expiring(channel, limit, connection.consistency, now).await?;
     let limit = limit.to_string();
     let row = |one: &ExpiringItem| {
         vec![
@@ -48,7 +51,7 @@ async fn expiring(
             empty_message: "Nothing that you would have to renew has an end.",
         }],
         links: Vec::new(),
-        command: cluster.command(&["expiring", "--limit", &limit]),
+        command: connection.command(&["expiring", "--limit", &limit]),
     })
 }
 

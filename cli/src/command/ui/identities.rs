@@ -27,7 +27,7 @@ const AGENTS_MAX: usize = 3;
 
 /// Entries that have the words of a text.
 pub async fn find_identities(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     text: &str,
     page_token: &str,
@@ -39,7 +39,7 @@ pub async fn find_identities(
         page_size: PAGE_SIZE,
         page_token: page_token.to_owned(),
     };
-    let found = cluster
+    let found = connection
         .consistency
         .send_request("find entries", asked, |asked| client.find_entries(asked))
         .await?;
@@ -69,12 +69,12 @@ pub async fn find_identities(
         }],
         links: next,
         command: match text.is_empty() {
-            true => cluster.command(&["entry", "list"]),
+            true => connection.command(&["entry", "list"]),
             false => {
                 let words = text
                     .split_whitespace()
                     .map(|word| format!(" | grep -i -- {}", crate::shell::quote(word)));
-                let list = cluster.command(&["entry", "list", "-o", "wide"]);
+                let list = connection.command(&["entry", "list", "-o", "wide"]);
                 list + &words.collect::<String>()
             }
         },
@@ -83,7 +83,7 @@ pub async fn find_identities(
 
 /// Everything about one identity: who may get it, and who has it now.
 pub async fn show_identity(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     id: &str,
 ) -> Result<PageContent, Failure> {
@@ -91,7 +91,7 @@ pub async fn show_identity(
         let what = format!("{:?} is not a SPIFFE ID", id.trim());
         let next = "enter a part of it above, and choose one of those that are found";
         let failure = Failure::new("MM-3015", Exit::Usage, what);
-        failure.with_cause(&e).next(next)
+        failure.with_cause(&e).with_next_step(next)
     })?;
     let id = id.as_str();
     let mut client =
@@ -102,11 +102,11 @@ pub async fn show_identity(
     };
     let (registered, held) = tokio::join!(
         send_request("find entries", client.explain_entries(asked)),
-        held_svids(cluster, channel, id),
+        held_svids(connection, channel, id),
     );
     let (registered, held) = (registered?.matches, held?);
     let machines = MachineNames::of(&registered, &held, channel).await;
-    let now = cluster.now();
+    let now = connection.now();
     let about = |page| page_url(page, &[("about", id)]);
     Ok(PageContent {
         summary: summary(id, registered.len(), held.len()),
@@ -137,7 +137,7 @@ pub async fn show_identity(
                 page_url("why", &[("subject", id)]),
             ),
         ],
-        command: cluster.command(&["audit", "who-held", id]),
+        command: connection.command(&["audit", "who-held", id]),
     })
 }
 
@@ -157,25 +157,30 @@ fn summary(id: &str, entries: usize, svids: usize) -> String {
 
 /// The leaves of SVIDs that are valid now, the last ones first.
 async fn held_svids(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     id: &str,
 ) -> Result<Vec<Leaf>, Failure> {
     let query = SearchRequest {
         spiffe_id: id.to_owned(),
-        held_at_ms: cluster.now().unix_millis(),
+        held_at_ms: connection.now().unix_millis(),
         limit: SVIDS_MAX,
         from_end: true,
         ..SearchRequest::default()
     };
     let mut held = Vec::new();
-    search_leaves(audit_client(channel), query, cluster.consistency, |leaf| {
-        // Leaves about an agent also name what it got for others.
-        if leaf.subject == id {
-            held.push(leaf);
-        }
-        Ok(())
-    })
+    search_leaves(
+        audit_client(channel),
+        query,
+        connection.consistency,
+        |leaf| {
+            // Leaves about an agent also name what it got for others.
+            if leaf.subject == id {
+                held.push(leaf);
+            }
+            Ok(())
+        },
+    )
     .await?;
     Ok(held)
 }

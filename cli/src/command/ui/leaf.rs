@@ -19,18 +19,18 @@ use crate::failure::{Exit, Failure};
 
 /// A leaf with everything that it says.
 pub async fn show_leaf(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     number: u64,
 ) -> Result<PageContent, Failure> {
-    let bytes = read_leaf(cluster, channel, number).await?;
+    let bytes = read_leaf(connection, channel, number).await?;
     let document = LeafDocument::from(leaf::read_leaf_at(number, &bytes)?);
     let mut rows = Vec::new();
     if let Ok(document) = serde_json::to_value(&document) {
         add_rows("", &document, &mut rows);
     }
     let text = number.to_string();
-    let (summary, links) = match prove(cluster, channel, number, &bytes).await? {
+    let (summary, links) = match prove(connection, channel, number, &bytes).await? {
         None => (
             "The log is signed every few seconds. Reload the page to see the proof.".to_owned(),
             Vec::new(),
@@ -55,7 +55,7 @@ pub async fn show_leaf(
             empty_message: "",
         }],
         links,
-        command: cluster.command(&[
+        command: connection.command(&[
             "audit", "tail", "--from", &text, "--limit", "1", "-o", "json",
         ]),
     })
@@ -63,12 +63,12 @@ pub async fn show_leaf(
 
 /// The proof as a file, which `mintmark audit verify` reads.
 pub async fn leaf_proof(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     number: u64,
 ) -> Result<String, Failure> {
-    let bytes = read_leaf(cluster, channel, number).await?;
-    let proof = prove(cluster, channel, number, &bytes).await?;
+    let bytes = read_leaf(connection, channel, number).await?;
+    let proof = prove(connection, channel, number, &bytes).await?;
     let (proof, _) = proof.ok_or_else(|| missing(number))?;
     Ok(proof.to_string())
 }
@@ -76,11 +76,11 @@ pub async fn leaf_proof(
 fn missing(number: u64) -> Failure {
     let what = format!("the log has no leaf {number} that you may see");
     let next = "look for it with `mintmark audit list`, which shows the leaves that you may see";
-    Failure::new("MM-3504", Exit::NotFound, what).next(next)
+    Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next)
 }
 
 async fn read_leaf(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     number: u64,
 ) -> Result<Vec<u8>, Failure> {
@@ -90,7 +90,7 @@ async fn read_leaf(
         limit: 1,
         ..wire::TailRequest::default()
     };
-    let mut stream = cluster
+    let mut stream = connection
         .consistency
         .send_request("read the log", asked, |asked| client.tail(asked))
         .await?;
@@ -104,14 +104,14 @@ async fn read_leaf(
 
 /// The proof, and the key of the log; None while the last checkpoint is older than the leaf.
 async fn prove(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     channel: &Channel,
     number: u64,
     bytes: &[u8],
 ) -> Result<Option<(OfflineProof, String)>, Failure> {
     let mut client = audit_client(channel);
     let asked = wire::GetCheckpointRequest {};
-    let checkpoint = cluster
+    let checkpoint = connection
         .consistency
         .send_request("get the checkpoint", asked, |asked| {
             client.get_checkpoint(asked)

@@ -6,33 +6,33 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use super::operator::OperatorConnection;
 use super::page_content::{Cell, PageContent, Table, page_url, short_id};
 use crate::command::entry::selector_typos;
-use crate::command::explain::{Explanation, RegisteredEntry, Subject, explain};
+use crate::command::explain::{ExplainSubject, Explanation, RegisteredEntry, explain};
 use crate::failure::{Exit, Failure};
 
 /// Rows of each table.
 const ROWS_MAX: usize = 50;
 
 pub async fn explain_subject(
-    cluster: &OperatorConnection,
+    connection: &OperatorConnection,
     text: &str,
 ) -> Result<PageContent, Failure> {
     if text.trim().is_empty() {
         return Ok(PageContent::default());
     }
     let subject = parse_subject(text)?;
-    let found = explain(&subject, &cluster.context).await?;
+    let found = explain(&subject, &connection.context).await?;
     let words = command(&subject);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     Ok(PageContent {
         summary: found.verdict.clone(),
         tables: tables(&found),
         links: Vec::new(),
-        command: cluster.command(&words),
+        command: connection.command(&words),
     })
 }
 
 /// A process ID, a SPIFFE ID, a pod as `namespace/name`, or selectors.
-fn parse_subject(text: &str) -> Result<Subject, Failure> {
+fn parse_subject(text: &str) -> Result<ExplainSubject, Failure> {
     let wrong = |why: String| {
         let what = format!(
             "{:?} is no process, pod, selector or SPIFFE ID",
@@ -40,19 +40,21 @@ fn parse_subject(text: &str) -> Result<Subject, Failure> {
         );
         Failure::new("MM-3015", Exit::Usage, what)
             .with_reason(why)
-            .next("write a process ID such as 4711, a pod as namespace/name, selectors such as k8s:ns:shop, or a SPIFFE ID")
+            .with_next_step("write a process ID such as 4711, a pod as namespace/name, selectors such as k8s:ns:shop, or a SPIFFE ID")
     };
     let text = text.trim();
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         let pid: Option<i32> = text.parse().ok();
         let pid = pid.filter(|pid| *pid > 0);
         return pid
-            .map(Subject::Process)
+            .map(ExplainSubject::Process)
             .ok_or_else(|| wrong("no process has this number".to_owned()));
     }
     if text.contains("://") {
         let id = SpiffeId::parse(text);
-        return id.map(Subject::Identity).map_err(|e| wrong(e.to_string()));
+        return id
+            .map(ExplainSubject::Identity)
+            .map_err(|e| wrong(e.to_string()));
     }
     let words: Vec<&str> = text
         .split([' ', ','])
@@ -69,7 +71,7 @@ fn parse_subject(text: &str) -> Result<Subject, Failure> {
             selectors.map(|(key, value)| Selector::new("k8s", format!("{key}:{value}")));
         let selectors: Result<Vec<_>, _> = selectors.into_iter().collect();
         return selectors
-            .map(Subject::Selectors)
+            .map(ExplainSubject::Selectors)
             .map_err(|e| wrong(e.to_string()));
     }
     let selectors = words
@@ -78,21 +80,23 @@ fn parse_subject(text: &str) -> Result<Subject, Failure> {
             Some(problem) => Err(wrong(format!("no process has `{word}`: {problem}"))),
             None => Selector::parse(word).map_err(|e| wrong(e.to_string())),
         });
-    selectors.collect::<Result<_, _>>().map(Subject::Selectors)
+    selectors
+        .collect::<Result<_, _>>()
+        .map(ExplainSubject::Selectors)
 }
 
-fn command(subject: &Subject) -> Vec<String> {
+fn command(subject: &ExplainSubject) -> Vec<String> {
     let mut words = vec!["explain".to_owned()];
     match subject {
-        Subject::Process(pid) => words.extend(["--pid".to_owned(), pid.to_string()]),
-        Subject::User(uid) => words.extend(["--uid".to_owned(), uid.to_string()]),
-        Subject::Identity(id) => words.extend(["--spiffe-id".to_owned(), id.to_string()]),
-        Subject::Selectors(selectors) => {
+        ExplainSubject::Process(pid) => words.extend(["--pid".to_owned(), pid.to_string()]),
+        ExplainSubject::User(uid) => words.extend(["--uid".to_owned(), uid.to_string()]),
+        ExplainSubject::Identity(id) => words.extend(["--spiffe-id".to_owned(), id.to_string()]),
+        ExplainSubject::Selectors(selectors) => {
             for selector in selectors {
                 words.extend(["--selector".to_owned(), selector.to_string()]);
             }
         }
-        Subject::Pod(pod) => {
+        ExplainSubject::Pod(pod) => {
             for (name, value) in [("ns", &pod.namespace), ("pod-name", &pod.pod)] {
                 words.extend(["--selector".to_owned(), format!("k8s:{name}:{value}")]);
             }

@@ -14,10 +14,11 @@ use http::{HeaderValue, StatusCode, header};
 use serde::Deserialize;
 use tonic::transport::Channel;
 
-use super::access::{PageAccess, is_for_loopback};
+use super::access::{UiAuthenticator, has_loopback_host};
 use super::changes::{ChangesQuery, list_changes};
 use super::document::{
-    CHANGES, EXPIRING, EXPLAIN_MISSING_IDENTITY, IDENTITIES, Page, PageDefinition, render_refusal,
+    CHANGES, EXPIRING, EXPLAIN_MISSING_IDENTITY, IDENTITIES, Page, PageDefinition,
+    render_access_denied,
 };
 use super::home;
 use super::identities::{find_identities, show_identity};
@@ -33,15 +34,15 @@ const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-
                       form-action 'self'; frame-ancestors 'none'";
 
 /// What every request needs.
-pub struct PageState {
-    pub access: PageAccess,
+pub struct UiState {
+    pub access: UiAuthenticator,
     pub connection: OperatorConnection,
 }
 
-type SharedPageState = State<Arc<PageState>>;
+type SharedPageState = State<Arc<UiState>>;
 
 /// Everything that the page serves.
-pub fn routes(state: Arc<PageState>) -> Router {
+pub fn routes(state: Arc<UiState>) -> Router {
     let secret_path_prefix = state.access.secret_path_prefix();
     let at = |page: &str| format!("{secret_path_prefix}/{page}");
     let style = [(header::CONTENT_TYPE, "text/css; charset=utf-8")];
@@ -60,7 +61,7 @@ pub fn routes(state: Arc<PageState>) -> Router {
 /// Answers only who was let in, and lets in who comes with a key.
 async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> Response {
     let headers = request.headers();
-    let mut response = if !is_for_loopback(headers) {
+    let mut response = if !has_loopback_host(headers) {
         let text = "Open this page by the address that `mintmark ui` printed.\n";
         (StatusCode::MISDIRECTED_REQUEST, text).into_response()
     } else if page.access.has_valid_cookie(headers) {
@@ -82,7 +83,7 @@ async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> R
     response
 }
 
-fn exchange_key_for_cookie(access: &PageAccess, request: &Request) -> Response {
+fn exchange_key_for_cookie(access: &UiAuthenticator, request: &Request) -> Response {
     let uri = request.uri();
     let key = uri.query().filter(|_| uri.path() == "/");
     let key = key.and_then(|query| query.strip_prefix("key="));
@@ -96,7 +97,7 @@ fn exchange_key_for_cookie(access: &PageAccess, request: &Request) -> Response {
             let headers = [(header::LOCATION, place), (header::SET_COOKIE, cookie)];
             (StatusCode::SEE_OTHER, headers).into_response()
         }
-        None => (StatusCode::FORBIDDEN, Html(render_refusal())).into_response(),
+        None => (StatusCode::FORBIDDEN, Html(render_access_denied())).into_response(),
     }
 }
 
@@ -123,7 +124,7 @@ impl PageQuery {
         self.number.parse().map_err(|_| {
             let what = format!("{:?} is not the number of a leaf", self.number);
             let next = "enter a number from the column \"In the log\", such as 12";
-            Failure::new("MM-3015", Exit::Usage, what).next(next)
+            Failure::new("MM-3015", Exit::Usage, what).with_next_step(next)
         })
     }
 
@@ -174,7 +175,7 @@ impl View {
             },
             "changes" => Self::Changes(ChangesQuery {
                 older_than: asked.last_seen(),
-                with_issuances: !asked.issued.is_empty(),
+                include_issuances: !asked.issued.is_empty(),
                 about: asked.about,
             }),
             "leaf" => Self::Leaf(asked),
@@ -205,17 +206,19 @@ impl View {
 
     async fn answer(
         &self,
-        cluster: &OperatorConnection,
+        connection: &OperatorConnection,
         channel: &Channel,
     ) -> Result<PageContent, Failure> {
         match self {
-            Self::Home => home::home(cluster, channel).await,
-            Self::Expiring => home::expiring_page(cluster, channel).await,
-            Self::Identities { text, page } => find_identities(cluster, channel, text, page).await,
-            Self::Identity { id } => show_identity(cluster, channel, id).await,
-            Self::Reasons { subject } => explain_subject(cluster, subject).await,
-            Self::Changes(query) => list_changes(cluster, channel, query).await,
-            Self::Leaf(asked) => show_leaf(cluster, channel, asked.leaf_number()?).await,
+            Self::Home => home::home_page(connection, channel).await,
+            Self::Expiring => home::expiring_page(connection, channel).await,
+            Self::Identities { text, page } => {
+                find_identities(connection, channel, text, page).await
+            }
+            Self::Identity { id } => show_identity(connection, channel, id).await,
+            Self::Reasons { subject } => explain_subject(connection, subject).await,
+            Self::Changes(query) => list_changes(connection, channel, query).await,
+            Self::Leaf(asked) => show_leaf(connection, channel, asked.leaf_number()?).await,
         }
     }
 }
@@ -241,10 +244,10 @@ async fn save_proof(State(page): SharedPageState, Query(asked): Query<PageQuery>
 }
 
 /// Asks the cluster, and shows what it says, or why it says nothing.
-async fn respond(cluster: &OperatorConnection, view: &View) -> Response {
+async fn respond(connection: &OperatorConnection, view: &View) -> Response {
     let both = Box::pin(async {
-        let channel = cluster.open().await?;
-        let answer = Box::pin(view.answer(cluster, &channel));
+        let channel = connection.open().await?;
+        let answer = Box::pin(view.answer(connection, &channel));
         let (operator, answer) = tokio::join!(Operator::look_up(&channel), answer);
         Ok::<_, Failure>((operator?, answer))
     });
@@ -257,14 +260,14 @@ async fn respond(cluster: &OperatorConnection, view: &View) -> Response {
         Err(failure) => status_of(failure),
     };
     if status.is_server_error() {
-        cluster.reset_channel().await;
+        connection.reset_channel().await;
     }
     let page = Page {
         definition: view.definition(),
         text: view.text(),
         operator: &operator,
         answer: &answer,
-        now: cluster.now(),
+        now: connection.now(),
     };
     (status, Html(page.render())).into_response()
 }

@@ -19,11 +19,15 @@ use http::{StatusCode, header};
 use mintmark_runtime::caller_log::CallerLogLimiter;
 use mintmark_runtime::host::Host;
 use mintmark_tlog::Checkpoint;
-use mintmark_tlog::cosignature::{NotCosignable, WitnessKey, WitnessSigner};
+use mintmark_tlog::cosignature::{WitnessKey, WitnessSignError, WitnessSigner};
 use mintmark_tlog::note::NoteVerifier;
-use mintmark_tlog::witness::{AddCheckpoint, CosignRefusal, REQUEST_LENGTH_MAX, SIZE_CONTENT_TYPE};
+use mintmark_tlog::witness::{
+    AddCheckpoint, CosignRefusal, REQUEST_LENGTH_MAX, TREE_SIZE_CONTENT_TYPE,
+};
 
-use super::witness_store::{EvidenceOutcome, Signers, SuspectRequest, WitnessStore, log_name_hash};
+use super::witness_store::{
+    EvidenceKind, SaveEvidenceOutcome, Signers, WitnessStore, log_name_hash,
+};
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -73,7 +77,7 @@ impl From<CosignRefusal> for CosignerResponse {
         match refusal {
             CosignRefusal::OldSizeMismatch { size } => Self {
                 status,
-                kind: SIZE_CONTENT_TYPE,
+                kind: TREE_SIZE_CONTENT_TYPE,
                 body: format!("{size}\n"),
             },
             refusal => Self::text(status, refusal),
@@ -117,7 +121,7 @@ impl CosignerService {
     }
 
     /// The public keys of the witness, with Ed25519 and with ML-DSA-44.
-    pub fn keys(&self) -> [&WitnessKey; 2] {
+    pub fn public_keys(&self) -> [&WitnessKey; 2] {
         self.signers.each_ref().map(WitnessSigner::key)
     }
 
@@ -156,7 +160,7 @@ impl CosignerService {
                     cosigned = note;
                 }
                 // The name of the log is too long for ML-DSA-44.
-                Err(NotCosignable::SigningFailed) => {}
+                Err(WitnessSignError::SigningFailed) => {}
                 Err(error) => return CosignerResponse::text(StatusCode::BAD_REQUEST, error),
             }
         }
@@ -190,8 +194,8 @@ impl CosignerService {
         body: &str,
     ) {
         let kind = match refusal {
-            CosignRefusal::Fork => SuspectRequest::Fork,
-            CosignRefusal::NotProved(_) => SuspectRequest::ConsistencyUnproven,
+            CosignRefusal::Fork => EvidenceKind::Fork,
+            CosignRefusal::NotProved(_) => EvidenceKind::ConsistencyUnproven,
             _ => return,
         };
         // The checkpoint that is here already, with a proof that nobody asked for, is a sign of nothing.
@@ -201,20 +205,23 @@ impl CosignerService {
         };
         let log = request.origin();
         match self.witness_store.save_evidence(&shown, kind, body) {
-            Ok(EvidenceOutcome::AlreadySaved) => {}
-            Ok(EvidenceOutcome::LimitReached) if known.is_full.swap(true, Ordering::Relaxed) => {}
-            Ok(EvidenceOutcome::LimitReached) => tracing::error!(
+            Ok(SaveEvidenceOutcome::AlreadySaved) => {}
+            Ok(SaveEvidenceOutcome::LimitReached)
+                if known.is_full.swap(true, Ordering::Relaxed) => {}
+            Ok(SaveEvidenceOutcome::LimitReached) => tracing::error!(
                 log,
                 request = body,
                 "another checkpoint came without a valid proof, and there is no room to keep more of them; ask the operator of \
                  the log about the files that end in .unproved, then move them elsewhere"
             ),
-            Ok(EvidenceOutcome::Saved(file)) if refusal == CosignRefusal::Fork => tracing::error!(
-                log,
-                file = %file.display(),
-                "the log has signed two histories: the file and the checkpoint beside it are the proof"
-            ),
-            Ok(EvidenceOutcome::Saved(file)) => {
+            Ok(SaveEvidenceOutcome::Saved(file)) if refusal == CosignRefusal::Fork => {
+                tracing::error!(
+                    log,
+                    file = %file.display(),
+                    "the log has signed two histories: the file and the checkpoint beside it are the proof"
+                )
+            }
+            Ok(SaveEvidenceOutcome::Saved(file)) => {
                 known.is_full.store(false, Ordering::Relaxed);
                 tracing::warn!(
                     log,
@@ -234,7 +241,7 @@ impl CosignerService {
     fn describe(&self) -> String {
         let mut text = format!(
             "A witness of transparency logs (C2SP tlog-witness).\n\n{}\n",
-            self.keys().map(ToString::to_string).join("\n")
+            self.public_keys().map(ToString::to_string).join("\n")
         );
         for (name, log) in &self.logs {
             let last = log.last.lock().unwrap_or_else(PoisonError::into_inner);

@@ -30,7 +30,7 @@ const UNPROVED_MAX: usize = 100;
 
 /// A request that may show two histories of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SuspectRequest {
+pub enum EvidenceKind {
     /// It does: there are two checkpoints of one size.
     Fork,
     /// Its checkpoint does not follow from the last one, or its proof is wrong.
@@ -39,7 +39,7 @@ pub enum SuspectRequest {
 
 /// What became of a request that was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EvidenceOutcome {
+pub enum SaveEvidenceOutcome {
     /// It is in this file.
     Saved(PathBuf),
     /// Its checkpoint was kept before.
@@ -111,13 +111,13 @@ impl WitnessStore {
         let Some(text) = self.read(&path)? else {
             return self.new_signers(&path, name, context);
         };
-        let signers = WitnessSigner::parse_secret(text.trim());
+        let signers = WitnessSigner::parse_secret_key(text.trim());
         let signers = signers.map_err(|error| damaged(&path, error.to_string()))?;
         let [signer, _] = &signers;
         if name.is_some_and(|name| name != signer.key().name()) {
             let what = format!("this witness is called {}", signer.key().name());
             return Err(Failure::new("MM-3564", Exit::Usage, what)
-                .next("omit --name, or begin with an empty folder and a new key"));
+                .with_next_step("omit --name, or begin with an empty folder and a new key"));
         }
         Ok(signers)
     }
@@ -147,16 +147,16 @@ impl WitnessStore {
             let what = format!("a witness cannot be called {name:?}");
             Failure::new("MM-3564", Exit::Usage, what)
                 .with_cause(&error)
-                .next("choose a name such as partner.example/witness")
+                .with_next_step("choose a name such as partner.example/witness")
         };
         let text = WitnessSigner::encode_secret_key(&name, &seed).map_err(unusable)?;
-        let signers = WitnessSigner::parse_secret(&text).map_err(unusable)?;
+        let signers = WitnessSigner::parse_secret_key(&text).map_err(unusable)?;
         context.write(path, &format!("{text}\n"), MODE_SECRET)?;
         Ok(signers)
     }
 
     /// Where something about a log lies.
-    pub fn path_of(&self, log: &str, extension: &str) -> PathBuf {
+    pub fn log_file_path(&self, log: &str, extension: &str) -> PathBuf {
         self.folder
             .join(format!("{}{extension}", log_name_hash(log)))
     }
@@ -167,7 +167,7 @@ impl WitnessStore {
         log: &str,
         key: &WitnessKey,
     ) -> Result<Option<Checkpoint>, Failure> {
-        let path = self.path_of(log, CHECKPOINT);
+        let path = self.log_file_path(log, CHECKPOINT);
         let Some(text) = self.read(&path)? else {
             return Ok(None);
         };
@@ -183,12 +183,12 @@ impl WitnessStore {
 
     /// The last checkpoint of a log that was cosigned, as a note.
     pub fn last_cosigned_note(&self, log: &str) -> io::Result<Vec<u8>> {
-        self.disk.read(&self.path_of(log, CHECKPOINT))
+        self.disk.read(&self.log_file_path(log, CHECKPOINT))
     }
 
     /// Keeps a checkpoint with our cosignatures. Blocks until it is on the disk.
     pub fn save_cosigned(&self, checkpoint: &Checkpoint, cosigned: &SignedNote) -> io::Result<()> {
-        let path = self.path_of(&checkpoint.origin, CHECKPOINT);
+        let path = self.log_file_path(&checkpoint.origin, CHECKPOINT);
         let text = cosigned.to_string();
         self.disk
             .write_atomic(&path, text.as_bytes(), MODE_SECRET)?;
@@ -205,34 +205,34 @@ impl WitnessStore {
     fn unproved(&self, checkpoint: &Checkpoint) -> PathBuf {
         let root = hex::encode(checkpoint.root);
         let ending = format!(".{}.{root}{UNPROVED}", checkpoint.size);
-        self.path_of(&checkpoint.origin, &ending)
+        self.log_file_path(&checkpoint.origin, &ending)
     }
 
     /// Keeps a request that was refused.
     pub fn save_evidence(
         &self,
         checkpoint: &Checkpoint,
-        kind: SuspectRequest,
+        kind: EvidenceKind,
         request: &str,
-    ) -> io::Result<EvidenceOutcome> {
+    ) -> io::Result<SaveEvidenceOutcome> {
         let log = &checkpoint.origin;
         let path = match kind {
-            SuspectRequest::Fork => self.path_of(log, FORK),
-            SuspectRequest::ConsistencyUnproven => self.unproved(checkpoint),
+            EvidenceKind::Fork => self.log_file_path(log, FORK),
+            EvidenceKind::ConsistencyUnproven => self.unproved(checkpoint),
         };
         if self.disk.exists(&path)? {
-            return Ok(EvidenceOutcome::AlreadySaved);
+            return Ok(SaveEvidenceOutcome::AlreadySaved);
         }
-        if kind == SuspectRequest::ConsistencyUnproven && self.has_enough(log)? {
-            return Ok(EvidenceOutcome::LimitReached);
+        if kind == EvidenceKind::ConsistencyUnproven && self.has_enough(log)? {
+            return Ok(SaveEvidenceOutcome::LimitReached);
         }
         let content = request.as_bytes();
         self.disk.write_atomic(&path, content, MODE_SECRET)?;
-        Ok(EvidenceOutcome::Saved(path))
+        Ok(SaveEvidenceOutcome::Saved(path))
     }
 
     fn has_enough(&self, log: &str) -> io::Result<bool> {
-        let start = self.path_of(log, ".");
+        let start = self.log_file_path(log, ".");
         let start = start.file_name().unwrap_or_default().to_string_lossy();
         let names = self.disk.list(&self.folder)?;
         let of_log = |name: &&String| name.starts_with(&*start) && name.ends_with(UNPROVED);

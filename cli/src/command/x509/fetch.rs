@@ -14,7 +14,7 @@ use mintmark_workload_api::source::{Event, Settings};
 use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 
-use super::verify::{VerifiedDocument, single_bundle_set, verification_failure};
+use super::verify::{VerifiedSvidDocument, single_bundle_set, verification_failure};
 use super::{print_certificates, workload_client};
 use crate::connect::{REQUEST_TIMEOUT, with_waiting_notice};
 use crate::context::Context;
@@ -23,14 +23,14 @@ use crate::output::{RetryWarnings, print_note, wait_until_output_closed};
 use crate::svid_files::file_layout::{FileLayout, FileOptions};
 use crate::svid_files::file_set;
 use crate::svid_files::reload::ReloadAction;
-use crate::svid_files::svid_file_updater::{ExportTarget, FETCH_OPERATION, SvidFileUpdater};
+use crate::svid_files::svid_file_updater::{ExportTarget, FETCH_OPERATION_NAME, SvidFileUpdater};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
 /// A fetched SVID, as it is printed.
 #[derive(Debug, Serialize)]
-struct FetchedDocument {
+struct FetchedSvidDocument {
     #[serde(flatten)]
-    verified: VerifiedDocument,
+    verified: VerifiedSvidDocument,
     not_before_unix: i64,
     not_after_unix: i64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -104,7 +104,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
     let update = tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(client.fetch_x509()))
         .await
         .unwrap_or(Err(ClientError::Timeout(REQUEST_TIMEOUT)))
-        .map_err(|e| workload_api_failure(FETCH_OPERATION, &e))?;
+        .map_err(|e| workload_api_failure(FETCH_OPERATION_NAME, &e))?;
     // Verified before anything is written.
     let mut documents = documents(&update, &layout, &[], context)?;
     if let Some(directory) = &args.write {
@@ -112,7 +112,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
         let paths = file_set::replace_file_set(layout.location_in(directory), &files, context)?;
         name_files(&mut documents, &paths);
     }
-    print_certificates(&documents, FetchedDocument::fields, context)
+    print_certificates(&documents, FetchedSvidDocument::fields, context)
 }
 
 /// The identities of this process, kept current.
@@ -143,11 +143,11 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
                 }
             }
             Event::Trouble(error) if !error.is_retryable() => {
-                return Err(workload_api_failure(FETCH_OPERATION, &error));
+                return Err(workload_api_failure(FETCH_OPERATION_NAME, &error));
             }
             Event::Trouble(error) | Event::Withdrawn(error) => {
                 complaints.warn_once(
-                    &workload_api_failure(FETCH_OPERATION, &error),
+                    &workload_api_failure(FETCH_OPERATION_NAME, &error),
                     "trying again",
                 );
             }
@@ -166,7 +166,7 @@ struct PrintedSvid {
 /// Prints the SVIDs that are not among those printed last, since with one of them the agent sends them all again, and says
 /// which identities are gone: others may take their files.
 fn stream(
-    documents: Vec<FetchedDocument>,
+    documents: Vec<FetchedSvidDocument>,
     printed: &mut Vec<PrintedSvid>,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -196,7 +196,7 @@ fn documents(
     layout: &FileLayout,
     paths: &[String],
     context: &Context,
-) -> Result<Vec<FetchedDocument>, Failure> {
+) -> Result<Vec<FetchedSvidDocument>, Failure> {
     let mut documents = Vec::new();
     for identity in layout.selected_identities(update)? {
         let mut document = verified(identity, context)?;
@@ -208,14 +208,14 @@ fn documents(
 }
 
 /// Key, certificate and bundle of one identity follow each other.
-fn name_files(documents: &mut [FetchedDocument], paths: &[String]) {
+fn name_files(documents: &mut [FetchedSvidDocument], paths: &[String]) {
     for (document, files) in documents.iter_mut().zip(paths.chunks(3)) {
         document.files = files.to_vec();
     }
 }
 
 /// The checks of a relying party, and that the agent's words, the certificate and the key agree.
-fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedDocument, Failure> {
+fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvidDocument, Failure> {
     let chain: Vec<CertificateDer<'_>> = identity
         .chain
         .iter()
@@ -245,16 +245,16 @@ fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedDocumen
     let owned = chain.into_iter().map(CertificateDer::into_owned).collect();
     X509Svid::new(owned, identity.private_key.clone())
         .map_err(|e| disagree("the SVID cannot be used with its private key").with_cause(&e))?;
-    Ok(FetchedDocument {
+    Ok(FetchedSvidDocument {
         not_before_unix: svid.validity.not_before.unix_secs(),
         not_after_unix: svid.validity.not_after.unix_secs(),
-        verified: VerifiedDocument::new(&svid, &identity.hint),
+        verified: VerifiedSvidDocument::new(&svid, &identity.hint),
         federated_with: Vec::new(),
         files: Vec::new(),
     })
 }
 
-impl FetchedDocument {
+impl FetchedSvidDocument {
     fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = self.verified.fields();
         if !self.federated_with.is_empty() {

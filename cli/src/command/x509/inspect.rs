@@ -143,7 +143,7 @@ pub fn parse_certificates(
             format!("{} holds no certificate that can be read", file.display()),
         )
         .with_reason(why)
-        .next("give a PEM file, or one certificate in DER")
+        .with_next_step("give a PEM file, or one certificate in DER")
     };
     if bytes.first() == Some(&DER_SEQUENCE) {
         return Ok(vec![CertificateDer::from(bytes)]);

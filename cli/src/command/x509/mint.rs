@@ -69,8 +69,11 @@ pub async fn run(
         // The request took a moment.
         if given + TTL_TOLERANCE < wish
             && let Some(policy) = lifetimes::fetch_ttl_policy(context).await
-            && let Some(text) =
-                lifetimes::shortened_ttl_warning(&policy, wish, policy.x509_svid_for(Some(wish)))
+            && let Some(text) = lifetimes::shortened_ttl_warning(
+                &policy,
+                wish,
+                policy.x509_svid_ttl_for(Some(wish)),
+            )
         {
             print_note(&format!("warning: the SVID {text}"));
         }

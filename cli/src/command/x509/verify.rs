@@ -16,7 +16,7 @@ use crate::failure::{Exit, Failure};
 
 /// A verified SVID, as it is printed.
 #[derive(Debug, Serialize)]
-pub struct VerifiedDocument {
+pub struct VerifiedSvidDocument {
     /// Always true: what does not verify is an error.
     pub verified: bool,
     pub spiffe_id: String,
@@ -35,7 +35,7 @@ pub struct VerifiedDocument {
     pub hint: String,
 }
 
-impl VerifiedDocument {
+impl VerifiedSvidDocument {
     /// From the verifier's own words.
     pub fn new(svid: &VerifiedX509Svid, hint: &str) -> Self {
         let mut signatures = vec!["native"];
@@ -100,7 +100,7 @@ pub fn run(
         )
         .with_reason("its authority is not hybrid"));
     }
-    let document = VerifiedDocument::new(&svid, "");
+    let document = VerifiedSvidDocument::new(&svid, "");
     context.output.print_item(&document, &document.fields())
 }
 

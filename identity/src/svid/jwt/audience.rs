@@ -10,9 +10,9 @@ use sha2::{Digest as _, Sha256};
 use crate::spiffe_id::SpiffeId;
 
 /// The most values of one audience; bounds the size of a token.
-pub const AUDIENCE_MAX: usize = 64;
+pub const AUDIENCE_VALUES_MAX: usize = 64;
 /// The longest value in bytes; room for the longest SPIFFE ID.
-pub const AUDIENCE_VALUE_MAX: usize = 2_048;
+pub const AUDIENCE_VALUE_BYTES_MAX: usize = 2_048;
 
 /// One or more recipients of a token, without repetition, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,7 +55,7 @@ impl Audience {
         let mut audience: Vec<String> = Vec::new();
         for (index, value) in values.into_iter().enumerate() {
             let value = value.into();
-            if index >= AUDIENCE_MAX {
+            if index >= AUDIENCE_VALUES_MAX {
                 return Err(AudienceError::TooMany {
                     count: index.saturating_add(1),
                 });
@@ -63,7 +63,7 @@ impl Audience {
             if value.is_empty() {
                 return Err(AudienceError::EmptyValue);
             }
-            if value.len() > AUDIENCE_VALUE_MAX {
+            if value.len() > AUDIENCE_VALUE_BYTES_MAX {
                 return Err(AudienceError::TooLong {
                     length: value.len(),
                 });

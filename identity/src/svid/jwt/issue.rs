@@ -9,7 +9,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use super::Audience;
-use crate::bundle::KID_MAX;
+use crate::bundle::KID_BYTES_MAX;
 use crate::clock::Timestamp;
 use crate::jose::{self, JwsAlgorithm};
 use crate::spiffe_id::SpiffeId;
@@ -104,7 +104,7 @@ pub fn jwt_signing_input(
             id: claims.spiffe_id.clone(),
         });
     }
-    if !(1..=KID_MAX).contains(&kid.len()) {
+    if !(1..=KID_BYTES_MAX).contains(&kid.len()) {
         return Err(JwtIssueError::InvalidKeyId);
     }
     let (iat, exp) = (claims.issued_at.unix_secs(), claims.expires_at.unix_secs());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::Audience;
-use crate::bundle::{BundleSet, KID_MAX};
+use crate::bundle::{BundleSet, KID_BYTES_MAX};
 use crate::clock::Timestamp;
 use crate::jose::{self, CompactJws, CompactJwsError, JwsAlgorithm, JwsError};
 use crate::json::{JsonError, JsonNode, JsonObject};
@@ -19,7 +19,7 @@ use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 use crate::trust_domain::TrustDomain;
 
 /// The largest token that is looked at, in bytes.
-pub const JWT_SVID_MAX: usize = 64 << 10;
+pub const JWT_SVID_BYTES_MAX: usize = 64 << 10;
 /// The most that clocks may differ (JWT-SVID appendix A: "a small leeway").
 pub const JWT_LEEWAY_MAX: Duration = Duration::from_secs(60);
 
@@ -216,7 +216,7 @@ struct Header {
 impl Header {
     /// Takes the token apart and judges its header, the algorithm first.
     fn of(token: &str) -> Result<(CompactJws<'_>, Self), JwtSvidError> {
-        if token.len() > JWT_SVID_MAX {
+        if token.len() > JWT_SVID_BYTES_MAX {
             return Err(JwtSvidError::TooLarge {
                 length: token.len(),
             });
@@ -236,7 +236,7 @@ impl Header {
         }
         let kid = header
             .text("kid")
-            .filter(|kid| (1..=KID_MAX).contains(&kid.len()));
+            .filter(|kid| (1..=KID_BYTES_MAX).contains(&kid.len()));
         let kid = kid.ok_or(JwtSvidError::InvalidKeyId)?.to_owned();
         header.into_map()?;
         Ok((jws, Self { algorithm, kid }))

@@ -201,8 +201,8 @@ pub fn self_signed_authority(
         spki: key.native().spki_der(),
         issuer: &subject,
         issuer_key_id: None,
-        native: key.native().algorithm(),
-        alternative: alternative_of(key),
+        native_algorithm: key.native().algorithm(),
+        alternative_algorithm: alternative_of(key),
     };
     Ok(PreparedTbs::build(&draft, key.native().spki_der(), alternative_spki)?.sign(key)?)
 }

@@ -1,7 +1,7 @@
 //! Certificate signing requests.
 //!
 //! Responsible for: [`VerifiedCsr`], the proof that whoever asks has the private key; and
-//! [`AllowedKey`], which keys we certify.
+//! [`AllowedKeyType`], which keys we certify.
 //! Always holds: size, shape and kind of key are checked before any cryptography runs; only the
 //! key comes from a request. The names in it are shown to those who look for mistakes and
 //! never reach a certificate.
@@ -21,7 +21,7 @@ use super::structure::{
 use crate::key_manager::spki_sha256;
 
 /// The largest request that is looked at; real ones have a few hundred bytes.
-pub const CSR_MAX: usize = 16 * 1_024;
+pub const CSR_BYTES_MAX: usize = 16 * 1_024;
 
 /// More attributes than this are a sign of abuse.
 pub const ATTRIBUTES_MAX: usize = 16;
@@ -71,7 +71,7 @@ pub enum KeyNotAllowed {
 
 /// The kinds of keys that we certify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AllowedKey {
+pub enum AllowedKeyType {
     /// ECDSA on P-256.
     EcP256,
     /// ECDSA on P-384.
@@ -83,7 +83,7 @@ pub enum AllowedKey {
     },
 }
 
-impl AllowedKey {
+impl AllowedKeyType {
     /// Looks at a DER SubjectPublicKeyInfo. Whether an EC point lies on its curve is seen when
     /// the key's signature is verified.
     ///
@@ -109,7 +109,7 @@ impl AllowedKey {
     }
 }
 
-fn rsa(key: &[u8]) -> Result<AllowedKey, KeyNotAllowed> {
+fn rsa(key: &[u8]) -> Result<AllowedKeyType, KeyNotAllowed> {
     let numbers = || -> der::Result<[UintRef<'_>; 2]> {
         let mut reader = SliceReader::new(key)?;
         let numbers =
@@ -127,7 +127,7 @@ fn rsa(key: &[u8]) -> Result<AllowedKey, KeyNotAllowed> {
     if !odd || exponent == [1] || exponent.len() > 4 {
         return Err(KeyNotAllowed::RsaExponent);
     }
-    Ok(AllowedKey::Rsa { bits })
+    Ok(AllowedKeyType::Rsa { bits })
 }
 
 fn bit_length(number: &[u8]) -> usize {
@@ -141,7 +141,7 @@ fn bit_length(number: &[u8]) -> usize {
 #[non_exhaustive]
 pub enum CsrError {
     /// The request has more bytes than any sensible one.
-    #[error("request has {length} bytes; at most {CSR_MAX} are allowed")]
+    #[error("request has {length} bytes; at most {CSR_BYTES_MAX} are allowed")]
     TooLarge {
         /// In bytes.
         length: usize,
@@ -170,7 +170,7 @@ pub enum CsrError {
 #[derive(Debug)]
 pub struct VerifiedCsr {
     spki: Vec<u8>,
-    key: AllowedKey,
+    key: AllowedKeyType,
     requested_names: RequestedNames,
 }
 
@@ -193,11 +193,11 @@ impl VerifiedCsr {
     /// # Errors
     /// Why the request is refused.
     pub fn verify(der: &[u8]) -> Result<Self, CsrError> {
-        if der.len() > CSR_MAX {
+        if der.len() > CSR_BYTES_MAX {
             return Err(CsrError::TooLarge { length: der.len() });
         }
         let request = CsrParts::parse(der)?;
-        let key = AllowedKey::parse(request.spki)?;
+        let key = AllowedKeyType::parse(request.spki)?;
         request.verify()?;
         Ok(Self {
             spki: request.spki.to_vec(),
@@ -220,7 +220,7 @@ impl VerifiedCsr {
 
     /// What kind of key it is.
     #[must_use]
-    pub const fn key(&self) -> AllowedKey {
+    pub const fn key_type(&self) -> AllowedKeyType {
         self.key
     }
 

@@ -151,7 +151,7 @@ pub fn verify_peer_certificate(
     let demands = PathRequirements {
         now,
         usage,
-        hybrid: true,
+        require_hybrid: true,
         refuse_tainted: false,
         authorities: None,
     };

@@ -14,20 +14,20 @@ use der::asn1::BitString;
 use sha2::{Digest as _, Sha256};
 
 use super::authority::CaCertificate;
-use super::csr::{AllowedKey, KeyNotAllowed};
+use super::csr::{AllowedKeyType, KeyNotAllowed};
 use super::profile::{
     CertificateDraft, CertificateProfile, ProfileMismatch, build_tbs, check_profile,
     encode_alternative_signature_extension, is_encodable, native_algorithm_identifier,
 };
 use super::serial::Serial;
 use super::structure::{
-    CERTIFICATE_MAX, CertificateError, CertificateParts, TbsParts, encode_sequence,
+    CERTIFICATE_BYTES_MAX, CertificateError, CertificateParts, TbsParts, encode_sequence,
     split_certificate,
 };
 use super::subject::{CaSubject, LeafSubject};
 use crate::authority_key::AuthorityKey;
 use crate::entry::{DNS_NAMES_MAX, is_dns_name};
-use crate::hybrid::pretbs::{pre_tbs, with_extension, without_alternative_signature};
+use crate::hybrid::pretbs::{pre_tbs_certificate, with_extension, without_alternative_signature};
 use crate::hybrid::verify::{HybridError, verify_alternative};
 use crate::key_manager::{KeyAlgorithm, KeyError, SignatureError, SigningKey, verify_signature};
 use crate::spiffe_id::SpiffeId;
@@ -95,7 +95,7 @@ pub enum ProfileError {
     #[error("more than {DNS_NAMES_MAX} DNS names")]
     TooManyDnsNames,
     /// No verifier would read it.
-    #[error("certificate would have more than {CERTIFICATE_MAX} bytes")]
+    #[error("certificate would have more than {CERTIFICATE_BYTES_MAX} bytes")]
     TooLarge,
     /// The public key may not be certified.
     #[error("public key may not be certified")]
@@ -161,7 +161,7 @@ pub fn prepare_leaf(
     if let Some(name) = request.dns_names.iter().find(|name| !is_dns_name(name)) {
         return Err(ProfileError::InvalidDnsName(name.clone()));
     }
-    AllowedKey::parse(&request.public_key_spki)?;
+    AllowedKeyType::parse(&request.public_key_spki)?;
     let subject = request.subject.to_der()?;
     let profile = CertificateProfile::Leaf {
         dns_names: &request.dns_names,
@@ -244,10 +244,10 @@ impl IssuerAndKey<'_> {
             spki: self.spki,
             issuer: authority.subject(),
             issuer_key_id: Some(authority.key_id()),
-            native: authority
+            native_algorithm: authority
                 .native_algorithm()
                 .ok_or(ProfileError::UnknownAuthorityKey)?,
-            alternative: authority.alternative_algorithm(),
+            alternative_algorithm: authority.alternative_algorithm(),
         };
         PreparedTbs::build(&draft, authority.spki(), authority.alternative_spki())
     }
@@ -274,16 +274,18 @@ impl PreparedTbs {
         }
         let tbs = build_tbs(draft)?;
         // Found out only when it is signed, it would have been agreed on in vain.
-        let alternative = draft.alternative.map_or(0, |one| one.signature_length());
+        let alternative = draft
+            .alternative_algorithm
+            .map_or(0, |one| one.signature_length());
         let signatures = alternative.saturating_add(SIGNATURE_OVERHEAD_MAX);
-        if tbs.len().saturating_add(signatures) > CERTIFICATE_MAX {
+        if tbs.len().saturating_add(signatures) > CERTIFICATE_BYTES_MAX {
             return Err(ProfileError::TooLarge);
         }
         check_profile(&tbs, draft)?;
         Ok(Self {
             svid_hash: Sha256::digest(&tbs).into(),
             tbs,
-            native: draft.native,
+            native: draft.native_algorithm,
             issuer_spki: issuer_spki.to_vec(),
             issuer_alternative_spki: issuer_alternative_spki.map(<[u8]>::to_vec),
         })
@@ -356,7 +358,7 @@ impl PreparedTbs {
             None => Cow::Borrowed(&self.tbs),
             Some(alternative) => {
                 let parts = TbsParts::parse(&self.tbs)?;
-                let signature = alternative.sign(&pre_tbs(&parts)?)?;
+                let signature = alternative.sign(&pre_tbs_certificate(&parts)?)?;
                 let extension = encode_alternative_signature_extension(&signature)?;
                 Cow::Owned(with_extension(&parts, &extension)?)
             }
@@ -450,7 +452,7 @@ mod tests {
     fn a_signature_that_went_wrong_is_never_handed_out() {
         let key = AuthorityKey::generate(true).unwrap();
         let prepared = prepared(&key, "/w");
-        let message = pre_tbs(&TbsParts::parse(&prepared.tbs).unwrap()).unwrap();
+        let message = pre_tbs_certificate(&TbsParts::parse(&prepared.tbs).unwrap()).unwrap();
         let alternative = key.alternative().unwrap().sign(&message).unwrap();
         let good = sign_unchecked(&prepared, &key, &alternative);
         assert_eq!(prepared.check(&good), Ok(()));

@@ -63,8 +63,8 @@ pub(crate) struct CertificateDraft<'a> {
     pub issuer: &'a [u8],
     /// `None` in a self-signed certificate, where RFC 5280 section 4.2.1.1 leaves it out.
     pub issuer_key_id: Option<&'a [u8]>,
-    pub native: KeyAlgorithm,
-    pub alternative: Option<AlternativeAlgorithm>,
+    pub native_algorithm: KeyAlgorithm,
+    pub alternative_algorithm: Option<AlternativeAlgorithm>,
 }
 
 /// The rule of our own profile that a certificate breaks: a bug in the issuer, caught before it
@@ -111,7 +111,7 @@ pub(crate) fn build_tbs(draft: &CertificateDraft<'_>) -> der::Result<Vec<u8>> {
     encode_sequence(&[
         VERSION_3,
         &draft.serial.to_der()?,
-        &native_algorithm_identifier(draft.native)?,
+        &native_algorithm_identifier(draft.native_algorithm)?,
         draft.issuer,
         &validity,
         draft.subject,
@@ -193,10 +193,10 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
     {
         list.push(non_critical_extension(SUBJECT_ALT_PUBLIC_KEY_INFO, spki)?);
     }
-    if let Some(alternative) = draft.alternative {
+    if let Some(alternative) = draft.alternative_algorithm {
         list.push(non_critical_extension(
             ALT_SIGNATURE_ALGORITHM,
-            &alternative.identifier()?,
+            &alternative.algorithm_identifier_der()?,
         )?);
     }
     Ok(list)
@@ -380,7 +380,7 @@ fn lint_alternative(
     let algorithm =
         named.and_then(|(_, value)| AlternativeAlgorithm::from_algorithm_identifier(value));
     rule(
-        algorithm == draft.alternative && named.is_none_or(|(critical, _)| !critical),
+        algorithm == draft.alternative_algorithm && named.is_none_or(|(critical, _)| !critical),
         "alternative signature algorithm",
     )?;
     rule(
@@ -412,8 +412,8 @@ mod tests {
             spki,
             issuer: &[0x30, 0x02, 0x31, 0x00],
             issuer_key_id: Some(&[7; 20]),
-            native: KeyAlgorithm::EcP256,
-            alternative: Some(AlternativeAlgorithm::MlDsa65),
+            native_algorithm: KeyAlgorithm::EcP256,
+            alternative_algorithm: Some(AlternativeAlgorithm::MlDsa65),
         }
     }
 
@@ -475,7 +475,7 @@ mod tests {
                 ..draft()
             },
             CertificateDraft {
-                alternative: None,
+                alternative_algorithm: None,
                 ..draft()
             },
         ] {

@@ -13,7 +13,7 @@ use rustls_pki_types::AlgorithmIdentifier;
 
 /// The largest certificate that is looked at. The largest that anyone issues to us, a hybrid
 /// signing certificate with ML-DSA-87, has about 8 KiB.
-pub const CERTIFICATE_MAX: usize = 16 * 1_024;
+pub const CERTIFICATE_BYTES_MAX: usize = 16 * 1_024;
 
 /// More extensions than this are a sign of abuse; our own certificates have at most ten.
 pub const EXTENSIONS_MAX: usize = 64;
@@ -35,7 +35,7 @@ pub(crate) const VERSION_3: &[u8] = &[0xa0, 0x03, 0x02, 0x01, 0x02];
 #[non_exhaustive]
 pub enum CertificateError {
     /// There are more bytes than any certificate has.
-    #[error("certificate has {length} bytes; at most {CERTIFICATE_MAX} are allowed")]
+    #[error("certificate has {length} bytes; at most {CERTIFICATE_BYTES_MAX} are allowed")]
     TooLarge {
         /// In bytes.
         length: usize,
@@ -106,7 +106,7 @@ impl<'a> CertificateParts<'a> {
 
 /// The TBSCertificate, the signature algorithm and the signature, each with its header. Their content is not checked.
 pub(crate) fn split_certificate(der: &[u8]) -> Result<[&[u8]; 3], CertificateError> {
-    if der.len() > CERTIFICATE_MAX {
+    if der.len() > CERTIFICATE_BYTES_MAX {
         return Err(CertificateError::TooLarge { length: der.len() });
     }
     let mut reader = SliceReader::new(der)?;

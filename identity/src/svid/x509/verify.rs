@@ -15,7 +15,7 @@ use std::time::Duration;
 use rustls_pki_types::CertificateDer;
 
 use super::certificate::{Certificate, CertificateContent};
-use super::structure::{CERTIFICATE_MAX, CertificateError};
+use super::structure::{CERTIFICATE_BYTES_MAX, CertificateError};
 use crate::bundle::BundleSet;
 use crate::clock::Timestamp;
 use crate::cluster_trust::CertificateHash;
@@ -27,7 +27,7 @@ use crate::validity::Validity;
 pub(crate) use path::{PathAnchor, PathRequirements, verify_chain};
 
 /// The most certificates in a chain, the leaf included.
-pub const CHAIN_MAX: usize = 16;
+pub const CHAIN_CERTIFICATES_MAX: usize = 16;
 
 /// In which role the SVID's owner acts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub enum Usage {
 pub struct VerificationPolicy {
     /// Trust domains whose anchors must all have an alternative key: the end of a migration to
     /// hybrid signatures, when classical anchors are still in the bundle.
-    pub pq_required: BTreeSet<TrustDomain>,
+    pub hybrid_required_domains: BTreeSet<TrustDomain>,
     /// Refuse what chains up to a tainted anchor instead of waiting for its revocation.
     pub refuse_tainted: bool,
 }
@@ -80,7 +80,9 @@ pub enum X509SvidError {
     #[error("certificate chain is empty")]
     EmptyChain,
     /// There are more certificates than any chain has.
-    #[error("certificate chain has {length} certificates; at most {CHAIN_MAX} are allowed")]
+    #[error(
+        "certificate chain has {length} certificates; at most {CHAIN_CERTIFICATES_MAX} are allowed"
+    )]
     ChainTooLong {
         /// Number of certificates, the leaf included.
         length: usize,
@@ -282,7 +284,7 @@ impl<'a> X509SvidVerifier<'a> {
         let requirements = PathRequirements {
             now,
             usage,
-            hybrid: policy.pq_required.contains(trust_domain),
+            require_hybrid: policy.hybrid_required_domains.contains(trust_domain),
             refuse_tainted: policy.refuse_tainted,
             authorities,
         };
@@ -327,14 +329,14 @@ pub(crate) fn check_leaf<'a>(
     chain: &'a [CertificateDer<'_>],
 ) -> Result<(Certificate<'a>, SpiffeId), X509SvidError> {
     let (leaf, intermediates) = chain.split_first().ok_or(X509SvidError::EmptyChain)?;
-    if chain.len() > CHAIN_MAX {
+    if chain.len() > CHAIN_CERTIFICATES_MAX {
         return Err(X509SvidError::ChainTooLong {
             length: chain.len(),
         });
     }
     if let Some(large) = intermediates
         .iter()
-        .find(|other| other.len() > CERTIFICATE_MAX)
+        .find(|other| other.len() > CERTIFICATE_BYTES_MAX)
     {
         let too_large = CertificateError::TooLarge {
             length: large.len(),

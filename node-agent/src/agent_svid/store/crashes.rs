@@ -26,8 +26,8 @@ fn issued(key: &KeyWithCsr, draw: u64) -> StoredIdentity {
         chain: vec![der.to_vec()],
         svid: Arc::new(X509Svid::new(vec![der], secret).unwrap()),
         renew_at: at_second(1_000),
-        draw,
-        evidence: "join_token".to_owned(),
+        jitter_seed: draw,
+        evidence_fingerprint: "join_token".to_owned(),
     }
 }
 
@@ -70,7 +70,7 @@ fn live(disk: &SimDisk, said: &mut AcknowledgedWrites) -> Result<(), IdentitySto
 fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
     let store = open(disk).unwrap();
     let own = store.load().unwrap_or_else(|e| panic!("{context}: {e:?}"));
-    let found = own.as_ref().map(|own| own.draw);
+    let found = own.as_ref().map(|own| own.jitter_seed);
     if said.forgotten {
         assert_eq!(found, None, "{context}");
     }
@@ -97,7 +97,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
     let key = store.next_key(None).unwrap();
     store.save(&issued(&key, 9)).unwrap();
     assert_eq!(
-        open(disk).unwrap().load().unwrap().unwrap().draw,
+        open(disk).unwrap().load().unwrap().unwrap().jitter_seed,
         9,
         "{context}"
     );

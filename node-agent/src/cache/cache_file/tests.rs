@@ -78,7 +78,7 @@ fn picture(state: &AgentState) -> String {
         .iter()
         .map(|held| (&held.entry, held.received_at))
         .collect();
-    let place = (state.position, state.last_update, state.bundle_sequence);
+    let place = (state.position, state.last_update_at, state.bundle_sequence);
     let rest = (&state.bundles, &state.tainted_authorities, &state.defaults);
     format!("{svids:#?} {entries:#?} {place:#?} {rest:#?}")
 }
@@ -147,7 +147,10 @@ async fn what_was_kept_is_read_back_after_each_step_of_a_history() {
     for state in history() {
         keeper.keep(&state).await.unwrap();
         same(&open(&disk).1, &state);
-        assert_eq!(*keeper.watch_saved().borrow(), SavedPosition::of(&state));
+        assert_eq!(
+            *keeper.watch_saved_cache_position().borrow(),
+            SavedCachePosition::of(&state)
+        );
     }
     // A keeper that continues an existing file does it just as well.
     let (mut continued, mut state) = open(&disk);
@@ -235,8 +238,8 @@ async fn a_full_disk_leaves_no_stale_file_and_the_next_change_is_kept_again() {
     refuse_writes(&disk, true);
     keeper.keep(&states[3]).await.unwrap();
     assert_eq!(
-        *keeper.watch_saved().borrow(),
-        SavedPosition::of(&states[3]),
+        *keeper.watch_saved_cache_position().borrow(),
+        SavedCachePosition::of(&states[3]),
         "nothing stale is left, so it may be told"
     );
     assert_eq!(open(&disk).1.position, None);
@@ -295,7 +298,7 @@ fn a_cache_key_is_made_once_kept_secret_and_replaced_when_others_could_read_it()
     let disk = SimDisk::new(1);
     let path = Path::new("/keys/cache.key");
     let first = load_or_create_cache_key(&host(&disk), path).unwrap();
-    assert_eq!(disk.metadata_mode(path).unwrap() & 0o777, 0o600);
+    assert_eq!(disk.permission_bits(path).unwrap() & 0o777, 0o600);
     assert_eq!(
         *load_or_create_cache_key(&host(&disk), path).unwrap(),
         *first

@@ -216,7 +216,7 @@ async fn tokens_go_with_their_entry_authority_issuer_time_and_agent() {
     let mut without = state.clone();
     without.entries = Arc::default();
     let mut denied = state.clone();
-    denied.denied = Some(AgentDenial::Evicted);
+    denied.denial = Some(AgentDenial::Evicted);
     let mut renamed = state.clone();
     renamed.defaults.jwt_issuer = Some("https://id.example.org".to_owned());
     for changed in [tainted_authorities, without, denied, renamed] {

@@ -30,8 +30,8 @@ fn says(plan: &RotationPlan) -> Vec<String> {
 #[derive(Debug)]
 struct Scene {
     state: AgentState,
-    wanted_entries: BTreeSet<EntryId>,
-    progress: IssueProgress,
+    requested_entries: BTreeSet<EntryId>,
+    progress: IssuanceProgress,
     limit: usize,
 }
 
@@ -39,16 +39,16 @@ impl Scene {
     fn new(state: AgentState) -> Self {
         Self {
             state,
-            wanted_entries: BTreeSet::new(),
-            progress: IssueProgress::default(),
+            requested_entries: BTreeSet::new(),
+            progress: IssuanceProgress::default(),
             limit: 100,
         }
     }
 
     fn plan(&self, now: Timestamp) -> RotationPlan {
-        plan_rotation(&PlanInputs {
+        plan_rotation(&RotationPlanInputs {
             state: &self.state,
-            wanted_entries: &self.wanted_entries,
+            requested_entries: &self.requested_entries,
             progress: &self.progress,
             cache_limit: self.limit,
             now,
@@ -62,7 +62,7 @@ impl Scene {
                 RotationAction::Drop { entry, .. } => {
                     self.state.drop_svid(entry);
                 }
-                RotationAction::NotifyStreams => self.state.expiry_notified_until = now,
+                RotationAction::NotifyStreams => self.state.entry_expiry_notified_until = now,
                 RotationAction::Issue { entry } | RotationAction::Renew { entry, .. } => {
                     self.progress.in_flight.insert(entry.clone());
                 }
@@ -71,7 +71,7 @@ impl Scene {
     }
 
     fn wanting(mut self, ids: &[&str]) -> Self {
-        self.wanted_entries = ids.iter().map(|id| EntryId::parse(*id).unwrap()).collect();
+        self.requested_entries = ids.iter().map(|id| EntryId::parse(*id).unwrap()).collect();
         self
     }
 }
@@ -115,9 +115,9 @@ fn what_is_under_way_is_not_asked_for_again() {
 }
 
 /// An attempt to renew the SVID of entry `a` that failed.
-fn failed_renewal(scene: &Scene, noted: i64, next: i64) -> IssueAttempt {
+fn failed_renewal(scene: &Scene, noted: i64, next: i64) -> FailedIssuance {
     let id = EntryId::parse("a").unwrap();
-    IssueAttempt {
+    FailedIssuance {
         failures: 1,
         is_renewal: true,
         failed_at: at_second(noted),
@@ -137,7 +137,7 @@ fn a_failed_attempt_bars_the_next_until_its_time_and_only_for_the_same_arrival()
     assert_eq!(says(&scene.plan(at_second(699))), Vec::<String>::new());
     assert_eq!(scene.plan(at_second(699)).wake_at, Some(at_second(700)));
     assert_eq!(says(&scene.plan(at_second(700))), ["renew a Due"]);
-    let other = IssueAttempt {
+    let other = FailedIssuance {
         arrival_number: attempt.arrival_number + 1,
         ..attempt
     };
@@ -191,9 +191,9 @@ fn what_was_heard_by_a_clock_that_was_ahead_is_overdue_when_it_is_right() {
 #[test]
 fn streams_look_again_when_the_clock_was_set_back() {
     let mut scene = with_svid();
-    scene.state.expiry_notified_until = at_second(4_200);
+    scene.state.entry_expiry_notified_until = at_second(4_200);
     assert_eq!(says(&scene.plan(at_second(300))), ["notify"]);
-    scene.state.expiry_notified_until = at_second(300);
+    scene.state.entry_expiry_notified_until = at_second(300);
     assert_eq!(says(&scene.plan(at_second(300))), Vec::<String>::new());
 }
 
@@ -300,7 +300,7 @@ fn an_ended_entry_loses_its_svid_and_streams_are_told_once() {
         says(&scene.plan(at_second(300))),
         ["drop a EntryEnded", "notify"]
     );
-    scene.state.expiry_notified_until = at_second(300);
+    scene.state.entry_expiry_notified_until = at_second(300);
     assert_eq!(says(&scene.plan(at_second(300))), ["drop a EntryEnded"]);
 }
 
@@ -415,7 +415,7 @@ prop_compose! {
     fn scenes()(
         entries in prop::collection::btree_map(0_u8..12, (any::<bool>(), any::<bool>(), prop::option::of(0_i64..400)), 0..12),
         svids in prop::collection::btree_map(0_u8..12, (0_i64..300, 0_i64..300, any::<bool>()), 0..12),
-        wanted_entries in prop::collection::btree_set(0_u8..12, 0..6),
+        requested_entries in prop::collection::btree_set(0_u8..12, 0..6),
         in_flight in prop::collection::btree_set(0_u8..12, 0..4),
         failed in prop::collection::btree_map(0_u8..12, 0_i64..400, 0..4),
         limit in 0_usize..14,
@@ -446,13 +446,13 @@ prop_compose! {
         let attempts = failed.into_iter().map(|(number, next)| {
             let id = id(number);
             let arrival_number = arrival_number(&id);
-            let attempt = IssueAttempt {
+            let attempt = FailedIssuance {
                 failures: 1, is_renewal: number % 2 == 0, failed_at: at_second(0), retry_at: at_second(next), problem: String::new(), is_temporary: true, arrival_number,
             };
             (id, attempt)
         }).collect();
-        let progress = IssueProgress { in_flight: in_flight.into_iter().map(id).collect(), attempts };
-        Scene { state, wanted_entries: wanted_entries.into_iter().map(id).collect(), progress, limit }
+        let progress = IssuanceProgress { in_flight: in_flight.into_iter().map(id).collect(), attempts };
+        Scene { state, requested_entries: requested_entries.into_iter().map(id).collect(), progress, limit }
     }
 }
 
@@ -483,7 +483,7 @@ proptest! {
                     let served = scene.state.entries.get(entry).is_some_and(|held| held.is_served(now));
                     if svid.validity.not_after >= now && served {
                         prop_assert_eq!(*why, DropReason::Unused);
-                        prop_assert!(!scene.wanted_entries.contains(entry), "nothing valid is taken from a stream");
+                        prop_assert!(!scene.requested_entries.contains(entry), "nothing valid is taken from a stream");
                     }
                 }
                 RotationAction::NotifyStreams => {}
@@ -498,7 +498,7 @@ proptest! {
                 prop_assert!(attempt.retry_at <= now || is_over);
             }
         }
-        let unwanted = asked.iter().filter(|id| !scene.wanted_entries.contains(*id)).count();
+        let unwanted = asked.iter().filter(|id| !scene.requested_entries.contains(*id)).count();
         prop_assert!(unwanted <= scene.limit);
         if let Some(wake) = plan.wake_at {
             prop_assert!(wake > now, "a plan that must be looked at now has been");

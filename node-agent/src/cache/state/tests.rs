@@ -42,7 +42,7 @@ fn the_first_update_must_be_complete_and_bring_the_own_bundle() {
     assert_eq!(state.position, None);
     state.apply(first_update(vec![]), at_second(1)).unwrap();
     assert_eq!(
-        (state.bundle_sequence, state.last_update),
+        (state.bundle_sequence, state.last_update_at),
         (1, Some(at_second(1)))
     );
 }
@@ -60,7 +60,7 @@ fn an_older_update_changes_nothing_and_positions_compare_epoch_first() {
         Err(UpdateError::Stale { .. })
     ));
     assert_eq!(
-        (state.entries.len(), state.last_update),
+        (state.entries.len(), state.last_update_at),
         (1, Some(at_second(2)))
     );
     state.apply(update(5), at_second(3)).unwrap();

@@ -58,7 +58,10 @@ fn every_field_arrives() {
     assert_eq!(update.tainted_authorities.len(), 2);
     let defaults = update.defaults.unwrap();
     assert_eq!(defaults.x509_svid_ttl, Some(Duration::from_secs(60)));
-    assert_eq!((defaults.jwt_svid_ttl, defaults.hybrid), (None, true));
+    assert_eq!(
+        (defaults.jwt_svid_ttl, defaults.uses_hybrid_signatures),
+        (None, true)
+    );
     assert_eq!(defaults.trust_domain_key_pin, [7; 32]);
 }
 

@@ -177,7 +177,7 @@ fn a_group_that_somebody_made_up_names_no_other_pod() {
 
 #[test]
 fn processes_of_one_container_have_one_root_and_others_have_another() {
-    let root = |process: &str| groups(process).container_root(&id("a"));
+    let root = |process: &str| groups(process).container_root_cgroups(&id("a"));
     let container = root("0::/system.slice/docker-{a}.scope").unwrap();
     let inner = root("0::/system.slice/docker-{a}.scope/init.scope/docker-{b}.scope");
     assert_eq!(inner, Some(container.clone()));
@@ -189,13 +189,16 @@ fn processes_of_one_container_have_one_root_and_others_have_another() {
 #[test]
 fn containers_are_named_from_outside_in_without_those_around_the_agent() {
     let nested = groups("2:cpu:/docker/{a}/docker/{b}\n1:pids:/docker/{a}/docker/{b}");
-    assert_eq!(nested.containers(&groups(HOST)), [id("a"), id("b")]);
+    assert_eq!(
+        nested.candidate_container_ids(&groups(HOST)),
+        [id("a"), id("b")]
+    );
     let agent = groups("2:cpu:/docker/{a}/docker/{c}\n1:pids:/docker/{a}/docker/{c}");
-    assert_eq!(nested.containers(&agent), [id("b")]);
+    assert_eq!(nested.candidate_container_ids(&agent), [id("b")]);
     let podman = groups("0::/machine.slice/libpod-{a}.scope/container");
-    assert_eq!(podman.containers(&groups(HOST)), [id("a")]);
+    assert_eq!(podman.candidate_container_ids(&groups(HOST)), [id("a")]);
     let watching = groups("0::/machine.slice/libpod-conmon-{a}.scope");
-    assert!(watching.containers(&groups(HOST)).is_empty());
+    assert!(watching.candidate_container_ids(&groups(HOST)).is_empty());
 }
 
 /// Parts of a path, good and odd.
@@ -229,8 +232,8 @@ proptest! {
     fn no_text_panics(text in prop::collection::vec(any::<u8>(), 0..400)) {
         let (groups, agent) = (ControlGroups::parse(&text), ControlGroups::default());
         let _ = groups.pod_container(&agent);
-        for id in groups.containers(&agent) {
-            prop_assert!(groups.container_root(id).is_some());
+        for id in groups.candidate_container_ids(&agent) {
+            prop_assert!(groups.container_root_cgroups(id).is_some());
         }
     }
 

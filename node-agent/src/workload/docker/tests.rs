@@ -10,7 +10,7 @@ use axum::{Json, Router, routing::get};
 use mintmark_runtime::{
     drain::{DrainTrigger, drain},
     http::HttpServer,
-    network::{Network as _, UnixMode},
+    network::{Network as _, SocketPermissions},
     task::Tasks,
     testing::MemoryHost,
 };
@@ -80,7 +80,9 @@ impl Node {
             .route(&path, get(inspect));
         let server = HttpServer::new(engine);
         let socket = Path::new(SOCKET);
-        let listener = machine.network.listen_unix(socket, UnixMode::PRIVATE);
+        let listener = machine
+            .network
+            .listen_unix(socket, SocketPermissions::PRIVATE);
         let listener = listener.await.unwrap();
         let (tasks, (trigger, watch)) = (Tasks::new(), drain());
         let owner = tasks.clone();

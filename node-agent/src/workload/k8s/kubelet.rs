@@ -100,18 +100,20 @@ impl KubeletClient {
         (next, asked.answer.await)
     }
 
-    /// Its pods as of at most `age_max` ago, or a moment ago if that is longer.
-    pub async fn pods_no_older_than(&self, age_max: Duration) -> PodListOutcome {
-        self.asked(age_max.max(POD_LIST_CACHE_TTL)).answer.await
+    /// Its pods as of at most `max_cache_age` ago, or a moment ago if that is longer.
+    pub async fn pods_no_older_than(&self, max_cache_age: Duration) -> PodListOutcome {
+        self.asked(max_cache_age.max(POD_LIST_CACHE_TTL))
+            .answer
+            .await
     }
 
-    fn asked(&self, age_max: Duration) -> PendingRequest {
+    fn asked(&self, max_cache_age: Duration) -> PendingRequest {
         let mut asked = lock(&self.pending_request);
         let current = asked.as_ref().filter(|asked| {
             let is_done = asked.answer.peek().is_some();
             asked.since.elapsed()
                 < if is_done {
-                    age_max
+                    max_cache_age
                 } else {
                     ABANDONED_REQUEST_TIMEOUT
                 }

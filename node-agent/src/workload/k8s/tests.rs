@@ -92,9 +92,9 @@ impl Node {
         let proc = Arc::new(OsProcessInfo::new(Arc::clone(&host.disk)));
         let kubelet = KubernetesEndpoint {
             address: "127.0.0.1:10250".parse().unwrap(),
-            roots: Some("/agent/ca.crt".into()),
+            ca_file: Some("/agent/ca.crt".into()),
             checks: CertificateChecks::IgnoreHostName,
-            token: Some("/agent/token".into()),
+            token_file: Some("/agent/token".into()),
         };
         let attestor = K8sAttestor::new(&host, proc, &kubelet);
         let node = Self {
@@ -395,8 +395,8 @@ async fn those_who_watch_pods_cost_few_requests() {
     let node = Node::new(&[pod(UID)]).await;
     let watched = reference(None, Some(UID));
     for _ in 0..10 {
-        let age_max = Duration::from_secs(4);
-        let attested = node.attestor.attest_pod(&watched, age_max).await;
+        let max_cache_age = Duration::from_secs(4);
+        let attested = node.attestor.attest_pod(&watched, max_cache_age).await;
         assert!(attested.unwrap().is_ok());
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -23,7 +23,7 @@ use crate::spire::types::entry::AdditionalAttributes;
 ///
 /// # Errors
 /// [`ConvertError`] that names `id`.
-pub fn requested_id(wire: &types::Entry) -> Result<Option<EntryId>, ConvertError> {
+pub fn parse_requested_id(wire: &types::Entry) -> Result<Option<EntryId>, ConvertError> {
     (!wire.id.is_empty())
         .then(|| parse_entry_id("id", &wire.id))
         .transpose()
@@ -34,7 +34,7 @@ pub fn requested_id(wire: &types::Entry) -> Result<Option<EntryId>, ConvertError
 ///
 /// # Errors
 /// [`ConvertError`] that names the field.
-pub fn requested_entry(
+pub fn entry_from_create_request(
     wire: &types::Entry,
     id: EntryId,
     created_at: Timestamp,
@@ -72,7 +72,7 @@ pub fn entry_from_spire(wire: &types::Entry) -> Result<RegistrationEntry, Conver
         .map_err(|_| ConvertError::new("revision_number", FieldProblem::Negative))?;
     Ok(RegistrationEntry {
         revision,
-        ..requested_entry(wire, id, created_at)?
+        ..entry_from_create_request(wire, id, created_at)?
     })
 }
 
@@ -121,7 +121,7 @@ pub fn mask_spire_entry(wire: &mut types::Entry, mask: &types::EntryMask) {
 /// # Errors
 /// [`ConvertError`] that names the field. A field that the mask leaves out is not
 /// looked at.
-pub fn updated_entry(
+pub fn apply_entry_update(
     current: &RegistrationEntry,
     update: &types::Entry,
     mask: Option<&types::EntryMask>,
@@ -130,16 +130,16 @@ pub fn updated_entry(
     copy_masked(
         &mut merged,
         &mut update.clone(),
-        mask.unwrap_or(&ALL_FIELDS),
+        mask.unwrap_or(&FULL_ENTRY_MASK),
     );
     Ok(RegistrationEntry {
         revision: current.revision,
-        ..requested_entry(&merged, current.id.clone(), current.created_at)?
+        ..entry_from_create_request(&merged, current.id.clone(), current.created_at)?
     })
 }
 
 /// All fields: the mask that an absent one stands for. The revision of an update says that the one in the entry counts.
-pub const ALL_FIELDS: types::EntryMask = types::EntryMask {
+pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
     spiffe_id: true,
     parent_id: true,
     selectors: true,

@@ -29,13 +29,13 @@ const PLAIN: FieldEncoding = FieldEncoding {
     representation: Representation::WithoutIndexing,
     prefer_table_index: false,
     huffman: false,
-    resize: None,
+    table_size_update: None,
 };
 const INDEXED: FieldEncoding = FieldEncoding {
     representation: Representation::Incremental,
     prefer_table_index: true,
     huffman: true,
-    resize: None,
+    table_size_update: None,
 };
 const NEVER: FieldEncoding = FieldEncoding {
     representation: Representation::NeverIndexed,
@@ -199,7 +199,7 @@ fn an_authority_that_is_no_host_is_replaced_and_nothing_else() {
 fn after_a_replacement_no_block_needs_what_the_reader_has_in_its_table() {
     let mut encoder = Encoder::new(DEFAULT_TABLE_SIZE);
     let resized = FieldEncoding {
-        resize: Some(512),
+        table_size_update: Some(512),
         ..INDEXED
     };
     let blocks = [

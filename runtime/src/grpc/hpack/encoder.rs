@@ -12,7 +12,7 @@ pub(crate) struct FieldEncoding {
     pub(crate) prefer_table_index: bool,
     pub(crate) huffman: bool,
     /// A size update before the field, if it is the block's first.
-    pub(crate) resize: Option<usize>,
+    pub(crate) table_size_update: Option<usize>,
 }
 
 /// RFC 7541 section 6.
@@ -39,7 +39,7 @@ impl Encoder {
     ) -> Vec<u8> {
         let mut block = Vec::new();
         for (name, value, style) in fields {
-            if let Some(size) = style.resize.filter(|_| block.is_empty()) {
+            if let Some(size) = style.table_size_update.filter(|_| block.is_empty()) {
                 write_integer(&mut block, 5, 0x20, size);
                 self.0.resize(size).unwrap();
             }
@@ -85,7 +85,7 @@ impl Encoder {
 
 fn write_string(block: &mut Vec<u8>, text: &[u8], huffman: bool) {
     if huffman {
-        let coded = huffman_code(text);
+        let coded = huffman_encode(text);
         write_integer(block, 7, 0x80, coded.len());
         block.extend(coded);
     } else {
@@ -95,22 +95,22 @@ fn write_string(block: &mut Vec<u8>, text: &[u8], huffman: bool) {
 }
 
 /// The code of a symbol, in the upper bits of a 32-bit window.
-pub(crate) fn code_of(symbol: u16) -> (u64, usize) {
+pub(crate) fn huffman_code_of_symbol(symbol: u16) -> (u64, usize) {
     let length = usize::from(CODE_LENGTHS[usize::from(symbol)]);
     let level = CODES_BY_LENGTH[length];
-    let place = SYMBOLS_BY_CODE[level.offset..]
+    let place = SYMBOLS_BY_CODE[level.symbol_offset..]
         .iter()
         .position(|other| *other == symbol)
         .unwrap();
-    (level.first + ((place as u64) << (32 - length)), length)
+    (level.first_code + ((place as u64) << (32 - length)), length)
 }
 
 /// A string in Huffman code, with its padding.
-pub(crate) fn huffman_code(text: &[u8]) -> Vec<u8> {
+pub(crate) fn huffman_encode(text: &[u8]) -> Vec<u8> {
     let mut coded = Vec::new();
     let (mut bits, mut count) = (0_u64, 0);
     for octet in text {
-        let (code, length) = code_of(u16::from(*octet));
+        let (code, length) = huffman_code_of_symbol(u16::from(*octet));
         bits |= (code << 32) >> count;
         count += length;
         while count >= 8 {

@@ -38,11 +38,11 @@ const BITS_MAX: usize = 30;
 #[derive(Clone, Copy)]
 pub(super) struct CodesOfLength {
     /// The lowest code of this length.
-    pub(super) first: u64,
+    pub(super) first_code: u64,
     /// Windows below this, and not of a shorter code, begin with a code of this length.
     limit: u64,
     /// Where the symbols of this length begin in [`SYMBOLS_BY_CODE`].
-    pub(super) offset: usize,
+    pub(super) symbol_offset: usize,
 }
 
 /// By length.
@@ -53,13 +53,13 @@ pub(super) const SYMBOLS_BY_CODE: [u16; CODE_LENGTHS.len()] = symbols();
 
 const fn levels() -> [CodesOfLength; BITS_MAX + 1] {
     let mut levels = [CodesOfLength {
-        first: 0,
+        first_code: 0,
         limit: 0,
-        offset: 0,
+        symbol_offset: 0,
     }; BITS_MAX + 1];
-    let (mut next, mut offset, mut length) = (0, 0, 1);
+    let (mut next, mut symbol_offset, mut length) = (0, 0, 1);
     while length <= BITS_MAX {
-        let first = next;
+        let first_code = next;
         let (mut count, mut symbol) = (0, 0);
         while symbol < CODE_LENGTHS.len() {
             if CODE_LENGTHS[symbol] as usize == length {
@@ -69,11 +69,11 @@ const fn levels() -> [CodesOfLength; BITS_MAX + 1] {
             symbol += 1;
         }
         levels[length] = CodesOfLength {
-            first,
+            first_code,
             limit: next,
-            offset,
+            symbol_offset,
         };
-        offset += count;
+        symbol_offset += count;
         length += 1;
     }
     // Every window begins with some code.
@@ -104,8 +104,8 @@ fn symbol_at(window: u64) -> Option<(u16, usize)> {
         .iter()
         .enumerate()
         .find(|(_, level)| window < level.limit)?;
-    let place = usize::try_from((window - level.first) >> (32 - length)).ok()?;
-    Some((*SYMBOLS_BY_CODE.get(level.offset + place)?, length))
+    let place = usize::try_from((window - level.first_code) >> (32 - length)).ok()?;
+    Some((*SYMBOLS_BY_CODE.get(level.symbol_offset + place)?, length))
 }
 
 /// Appends the decoded text to `output`.

@@ -35,16 +35,16 @@ pub(super) struct HeaderTable {
     size: usize,
     size_max: usize,
     /// What a size update may not go beyond.
-    size_allowed: usize,
+    protocol_size_limit: usize,
 }
 
 impl HeaderTable {
-    pub(super) const fn new(size_allowed: usize) -> Self {
+    pub(super) const fn new(protocol_size_limit: usize) -> Self {
         Self {
             entries: VecDeque::new(),
             size: 0,
-            size_max: size_allowed,
-            size_allowed,
+            size_max: protocol_size_limit,
+            protocol_size_limit,
         }
     }
 
@@ -75,7 +75,7 @@ impl HeaderTable {
 
     /// A dynamic table size update, RFC 7541 section 6.3.
     pub(super) fn resize(&mut self, size_max: usize) -> Result<(), HpackError> {
-        if size_max > self.size_allowed {
+        if size_max > self.protocol_size_limit {
             return Err(HpackError::InvalidTableSizeUpdate);
         }
         self.size_max = size_max;

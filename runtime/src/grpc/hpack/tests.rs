@@ -3,7 +3,9 @@
 
 use proptest::prelude::*;
 
-use super::encoder::{Encoder, FieldEncoding, Representation, code_of, huffman_code};
+use super::encoder::{
+    Encoder, FieldEncoding, Representation, huffman_code_of_symbol, huffman_encode,
+};
 use super::*;
 
 type Fields = Vec<(String, String)>;
@@ -248,7 +250,11 @@ fn huffman_codes_are_those_of_appendix_b() {
         (22, 0x3fff_fffe, 30),
         (256, 0x3fff_ffff, 30),
     ] {
-        assert_eq!(code_of(symbol), (code << (32 - length), length), "{symbol}");
+        assert_eq!(
+            huffman_code_of_symbol(symbol),
+            (code << (32 - length), length),
+            "{symbol}"
+        );
     }
 }
 
@@ -256,7 +262,7 @@ fn huffman_codes_are_those_of_appendix_b() {
 fn every_octet_is_read_from_its_huffman_code() {
     let all: Vec<u8> = (0..=u8::MAX).collect();
     let mut read = Vec::new();
-    huffman::decode(&huffman_code(&all), &mut read).unwrap();
+    huffman::decode(&huffman_encode(&all), &mut read).unwrap();
     assert_eq!(read, all);
 }
 
@@ -362,7 +368,7 @@ pub(crate) fn style() -> impl Strategy<Value = FieldEncoding> {
             representation,
             prefer_table_index,
             huffman,
-            resize,
+            table_size_update: resize,
         },
     )
 }
@@ -425,7 +431,7 @@ proptest! {
     #[test]
     fn huffman_code_is_read_back(text in prop::collection::vec(any::<u8>(), 0..300)) {
         let mut read = Vec::new();
-        huffman::decode(&huffman_code(&text), &mut read).unwrap();
+        huffman::decode(&huffman_encode(&text), &mut read).unwrap();
         prop_assert_eq!(read, text);
     }
 }

@@ -108,7 +108,7 @@ impl Secured {
         };
         let from = IpAddr::V4(Ipv4Addr::new(192, 0, 2, from));
         let options = ChannelOptions {
-            deadline: Duration::from_secs(7200),
+            response_timeout: Duration::from_secs(7200),
             ..ChannelOptions::default()
         };
         create_channel(Arc::new(self.network.from_address(from)), target, options)
@@ -327,7 +327,7 @@ async fn a_stranger_without_calls_is_let_go_and_an_agent_is_not() {
     let address = Address::new("localhost", server.running.address().port()).unwrap();
     for (name, expected) in [(None, 0), (Some("agent"), 1)] {
         let stream = server.network.connect(&address).await.unwrap();
-        let config = crate::tls::with_client_protocol(server.pki.client(name), ALPN_H2);
+        let config = crate::tls::with_default_client_alpn(server.pki.client(name), ALPN_H2);
         let host = rustls_pki_types::ServerName::try_from("localhost").unwrap();
         let limit = Duration::from_secs(10);
         let secured = crate::tls::connect(stream, config, host, limit).await;
@@ -343,7 +343,7 @@ async fn a_stranger_without_calls_is_let_go_and_an_agent_is_not() {
         tokio::time::sleep(Duration::from_secs(600)).await;
         assert_eq!(metrics.open.get(), expected, "{name:?}");
     }
-    assert_eq!(metrics.idle_closed.get(), 1);
+    assert_eq!(metrics.idle_connections_closed.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -374,8 +374,8 @@ async fn a_stranger_makes_several_calls_on_one_connection() {
 #[tokio::test(start_paused = true)]
 async fn an_address_that_takes_all_it_can_keeps_nobody_out() {
     let server = secured(|limits| {
-        limits.connections.max_anonymous_per_address = 3;
-        limits.connections.max_anonymous = 5;
+        limits.connections.max_anonymous_connections_per_ip = 3;
+        limits.connections.max_anonymous_connections = 5;
     })
     .await;
     let metrics = &server.running.metrics;

@@ -72,7 +72,7 @@ impl Client {
             representation: Representation::Incremental,
             prefer_table_index: true,
             huffman: true,
-            resize: None,
+            table_size_update: None,
         };
         let path = format!("/test/{method}");
         let fields = [
@@ -150,7 +150,9 @@ const PATH: &str = "/run/agent.sock";
 
 async fn local() -> Running {
     let network = MemoryNetwork::new();
-    let listener = network.listen_unix(Path::new(PATH), UnixMode::PUBLIC).await;
+    let listener = network
+        .listen_unix(Path::new(PATH), SocketPermissions::PUBLIC)
+        .await;
     let workload = network.for_process(&MemoryProcess::new(4711, 1000, 1000));
     start(Arc::new(workload), listener.unwrap(), server())
 }
@@ -251,7 +253,7 @@ async fn headers_a_little_beyond_the_limit_are_answered_with_a_status() {
         representation: Representation::WithoutIndexing,
         prefer_table_index: false,
         huffman: false,
-        resize: None,
+        table_size_update: None,
     };
     let value = [b'x'; 8_100];
     let block = client.encoder.encode([

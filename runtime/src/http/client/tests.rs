@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::error_text::describe_with_causes;
-use crate::network::{Address, UnixMode};
+use crate::network::{Address, SocketPermissions};
 use crate::testing::MemoryNetwork;
 
 /// What one request gets from a server that says `answer` to whatever it hears, and then leaves if `leaves`.
@@ -15,7 +15,7 @@ async fn ask(answer: &'static str, leaves: bool) -> (Result<Response<Bytes>, Htt
     let network = MemoryNetwork::new();
     let socket = PathBuf::from("/run/server.sock");
     let mut listener = network
-        .listen_unix(&socket, UnixMode::PUBLIC)
+        .listen_unix(&socket, SocketPermissions::PUBLIC)
         .await
         .unwrap();
     let client = HttpClient {

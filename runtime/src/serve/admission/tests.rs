@@ -25,8 +25,8 @@ fn small() -> ConnectionLimits {
     ConnectionLimits {
         max_connections: 16,
         max_handshakes: 4,
-        max_anonymous: 6,
-        max_anonymous_per_address: 4,
+        max_anonymous_connections: 6,
+        max_anonymous_connections_per_ip: 4,
         max_connections_per_identity: 2,
         max_connections_per_uid: 2,
         ..ConnectionLimits::default()
@@ -95,7 +95,7 @@ fn places_are_kept_for_clients_with_a_certificate() {
     for address in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
         for _ in 0..3 {
             let mut place = newcomer(address);
-            if place.assign_to_peer(&[]) {
+            if place.try_move_to_peer_quota(&[]) {
                 assert!(place.is_anonymous());
                 strangers.push(place);
             }
@@ -107,7 +107,7 @@ fn places_are_kept_for_clients_with_a_certificate() {
     let mut agents = Vec::new();
     for name in ["one", "two", "three", "four", "five", "six", "seven"] {
         let mut place = newcomer("192.0.2.1");
-        assert!(place.assign_to_peer(&agent(name)), "{name}");
+        assert!(place.try_move_to_peer_quota(&agent(name)), "{name}");
         assert!(!place.is_anonymous());
         agents.push(place);
     }
@@ -115,7 +115,7 @@ fn places_are_kept_for_clients_with_a_certificate() {
     let one = agent("one");
     for expected in [true, true, false] {
         let mut place = newcomer("192.0.2.9");
-        assert_eq!(place.assign_to_peer(&one), expected);
+        assert_eq!(place.try_move_to_peer_quota(&one), expected);
         agents.push(place);
     }
     assert_eq!(refused(&admission, "identity"), 1);
@@ -126,7 +126,7 @@ fn freed_places_leave_no_trace() {
     let admission = admission(small());
     let certificate = TestCa::new().certificate("agent");
     let mut agent = admission.admit(&at("192.0.2.1"), true).unwrap();
-    assert!(agent.assign_to_peer(&[certificate]));
+    assert!(agent.try_move_to_peer_quota(&[certificate]));
     let agent = Arc::new(agent);
     let held = agent.reserve_bytes(7).unwrap();
     let places: Vec<_> = (0..5)
@@ -144,7 +144,7 @@ fn the_bytes_of_one_client_are_not_those_of_another() {
         max_request_bytes: 1600,
         max_request_bytes_per_client: 300,
         max_request_bytes_per_connection: 200,
-        max_request_bytes_per_anonymous: 50,
+        max_bytes_per_anonymous_connection: 50,
         ..small()
     });
     let place = |peer: ConnectionPeer| Arc::new(admission.admit(&peer, false).unwrap());
@@ -160,7 +160,7 @@ fn the_bytes_of_one_client_are_not_those_of_another() {
 
     let stranger = || {
         let mut stranger = admission.admit(&at("192.0.2.1"), true).unwrap();
-        assert!(stranger.assign_to_peer(&[]));
+        assert!(stranger.try_move_to_peer_quota(&[]));
         Arc::new(stranger)
     };
     let (one, two, three) = (stranger(), stranger(), stranger());

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use mintmark_identity::pem;
 use mintmark_runtime::disk::{Disk as _, MODE_PUBLIC};
 use mintmark_runtime::host::Host;
-use mintmark_runtime::network::{Address, BoxStream, Listener, Network, UnixMode};
+use mintmark_runtime::network::{Address, BoxStream, Listener, Network, SocketPermissions};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::testing::{MemoryHost, MemoryNetwork};
 use mintmark_runtime::tls;
@@ -110,7 +110,7 @@ impl TestReceivers {
         all
     }
 
-    pub(super) fn set(&self, kind: ReceiverKind, receiver_fault: Option<ReceiverFault>) {
+    pub(super) fn set_fault(&self, kind: ReceiverKind, receiver_fault: Option<ReceiverFault>) {
         self.0
             .lock()
             .unwrap()
@@ -148,10 +148,10 @@ impl TestReceivers {
             ReceiverKind::Syslog => Box::new(SyslogReceiver {
                 host,
                 address: Address::new("siem", kind.port()).unwrap(),
-                name: "siem".try_into().unwrap(),
-                ca: ROOTS.into(),
-                svid: None,
-                server: "ca1".into(),
+                tls_server_name: "siem".try_into().unwrap(),
+                ca_file: ROOTS.into(),
+                client_svid: None,
+                sender_hostname: "ca1".into(),
             }),
             ReceiverKind::Http => Box::new(HttpReceiver {
                 host,
@@ -320,7 +320,11 @@ impl Network for ReceiverNetwork {
         self.network.connect_unix(path).await
     }
 
-    async fn listen_unix(&self, path: &Path, mode: UnixMode) -> io::Result<Box<dyn Listener>> {
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
         self.network.listen_unix(path, mode).await
     }
 }

@@ -39,7 +39,7 @@ fn lines(indices: std::ops::Range<u64>) -> String {
 
 /// The lines of the log with this origin.
 fn lines_of(origin: &str, indices: std::ops::Range<u64>) -> String {
-    let records = SinkRecordFormatter::default().records(batch(indices), origin);
+    let records = SinkRecordFormatter::default().format_records(batch(indices), origin);
     let records = records.unwrap().into_iter();
     records.map(|record| record.json + "\n").collect()
 }
@@ -75,7 +75,7 @@ async fn leaves_become_lines_and_a_restart_goes_on() {
     assert_eq!(resumption.last.unwrap().log_index, 13);
     second.deliver(batch(4..6)).await.unwrap();
     assert_eq!(text(&disk), lines(0..6));
-    assert_eq!(disk.metadata_mode(Path::new(PATH)).unwrap(), MODE_SECRET);
+    assert_eq!(disk.permission_bits(Path::new(PATH)).unwrap(), MODE_SECRET);
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn a_filtered_file_goes_on_where_the_sink_was_and_not_after_the_last_line(
             Path::new(PATH),
             SinkRecordFormatter {
                 actions,
-                commitment_secret: None,
+                id_hiding_secret: None,
             },
         )
     };
@@ -368,8 +368,8 @@ impl Disk for Failing {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         self.disk.list(path)
     }
-    fn metadata_mode(&self, path: &Path) -> io::Result<u32> {
-        self.disk.metadata_mode(path)
+    fn permission_bits(&self, path: &Path) -> io::Result<u32> {
+        self.disk.permission_bits(path)
     }
     fn lock_exclusive(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         self.disk.lock_exclusive(path)

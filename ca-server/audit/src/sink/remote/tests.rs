@@ -122,14 +122,14 @@ async fn a_leaf_that_is_refused_for_an_hour_gets_a_placeholder_and_holds_up_no_o
     sink.deliver(batch(0..256)).await.unwrap();
     let others = (0..256).filter(|index| !never.contains(index));
     assert!(picky.has(false).into_iter().eq(others));
-    assert_eq!(sink.undelivered(), never);
+    assert_eq!(sink.undelivered_indexes(), never);
     assert_eq!(sink.resume(ORIGIN).await.unwrap().next, 256);
 
     idle(&mut sink, ALMOST_AN_HOUR).await;
     assert!(picky.has(true).is_empty());
     idle(&mut sink, Duration::from_mins(10)).await;
     assert!(picky.has(true).into_iter().eq(never));
-    assert!(sink.undelivered().is_empty());
+    assert!(sink.undelivered_indexes().is_empty());
     assert_eq!(replaced.get(), 4);
     drop(sink);
     let mut next = self::sink(&disk, &picky, &replaced);
@@ -147,7 +147,7 @@ async fn a_receiver_that_refuses_what_is_old_gets_placeholders_of_now() {
     picky.0.lock().unwrap().oldest = time_of(8);
     idle(&mut sink, Duration::from_mins(10)).await;
     assert!(picky.has(true).into_iter().eq([3, 5]));
-    assert!(sink.undelivered().is_empty());
+    assert!(sink.undelivered_indexes().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,7 +157,7 @@ async fn a_leaf_that_was_refused_only_for_its_age_arrives_whole() {
     let mut sink = sink(&disk, &picky, &replaced);
     sink.resume(ORIGIN).await.unwrap();
     sink.deliver(batch(0..10)).await.unwrap();
-    assert_eq!(sink.undelivered(), [0, 1, 2, 3]);
+    assert_eq!(sink.undelivered_indexes(), [0, 1, 2, 3]);
     idle(&mut sink, Duration::from_mins(66)).await;
     assert!(picky.has(false).into_iter().eq(0..10));
     assert_eq!(replaced.get(), 0);
@@ -175,7 +175,7 @@ async fn a_refused_placeholder_holds_up_no_other() {
     sink.deliver(batch(0..10)).await.unwrap();
     idle(&mut sink, Duration::from_mins(66)).await;
     assert!(picky.has(true).into_iter().eq([5]));
-    assert!(sink.undelivered().is_empty());
+    assert!(sink.undelivered_indexes().is_empty());
     assert_eq!(replaced.get(), 2);
 }
 
@@ -196,7 +196,7 @@ async fn one_refused_leaf_holds_up_no_other_once_all_that_was_taken_is_too_old()
             .into_iter()
             .eq((0..10).filter(|index| *index != 7))
     );
-    assert_eq!(sink.undelivered(), [7]);
+    assert_eq!(sink.undelivered_indexes(), [7]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,10 +219,10 @@ async fn many_refused_leaves_do_not_hold_up_what_a_receiver_takes() {
                 Ok(()) => next = 1_000.min(next + 256),
                 Err(_) => tokio::time::sleep(Duration::from_secs(30)).await,
             }
-            assert!(sink.undelivered().len() < REJECTED_LEAVES_MAX * 2);
+            assert!(sink.undelivered_indexes().len() < REJECTED_LEAVES_MAX * 2);
         }
         idle(&mut sink, Duration::from_hours(2)).await;
-        assert!(sink.undelivered().is_empty());
+        assert!(sink.undelivered_indexes().is_empty());
         let replaced = if is_age { 0 } else { 300 };
         assert!(picky.has(true).into_iter().eq(0..replaced));
         assert!(picky.has(false).into_iter().eq(replaced..1_000));
@@ -287,11 +287,11 @@ async fn a_restart_asks_again_for_what_was_refused() {
     let mut second = sink(&disk, &picky, &replaced);
     assert_eq!(second.resume(ORIGIN).await.unwrap().next, 5);
     second.deliver(batch(5..15)).await.unwrap();
-    assert_eq!(second.undelivered(), [7]);
+    assert_eq!(second.undelivered_indexes(), [7]);
     // Another server was luckier.
     let last = LeafDocument::decode(14, &leaf(14)).unwrap().to_last_leaf();
     second.skip(last).await.unwrap();
-    assert!(second.undelivered().is_empty());
+    assert!(second.undelivered_indexes().is_empty());
     drop(second);
     let mut third = sink(&disk, &picky, &replaced);
     assert_eq!(third.resume(ORIGIN).await.unwrap().next, 15);
@@ -327,12 +327,12 @@ async fn the_cursor_belongs_to_the_log_and_tells_where_it_may_have_parted() {
     let last = leaf(4);
     let noted = LeafDocument::decode(4, &last).unwrap().to_last_leaf();
     sink.skip(noted.clone()).await.unwrap();
-    for (origin, is_from_earlier_log) in [(ORIGIN, false), ("example.org/audit/2-bb", true)] {
+    for (origin, is_from_pre_restore_log) in [(ORIGIN, false), ("example.org/audit/2-bb", true)] {
         let resumption = sink.resume(origin).await.unwrap();
         let expected = SinkPosition {
             next: 5,
             last: Some(noted.clone()),
-            is_from_earlier_log,
+            is_from_pre_restore_log,
         };
         assert_eq!(resumption, expected);
     }

@@ -11,14 +11,14 @@ use super::*;
 
 const LOG: &str = "example.org/audit/1";
 
-fn secret(byte: u8) -> Option<CommitmentSecret> {
-    Some(CommitmentSecret::new(move || Ok(vec![byte; 32].into())))
+fn secret(byte: u8) -> Option<IdHidingSecret> {
+    Some(IdHidingSecret::new(move || Ok(vec![byte; 32].into())))
 }
 
 fn shown(view: &SinkRecordFormatter, leaf: &wire::Leaf, log: &str) -> Vec<SinkRecord> {
     let document = LeafDocument::decode(leaf.index, &leaf.encode_to_vec()).unwrap();
     let index = leaf.index;
-    view.records(vec![SinkLeaf { index, document }], log)
+    view.format_records(vec![SinkLeaf { index, document }], log)
         .unwrap()
 }
 
@@ -51,7 +51,7 @@ fn a_filter_knows_actions_and_their_beginnings() {
     ] {
         let view = SinkRecordFormatter {
             actions: filter,
-            commitment_secret: None,
+            id_hiding_secret: None,
         };
         let passed = ["entry.create", "entry.delete", "x509.issue"]
             .map(|action| !shown(&view, &of(action), LOG).is_empty());
@@ -90,7 +90,7 @@ fn full_of_names() -> wire::Leaf {
 fn hiding() -> SinkRecordFormatter {
     SinkRecordFormatter {
         actions: ActionFilter::default(),
-        commitment_secret: secret(1),
+        id_hiding_secret: secret(1),
     }
 }
 
@@ -199,7 +199,7 @@ fn names_that_tell_of_an_id_are_hidden_like_one() {
 fn hidden_names_are_nowhere_and_alike_everywhere() {
     let view = |hiding| SinkRecordFormatter {
         actions: ActionFilter::default(),
-        commitment_secret: hiding,
+        id_hiding_secret: hiding,
     };
     let json = |view: &SinkRecordFormatter| shown(view, &full_of_names(), LOG).remove(0).json;
     let hidden = json(&view(secret(1)));
@@ -231,14 +231,12 @@ fn hidden_names_are_nowhere_and_alike_everywhere() {
 fn names_stay_inside_while_the_key_is_not_there() {
     let view = SinkRecordFormatter {
         actions: ActionFilter::default(),
-        commitment_secret: Some(CommitmentSecret::new(|| {
-            Err(KeyringError::NoWrappedDataKey)
-        })),
+        id_hiding_secret: Some(IdHidingSecret::new(|| Err(KeyringError::NoWrappedDataKey))),
     };
     let leaf = full_of_names();
     let document = LeafDocument::decode(0, &leaf.encode_to_vec()).unwrap();
     let leaves = vec![SinkLeaf { index: 0, document }];
-    assert!(view.records(leaves, LOG).is_err());
+    assert!(view.format_records(leaves, LOG).is_err());
 }
 
 #[test]
@@ -263,7 +261,7 @@ fn a_webhook_learns_what_somebody_asks_for() {
             only: vec!["request.*".to_owned()],
             except: Vec::new(),
         },
-        commitment_secret: secret,
+        id_hiding_secret: secret,
     };
     let leaf = wire::Leaf {
         subject: "request/07".to_owned(),

@@ -200,12 +200,12 @@ async fn an_agent_that_can_attest_again_has_to() {
     // Ours may go on for a while when nobody can confirm what they show.
     let agent = SpiffeId::parse("spiffe://example.org/spire/agent/known_key/web-1").unwrap();
     let gate = &bed.server.context.guard;
-    gate.check_renewal_by_key(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
+    gate.check_may_renew_without_attesting(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
         .unwrap();
     let hours = i64::try_from(DEFAULT_MAX_TIME_WITHOUT_REATTESTATION.as_secs()).unwrap();
     bed.server.clock.set_offset(hours);
     assert!(
-        gate.check_renewal_by_key(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
+        gate.check_may_renew_without_attesting(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
             .is_err()
     );
 }

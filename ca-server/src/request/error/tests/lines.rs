@@ -38,7 +38,7 @@ fn connection(request: &tonic::Request<()>) -> ConnectionInfo {
 
 fn missing() -> ApiError {
     ApiError::NotFound {
-        what: "entry x".to_owned(),
+        item_name: "entry x".to_owned(),
     }
 }
 

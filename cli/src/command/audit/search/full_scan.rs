@@ -22,11 +22,11 @@ pub async fn scan_leaves(
     on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     print_note("this server has no search index yet, so all its leaves are read");
-    read_leaves(client, query, consistency, on_leaf).await
+    scan_leaves_quietly(client, query, consistency, on_leaf).await
 }
 
 /// Hands over each leaf that fits.
-pub async fn read_leaves(
+pub async fn scan_leaves_quietly(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,

@@ -107,7 +107,7 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
         let what = format!("{name} holds no entries that can be read");
         Failure::new("MM-3201", Exit::Usage, what)
             .with_reason(why)
-            .next("see the example in `mintmark entry create --help`")
+            .with_next_step("see the example in `mintmark entry create --help`")
     };
     // YAML contains JSON, but a JSON parser gives better errors for JSON.
     let documents: Vec<Entries> = if text.trim_start().starts_with(['{', '[']) {

@@ -50,7 +50,7 @@ impl SelectorDocument {
                 format!("a selector is wrong: `{text}`"),
             )
             .with_cause(&e)
-            .next(next)
+            .with_next_step(next)
         })
     }
 }
@@ -97,7 +97,7 @@ impl<'de> Visitor<'de> for SelectorVisitor {
 }
 
 /// Reads a list of selectors, or a single one.
-pub fn selectors<'de, D: Deserializer<'de>>(
+pub fn deserialize_selectors<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<SelectorDocument>, D::Error> {
     struct Selectors;

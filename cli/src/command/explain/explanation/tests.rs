@@ -30,7 +30,7 @@ fn an_explanation_has_ten_lines_however_many_entries_there_are() {
         registered: (0..20).map(registered).collect(),
         ..Explanation::default()
     };
-    let fields = explanation.short_fields();
+    let fields = explanation.summary_fields();
     let text: Vec<&str> = fields
         .iter()
         .flat_map(|(_, text)| text.split('\n'))

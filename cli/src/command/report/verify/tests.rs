@@ -58,22 +58,22 @@ fn sealed(is_page: bool, subject: &str) -> String {
     let decoded = read_leaf_at(0, &sample).unwrap();
     let control = ControlAssessment {
         control: "CC6.1".into(),
-        before: String::new(),
+        previous_edition_id: String::new(),
         title: "Access".into(),
-        answer: ControlStatus::Shown,
-        says: vec!["a".into()],
-        figures: vec![QueryResult {
+        answer: ControlStatus::Evidenced,
+        product_behavior: vec!["a".into()],
+        query_results: vec![QueryResult {
             query: "q".into(),
-            says: "1 a".into(),
+            summary: "1 a".into(),
             count: Some(1),
             leaves: vec![0],
         }],
         gaps: Vec::new(),
-        not_ours: Vec::new(),
+        out_of_scope: Vec::new(),
     };
     let report = Report {
         format: FORMAT.into(),
-        report: "soc2".into(),
+        framework: "soc2".into(),
         title: "SOC 2".into(),
         trust_domain: "example.org".into(),
         since: "2027-01-01T00:00:00Z".into(),
@@ -84,7 +84,7 @@ fn sealed(is_page: bool, subject: &str) -> String {
         leaves: 1,
         controls: vec![control],
         samples: vec![SampleLeaf::new(&decoded, &proof.hashes)],
-        log: ORIGIN.into(),
+        log_origin: ORIGIN.into(),
         vkey: signer().verifier().to_string(),
         checkpoint: proof.checkpoint,
     };
@@ -92,13 +92,15 @@ fn sealed(is_page: bool, subject: &str) -> String {
         true => html::to_html(&report).unwrap(),
         false => report.to_json().unwrap(),
     };
-    let content = form.strip_closing_text(&document);
+    let content = form.strip_document_end(&document);
     let record = leaf(1, "report.create", &leaf_subject("soc2", content));
-    form.seal(content, &prove(&[sample, record])).unwrap() + "\n"
+    form.embed_proof(content, &prove(&[sample, record]))
+        .unwrap()
+        + "\n"
 }
 
 fn verified(text: &str) -> Result<VerifiedReport, String> {
-    check(&normalize_saved_text(text), signer().verifier())
+    check(&normalize_line_endings(text), signer().verifier())
 }
 
 #[test]
@@ -109,7 +111,7 @@ fn a_report_verifies_with_nothing_but_the_key_and_one_changed_character_fails() 
         assert_eq!((report.leaf, report.samples), (1, 1));
         assert!(is_report(text.as_bytes()));
         let other = NoteSigner::from_seed(ORIGIN, &[8; 32]).unwrap();
-        assert!(check(&normalize_saved_text(&text), other.verifier()).is_err());
+        assert!(check(&normalize_line_endings(&text), other.verifier()).is_err());
         // Each character in turn takes long in a test build: every seventh, and all of the proof.
         let proof = text.rfind("proof").unwrap();
         let places = text

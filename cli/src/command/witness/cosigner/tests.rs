@@ -75,7 +75,7 @@ fn count(folder: &FilePath, ending: &str) -> usize {
 async fn what_was_cosigned_is_remembered_by_the_next_process() {
     let folder = tempfile::tempdir().unwrap();
     let desk = open(folder.path()).unwrap();
-    let [key, post_quantum] = desk.keys().map(Clone::clone);
+    let [key, post_quantum] = desk.public_keys().map(Clone::clone);
     let answer = desk.decide(&request(0, &[1]));
     assert_eq!((answer.status, answer.kind), (StatusCode::OK, TEXT));
     let mut note = checkpoint(&[1]);
@@ -91,11 +91,11 @@ async fn what_was_cosigned_is_remembered_by_the_next_process() {
     drop(desk);
 
     let desk = open(folder.path()).unwrap();
-    assert_eq!(desk.keys(), [&key, &post_quantum]);
+    assert_eq!(desk.public_keys(), [&key, &post_quantum]);
     let stale = desk.decide(&request(0, &[1, 2]));
     assert_eq!(
         (stale.status, stale.kind, stale.body.as_str()),
-        (StatusCode::CONFLICT, SIZE_CONTENT_TYPE, "1\n")
+        (StatusCode::CONFLICT, TREE_SIZE_CONTENT_TYPE, "1\n")
     );
     assert_eq!(desk.decide(&request(1, &[1, 2])).status, StatusCode::OK);
     assert_eq!(desk.decide(&request(2, &[1, 2])).status, StatusCode::OK);
@@ -206,7 +206,7 @@ fn what_cannot_be_kept_is_not_cosigned() {
     // A folder is in the way of the file.
     let path = desk
         .witness_store
-        .path_of(LOG, ".checkpoint")
+        .log_file_path(LOG, ".checkpoint")
         .join("in-the-way");
     Host::os().disk.create_dir_all(&path, 0o700).unwrap();
     let refused = desk.decide(&request(0, &[1]));

@@ -13,11 +13,11 @@ use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, Verifie
 use super::path::{
     NATIVE_SIGNATURE_ALGORITHMS, candidate_intermediates, from_unix_time, unix_time,
 };
-use super::{CHAIN_MAX, PathAnchor, PathRequirements, Usage, X509SvidError};
+use super::{CHAIN_CERTIFICATES_MAX, PathAnchor, PathRequirements, Usage, X509SvidError};
 use crate::clock::Timestamp;
 use crate::svid::x509::anchor::check_signing_certificate;
 use crate::svid::x509::certificate::Certificate;
-use crate::svid::x509::structure::{CERTIFICATE_MAX, CertificateError};
+use crate::svid::x509::structure::{CERTIFICATE_BYTES_MAX, CertificateError};
 
 /// A certificate that an authority vouches for.
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ pub struct NonSvidCertificate<'a> {
 #[non_exhaustive]
 pub enum NonSvidCertificateError {
     /// There is none, or there are more than any chain has.
-    #[error("there are {0} certificates instead of 1 to {CHAIN_MAX}")]
+    #[error("there are {0} certificates instead of 1 to {CHAIN_CERTIFICATES_MAX}")]
     ChainLength(usize),
     /// It cannot be read.
     #[error("the certificate cannot be read")]
@@ -77,10 +77,10 @@ pub fn verify_non_svid_certificate<'a>(
     now: Timestamp,
 ) -> Result<NonSvidCertificate<'a>, NonSvidCertificateError> {
     let (leaf, intermediates) = match chain.split_first() {
-        Some(parts) if chain.len() <= CHAIN_MAX => parts,
+        Some(parts) if chain.len() <= CHAIN_CERTIFICATES_MAX => parts,
         _ => return Err(NonSvidCertificateError::ChainLength(chain.len())),
     };
-    if let Some(large) = chain.iter().find(|one| one.len() > CERTIFICATE_MAX) {
+    if let Some(large) = chain.iter().find(|one| one.len() > CERTIFICATE_BYTES_MAX) {
         let length = large.len();
         return Err(CertificateError::TooLarge { length }.into());
     }
@@ -151,7 +151,7 @@ fn path_issuers(
     let requirements = PathRequirements {
         now,
         usage: Usage::Either,
-        hybrid: false,
+        require_hybrid: false,
         refuse_tainted: false,
         authorities: None,
     };
@@ -235,9 +235,9 @@ mod tests {
         }
         assert!(verify(&chain[..1], &listed).is_err(), "no intermediate");
         assert!(verify(&chain[1..], &listed).is_err(), "an authority itself");
-        let long = vec![chain[0].clone(); CHAIN_MAX + 1];
+        let long = vec![chain[0].clone(); CHAIN_CERTIFICATES_MAX + 1];
         let refused = verify(&long, &listed);
-        let length = CHAIN_MAX + 1;
+        let length = CHAIN_CERTIFICATES_MAX + 1;
         assert_eq!(refused, Err(NonSvidCertificateError::ChainLength(length)));
     }
 

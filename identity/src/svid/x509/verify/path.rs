@@ -135,7 +135,7 @@ pub(crate) struct PathRequirements<'a> {
     pub now: Timestamp,
     pub usage: Usage,
     /// Refuse anchors without an alternative key.
-    pub hybrid: bool,
+    pub require_hybrid: bool,
     pub refuse_tainted: bool,
     /// The only authorities whose leaves are accepted.
     pub authorities: Option<&'a BTreeSet<CertificateHash>>,
@@ -305,7 +305,7 @@ fn check_path(
         .iter()
         .filter(|other| other.has_same_name_and_key(anchor));
     let spkis: Vec<&[u8]> = twins.filter_map(|twin| twin.alternative_spki).collect();
-    if requirements.hybrid && spkis.is_empty() {
+    if requirements.require_hybrid && spkis.is_empty() {
         return Err(HybridError::AnchorWithoutKey.into());
     }
     let mut downwards: Vec<_> = intermediates.iter().rev().map(|cert| &cert.parts).collect();

@@ -40,7 +40,9 @@ async fn live(disk: &SimDisk, states: &[AgentState]) -> Said {
         if keeper.keep(state).await.is_err() {
             break;
         }
-        if *keeper.watch_saved().borrow() == SavedPosition::of(state) && disk.is_alive() {
+        if *keeper.watch_saved_cache_position().borrow() == SavedCachePosition::of(state)
+            && disk.is_alive()
+        {
             said.kept = Some(number);
         }
     }

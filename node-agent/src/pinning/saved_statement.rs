@@ -43,7 +43,7 @@ struct StatementRecord {
 
 /// The statement. A clone is another handle of the same.
 #[derive(Clone, Debug)]
-pub struct SavedStatement {
+pub struct SavedTrustStatement {
     host: Host,
     file: PathBuf,
     statement_record: Arc<Mutex<Option<StatementRecord>>>,
@@ -59,7 +59,7 @@ fn decode(bytes: &[u8]) -> Option<StatementRecord> {
     })
 }
 
-impl SavedStatement {
+impl SavedTrustStatement {
     /// Reads what was kept. A file that cannot be read counts as none: there will be another statement.
     pub fn open(host: Host, file: PathBuf) -> Self {
         let kept = match host.disk.read(&file) {
@@ -150,7 +150,7 @@ impl PinnedTrustDomainKey {
         let mut backoff = Backoff::new(FETCH_RETRY_FIRST, FETCH_RETRY_MAX);
         loop {
             let is_due = states.wait_for(|state| {
-                state.position.is_some() && self.kept.is_older(state.bundle_position())
+                state.position.is_some() && self.kept.is_older(state.bundle_epoch_and_sequence())
             });
             let is_over = is_due.await.is_err();
             if is_over || connected.wait_for(|connected| *connected).await.is_err() {
@@ -172,11 +172,16 @@ impl PinnedTrustDomainKey {
         let Some(server) = servers.current() else {
             return false;
         };
-        let min_position = cache.current().bundle_position();
+        let min_epoch_and_sequence = cache.current().bundle_epoch_and_sequence();
         // Without a nonce, so that the server signs once for all agents. The connection has verified it, and what is older
         // than `seen` does not count.
         let question = GetStatementRequest::default();
-        let asked = self.signed_statement(servers.channel(&server), question, None, min_position);
+        let asked = self.signed_statement(
+            servers.channel(&server),
+            question,
+            None,
+            min_epoch_and_sequence,
+        );
         match asked.await {
             Ok((statement, signed)) if statement.lists_authorities => {
                 self.kept.keep(statement, signed).await;

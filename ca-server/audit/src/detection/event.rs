@@ -1,0 +1,150 @@
+//! A leaf as rules see it: the fields of the document that `mintmark audit tail -o json` prints.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use serde_json::Value;
+
+use crate::document::LeafDocument;
+
+/// Something whose fields rules can ask for.
+pub trait AuditEvent {
+    /// The value of a field such as `issuance.agent`; `None` if it is absent, a list or an object.
+    fn field(&self, name: &str) -> Option<Cow<'_, str>>;
+
+    /// When it happened.
+    fn time(&self) -> Option<Timestamp> {
+        self.field("time")?.parse().ok()
+    }
+}
+
+/// A line of an exported log.
+impl AuditEvent for Value {
+    fn field(&self, name: &str) -> Option<Cow<'_, str>> {
+        let mut path = name.split('.');
+        scalar_text(path.try_fold(self, |value, part| value.get(part))?)
+    }
+}
+
+pub(super) fn scalar_text(value: &Value) -> Option<Cow<'_, str>> {
+    match value {
+        Value::String(text) => Some(text.into()),
+        Value::Number(number) => Some(number.to_string().into()),
+        Value::Bool(is_set) => Some(is_set.to_string().into()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// A leaf of the log. Its document is built only when a rule needs it, because that costs more than all the rules together.
+#[derive(Debug)]
+pub struct LeafEvent {
+    leaf: Leaf,
+    document: OnceCell<Value>,
+}
+
+impl From<Leaf> for LeafEvent {
+    fn from(leaf: Leaf) -> Self {
+        Self {
+            leaf,
+            document: OnceCell::new(),
+        }
+    }
+}
+
+impl LeafEvent {
+    fn document(&self) -> &Value {
+        self.document.get_or_init(|| {
+            // The document is made of texts and numbers, so it always has a JSON form.
+            serde_json::to_value(LeafDocument::from(self.leaf.clone())).unwrap_or_default()
+        })
+    }
+}
+
+impl AuditEvent for LeafEvent {
+    fn field(&self, name: &str) -> Option<Cow<'_, str>> {
+        let leaf = &self.leaf;
+        // What the built-in rules ask of an issued SVID, which nearly all leaves are.
+        let text = match name {
+            "action" => Some(&leaf.action),
+            "actor" => Some(&leaf.actor),
+            "decision" => Some(&leaf.decision),
+            "subject" => Some(&leaf.subject),
+            "reason" => non_empty(&leaf.reason),
+            "issuance.agent" => non_empty(&leaf.issuance.as_ref()?.agent),
+            "issuance.basis" => Some(&leaf.issuance.as_ref()?.basis),
+            _ if name.starts_with("grant.") && leaf.grant.is_none() => None,
+            _ => return self.document().field(name),
+        };
+        text.map(Cow::from)
+    }
+
+    fn time(&self) -> Option<Timestamp> {
+        Some(Timestamp::from_unix_millis(self.leaf.time_ms))
+    }
+}
+
+fn non_empty(text: &String) -> Option<&String> {
+    (!text.is_empty()).then_some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_proto::mintmark::audit::v1::{GrantChange, Issuance};
+
+    use super::*;
+    use crate::detection::SuspiciousActivityDetector;
+    use crate::detection::builtin::builtin_rules;
+
+    fn issued() -> Leaf {
+        let issuance = Issuance {
+            basis: "entry".into(),
+            agent: "spiffe://example.org/spire/agent/a".into(),
+            entry_revision: 2,
+            ..Issuance::default()
+        };
+        Leaf {
+            time_ms: 1_500,
+            actor: "server/1".into(),
+            action: "x509.issue".into(),
+            subject: "spiffe://example.org/web".into(),
+            decision: "accepted".into(),
+            issuance: Some(issuance),
+            ..Leaf::default()
+        }
+    }
+
+    #[test]
+    fn a_leaf_has_the_same_fields_as_its_document() {
+        let grant = GrantChange {
+            role: "admin".into(),
+            ..GrantChange::default()
+        };
+        let sparse = Leaf {
+            reason: "expired".into(),
+            issuance: Some(Issuance::default()),
+            grant: Some(grant),
+            ..Leaf::default()
+        };
+        let names = "action actor decision subject reason index time issuance issuance.agent issuance.basis \
+                     issuance.entry_revision grant.role grant.until unknown";
+        for leaf in [issued(), sparse, Leaf::default()] {
+            let event = LeafEvent::from(leaf);
+            for name in names.split_whitespace() {
+                assert_eq!(event.field(name), event.document().field(name), "{name}");
+            }
+            assert_eq!(event.time(), event.document().time());
+        }
+    }
+
+    #[test]
+    fn built_in_rules_need_no_document_for_an_issued_svid() {
+        let event = LeafEvent::from(issued());
+        let findings = SuspiciousActivityDetector::new(builtin_rules().unwrap()).observe(&event);
+        assert_eq!(findings, []);
+        assert_eq!(event.document.get(), None);
+    }
+}
