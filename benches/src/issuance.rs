@@ -184,20 +184,33 @@ impl LoadAgent {
 
     /// Waits until the server knows the entry: SPIRE's looks for new ones every few seconds.
     pub async fn wait_until_ready(&mut self) {
-        while self.ask(1).await.iter().any(|one| one.svid.is_none()) {
+        while self
+            .ask(1)
+            .await
+            .unwrap()
+            .iter()
+            .any(|one| one.svid.is_none())
+        {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
-    async fn issue(&mut self, batch: usize) -> usize {
-        let results = self.ask(batch).await;
+    /// How many SVIDs it got; `None` if it has reached the server's rate limit.
+    async fn issue(&mut self, batch: usize) -> Option<usize> {
+        let results = match self.ask(batch).await {
+            Err(status) if status.code() == tonic::Code::ResourceExhausted => return None,
+            answer => answer.unwrap(),
+        };
         // A refused item costs less than an issued one: the figure would be of something else.
         let refused = results.iter().find(|one| one.svid.is_none());
         assert!(refused.is_none(), "refused: {refused:?}");
-        results.len()
+        Some(results.len())
     }
 
-    async fn ask(&mut self, batch: usize) -> Vec<svid_api::batch_new_x509svid_response::Result> {
+    async fn ask(
+        &mut self,
+        batch: usize,
+    ) -> tonic::Result<Vec<svid_api::batch_new_x509svid_response::Result>> {
         let params = (0..batch)
             .map(|_| svid_api::NewX509svidParams {
                 entry_id: self.entry.clone(),
@@ -205,13 +218,13 @@ impl LoadAgent {
             })
             .collect();
         let asked = svid_api::BatchNewX509svidRequest { params };
-        let answer = self.svids.batch_new_x509svid(asked).await.unwrap();
-        answer.into_inner().results
+        let answer = self.svids.batch_new_x509svid(asked).await?;
+        Ok(answer.into_inner().results)
     }
 }
 
 /// What agents got in `span`, each asking again as soon as it is answered, with batches of `batch`:
-/// SVIDs, wall time, latencies of requests. A server limits what one agent may ask for.
+/// SVIDs, wall time, latencies of requests. An agent stops early when it reaches the server's rate limit.
 pub async fn measure_issuance(
     agents: &[LoadAgent],
     batch: usize,
@@ -225,7 +238,10 @@ pub async fn measure_issuance(
             let mut latencies = Vec::new();
             while started.elapsed() < span {
                 let asked = Instant::now();
-                issued += agent.issue(batch).await;
+                let Some(count) = agent.issue(batch).await else {
+                    break;
+                };
+                issued += count;
                 latencies.push(asked.elapsed());
             }
             (issued, latencies)
