@@ -17,6 +17,7 @@ pub(crate) mod own_svid_renewal;
 mod peer_credentials;
 mod peer_tls;
 mod process;
+mod server_pod;
 mod sinks;
 mod startup;
 
@@ -39,11 +40,11 @@ pub use self::identity_files::{delete_former_membership, vault_file, was_admitte
 use self::jobs::OwnServerRecord;
 use self::peer_tls::PeerTls;
 pub use self::process::{load_file, parse_config, run_with_config_file};
+use self::server_pod::{ServerPod, discover_join_config};
 use self::startup::ServerStartup;
 use crate::cluster::removal;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
-use crate::kubernetes::server_pod::{ServerPod, discover_join_config};
 use crate::server_context::ServerContext;
 
 /// How long requests may still run when a server ends.

@@ -9,11 +9,10 @@ pub mod entries;
 mod events;
 mod federated_domains;
 #[cfg(test)]
-mod fixture;
+pub(crate) mod fixture;
 mod leader_job;
 mod object_stream;
 pub mod objects;
-pub mod server_pod;
 pub mod settings;
 mod signer;
 mod surplus_servers;

@@ -12,15 +12,15 @@ use crate::state::FORMAT_WITHDRAWALS;
 
 pub(super) const POD_PATH: &str = "/api/v1/namespaces/shop/pods/web-1";
 
-pub(super) struct TestCluster {
-    pub(super) server: TestServer,
-    pub(super) objects: FakeKubernetesObjects,
-    pub(super) api: KubernetesClient,
+pub(crate) struct TestCluster {
+    pub(crate) server: TestServer,
+    pub(crate) objects: FakeKubernetesObjects,
+    pub(crate) api: KubernetesClient,
     _running: FakeKubernetesApi,
 }
 
 impl TestCluster {
-    pub(super) async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let server = Box::pin(TestServer::issuing(false)).await;
         let format = FORMAT_WITHDRAWALS;
         let raise = command::Body::RaiseFormat(RaiseFormat { format });

@@ -20,6 +20,8 @@ use super::entries::settings::{EntrySettings, RawEntrySettings};
 const CLUSTER: &str = "kubernetes";
 /// Kind of the agents' attestation, which is a part of their IDs.
 const METHOD: &str = "k8s_psat";
+/// Key of the ConfigMap: the hash of the trust-domain key, by which a new server recognises the cluster.
+pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 
 /// `[kubernetes]`
 #[derive(Debug, Clone, Default, Deserialize)]

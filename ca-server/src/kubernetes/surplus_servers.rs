@@ -17,8 +17,8 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::server_pod::TRUST_DOMAIN_KEY_FIELD;
 use super::settings::ServerPodSettings;
+use super::settings::TRUST_DOMAIN_KEY_FIELD;
 use crate::cluster::removal::remove_server;
 use crate::server_context::ServerContext;
 use crate::state::State;

@@ -4,7 +4,7 @@
 //! that has lost its volume joins the others again. A server that was removed deletes its data: it would be refused with
 //! them for ever. One that a restored cluster refuses keeps them.
 //!
-//! Not here: whom a running server admits (`mintmark_attestation::server_pod`), and who has to leave (`surplus_servers`).
+//! Not here: whom a running server admits (`mintmark_attestation::server_pod`), and who has to leave (`kubernetes::surplus_servers`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,17 +21,15 @@ use mintmark_runtime::network::Address;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::settings::{KubernetesSettings, ServerPodSettings};
-use crate::app::delete_former_membership;
-use crate::app::error::StartError;
+use super::delete_former_membership;
+use super::error::StartError;
 use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
 use crate::cluster::removal::wait_until_server_removed;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
+use crate::kubernetes::settings::{KubernetesSettings, ServerPodSettings, TRUST_DOMAIN_KEY_FIELD};
 use crate::state::State;
 
-/// Key of the ConfigMap: the hash of the trust-domain key, by which a new server recognises the cluster.
-pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 /// How long a new server waits for the first one. Volumes can take minutes.
 const FIND_CLUSTER_TIMEOUT: Duration = Duration::from_secs(240);
 /// Between two looks.
