@@ -10,7 +10,8 @@ use std::sync::OnceLock;
 
 use super::binary::target_directory;
 
-pub const FIRST_RELEASE: &str = "887dbe5";
+const RELEASE_0_1: &str = "887dbe5";
+const RELEASE_0_2: &str = "59d47e4";
 
 /// What lies beside the checkout: binaries and data of releases.
 #[must_use]
@@ -26,30 +27,42 @@ pub fn shared_path(path: &str) -> PathBuf {
 /// When it can neither be unpacked nor built.
 pub fn first_release_binary() -> Option<&'static Path> {
     static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let binary = BINARY.get_or_init(|| {
-        let folder = target_directory().join("releases").join(FIRST_RELEASE);
-        let binary = folder.join("mintmark");
-        if binary.exists() {
-            return Some(binary);
-        }
-        let packed = shared_path("releases")
-            .join(FIRST_RELEASE)
-            .join("mintmark.xz");
-        if !packed.exists() && std::env::var_os("BUILD_OLD_RELEASES").is_none() {
-            return None;
-        }
-        std::fs::create_dir_all(&folder).unwrap();
-        // Under another name until it is whole: another test may look at the same time.
-        let made = folder.join(format!("mintmark.{}", std::process::id()));
-        if packed.exists() {
-            unpack(&packed, &made);
-        } else {
-            build(&folder, &made);
-        }
-        std::fs::rename(&made, &binary).unwrap();
-        Some(binary)
-    });
-    binary.as_deref()
+    BINARY
+        .get_or_init(|| release_binary(RELEASE_0_1))
+        .as_deref()
+}
+
+/// The same for release 0.2.
+///
+/// # Panics
+/// When it can neither be unpacked nor built.
+pub fn second_release_binary() -> Option<&'static Path> {
+    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
+    BINARY
+        .get_or_init(|| release_binary(RELEASE_0_2))
+        .as_deref()
+}
+
+fn release_binary(commit: &str) -> Option<PathBuf> {
+    let folder = target_directory().join("releases").join(commit);
+    let binary = folder.join("mintmark");
+    if binary.exists() {
+        return Some(binary);
+    }
+    let packed = shared_path("releases").join(commit).join("mintmark.xz");
+    if !packed.exists() && std::env::var_os("BUILD_OLD_RELEASES").is_none() {
+        return None;
+    }
+    std::fs::create_dir_all(&folder).unwrap();
+    // Under another name until it is whole: another test may look at the same time.
+    let made = folder.join(format!("mintmark.{}", std::process::id()));
+    if packed.exists() {
+        unpack(&packed, &made);
+    } else {
+        build(commit, &folder, &made);
+    }
+    std::fs::rename(&made, &binary).unwrap();
+    Some(binary)
 }
 
 /// By Python, which other tests need too; `xz` may be missing.
@@ -62,11 +75,11 @@ fn unpack(packed: &Path, to: &Path) {
         .args([packed, to]));
 }
 
-fn build(folder: &Path, to: &Path) {
+fn build(commit: &str, folder: &Path, to: &Path) {
     let source = folder.join("source");
     std::fs::create_dir_all(&source).unwrap();
     let mut archive = Command::new("git")
-        .args(["archive", FIRST_RELEASE])
+        .args(["archive", commit])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .stdout(Stdio::piped())
         .spawn()
@@ -77,10 +90,7 @@ fn build(folder: &Path, to: &Path) {
         .arg("-C")
         .arg(&source)
         .stdin(tar));
-    assert!(
-        archive.wait().unwrap().success(),
-        "git has no {FIRST_RELEASE}"
-    );
+    assert!(archive.wait().unwrap().success(), "git has no {commit}");
     run(Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--locked", "-p", "mintmark"])
         .arg("--target-dir")

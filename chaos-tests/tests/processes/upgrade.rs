@@ -1,4 +1,4 @@
-//! From the first release to the present build, and one step back: a cluster under load, and data at rest.
+//! From the releases to the present build, and one step back: a cluster under load, and data at rest.
 
 #![allow(
     clippy::unwrap_used,
@@ -111,6 +111,17 @@ fn a_cluster_is_upgraded_under_load_and_goes_back_one_step() {
         eprintln!("skipped: the first release is not at hand; `.ci/full` builds it");
         return;
     };
+    upgrade_under_load(old, 1);
+}
+
+#[test]
+#[ignore = "slow: `.ci/full` runs it"]
+fn a_cluster_of_release_0_2_is_upgraded_under_load_and_goes_back_one_step() {
+    let old = release::second_release_binary().expect("set BUILD_OLD_RELEASES=1");
+    upgrade_under_load(old, 4);
+}
+
+fn upgrade_under_load(old: &Path, old_format: u32) {
     let new = binary::mintmark_binary();
     let mut cluster = DaemonCluster::create(old, &["--servers", "3"]);
     for name in SERVERS.into_iter().chain(["agent"]) {
@@ -120,7 +131,7 @@ fn a_cluster_is_upgraded_under_load_and_goes_back_one_step() {
     cluster.check_guarantees(&SERVERS);
     // Commands of the new release work with servers of the old one.
     cluster.set_command_binary(new);
-    // A server of the old release has no search index.
+    // A server of release 0.1 has no search index.
     let asked = ["audit", "list", "--action", "entry.create", "--latest", "1"];
     let found = cluster.run_json_until_success(Some("server-3"), &asked);
     assert_eq!(found["action"], "entry.create");
@@ -145,7 +156,7 @@ fn a_cluster_is_upgraded_under_load_and_goes_back_one_step() {
     load.check_in_between(&mut cluster);
     assert_eq!(
         format_of(&cluster, "server-3"),
-        1,
+        old_format,
         "there is still a way back"
     );
 
