@@ -39,6 +39,9 @@ const GRACE_MAX: u64 = 180 * 86_400;
 /// How long there must have been no quorum before readers get a checkpoint without one: they need the newest leaves
 /// too.
 const PUBLISH_WITHOUT_QUORUM_AFTER: Duration = Duration::from_secs(60);
+/// Stored for a witness that a command does not mention. It is part of format 4: servers that worded it differently would have
+/// different states, and stop.
+const NOT_ASKED: &str = "it was not asked";
 /// Then it waits this long for the cosignatures that there are.
 const PARTIAL_COSIGNATURE_WAIT: Duration = Duration::from_secs(10);
 /// Longest reason why a witness did not cosign.
@@ -179,7 +182,7 @@ impl WitnessStatus {
             } else {
                 let problem = absences.get(report.name.as_str());
                 let problem = problem.copied().filter(|problem| !problem.is_empty());
-                let problem = problem.unwrap_or("it was not asked");
+                let problem = problem.unwrap_or(NOT_ASKED);
                 report.problem = problem.chars().take(PROBLEM_MAX).collect();
             }
         }

@@ -528,6 +528,28 @@ fn an_entry_that_takes_a_deleted_id_has_a_higher_revision() {
 }
 
 #[test]
+fn a_lookup_by_spiffe_id_finds_the_updated_entry() {
+    let mut cluster = TestCluster::with_authorities();
+    cluster.create(web());
+    let hints = |cluster: &TestCluster, path| -> Vec<String> {
+        let id = test_spiffe_id(path);
+        let found = cluster.state.entries_by_spiffe_id(&id);
+        found.map(|entry| entry.hint.to_string()).collect()
+    };
+    let mut changed = Entry {
+        hint: "new".into(),
+        ..web()
+    };
+    update(&mut cluster, changed.clone(), 0);
+    assert_eq!(hints(&cluster, "/web"), ["new"]);
+
+    changed.spiffe_id = test_spiffe_id("/moved").to_string();
+    update(&mut cluster, changed, 0);
+    assert!(hints(&cluster, "/web").is_empty());
+    assert_eq!(hints(&cluster, "/moved"), ["new"]);
+}
+
+#[test]
 fn lookups_find_what_they_name_and_pages_continue() {
     let mut cluster = TestCluster::with_authorities();
     for n in 0..5 {

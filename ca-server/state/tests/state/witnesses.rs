@@ -131,6 +131,20 @@ fn a_cluster_that_is_not_upgraded_has_no_witnesses() {
 }
 
 #[test]
+fn what_is_stored_for_a_witness_that_nobody_asked_never_changes() {
+    let mut cluster = observing();
+    let note = sign(&mut cluster);
+    let mut body = record(&note, &[1, 2]);
+    if let Body::RecordCosignatures(body) = &mut body {
+        body.absences.clear();
+    }
+    cluster.accept(server_actor(1), body);
+    let found = witnessing(&cluster);
+    let problems: Vec<_> = found.witnesses.iter().map(|it| &*it.problem).collect();
+    assert_eq!(problems, ["", "", "it was not asked"]);
+}
+
+#[test]
 fn a_quorum_is_recorded_and_what_it_cosigned_is_shown() {
     let mut cluster = observing();
     let note = sign(&mut cluster);
