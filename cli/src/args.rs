@@ -124,9 +124,9 @@ pub enum Color {
     /// Only on a terminal.
     #[default]
     Auto,
-    /// Always.
+    /// Even if the output goes to a file or a pipe.
     Always,
-    /// Never.
+    /// Not even on a terminal.
     Never,
 }
 

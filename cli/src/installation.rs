@@ -20,7 +20,6 @@ pub struct Installation(Option<PathBuf>);
 /// The files of one daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DaemonPaths {
-    /// Its configuration.
     pub config: PathBuf,
     /// Everything that it keeps lies below.
     pub state_dir: PathBuf,

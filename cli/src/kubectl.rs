@@ -108,7 +108,7 @@ enum PluginCommand {
 
 #[derive(Debug, Subcommand)]
 enum ExplainCommand {
-    /// A pod.
+    /// Why a pod has an identity, or has none.
     #[command(visible_alias = "pods")]
     Pod(ExplainPodArgs),
 }

@@ -26,7 +26,7 @@ const TITLES: Style = Style::new().bold();
 /// How data is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum OutputFormat {
-    /// A table.
+    /// Aligned text, for people.
     // Of a report, the form for people is a page.
     #[default]
     #[value(alias = "html")]
@@ -38,7 +38,7 @@ pub enum OutputFormat {
     /// JSON. A stream prints one object on each line.
     #[value(alias = "cyclonedx")]
     Json,
-    /// YAML.
+    /// The same fields as JSON has.
     Yaml,
 }
 

@@ -55,7 +55,7 @@ pub enum OperatorError {
     /// A selector that only an SVID can show.
     #[error("sign-in shows {selector}, which only an SVID can show")]
     SpiffeSelector {
-        /// The selector.
+        /// The one that is not allowed.
         selector: Selector,
     },
     /// The session is too long, or ends before it begins.

@@ -72,7 +72,7 @@ impl PermittedScopes {
         self.0.is_empty()
     }
 
-    /// The scopes.
+    /// Each scope includes everything below it.
     #[must_use]
     pub fn scopes(&self) -> &[Scope] {
         &self.0

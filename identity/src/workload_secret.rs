@@ -78,7 +78,7 @@ impl FromStr for SecretName {
 /// What is known of a secret beside its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkloadSecret {
-    /// Its name.
+    /// What workloads ask for it by.
     pub name: SecretName,
     /// Whoever has a role for all of this scope may manage the secret.
     pub scope: Scope,

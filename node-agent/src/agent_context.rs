@@ -30,7 +30,6 @@ pub struct AgentContext {
     pub own_svid: OwnSvid,
     /// Why servers do not accept the agent, while they do not.
     pub server_refusal: CurrentServerRefusal,
-    /// The servers.
     pub servers: ServerClient,
     /// Whether a stream of updates is open.
     pub connected: Arc<watch::Sender<bool>>,

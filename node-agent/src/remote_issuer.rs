@@ -33,7 +33,6 @@ pub struct RemoteIssuer {
     pub servers: ServerClient,
     /// The bundles that tokens are verified with.
     pub cache: AgentCache,
-    /// The machine.
     pub host: Host,
     /// Looks some of them up in the audit log.
     pub audit_log_checks: AuditLogCheckQueue,

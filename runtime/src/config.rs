@@ -57,7 +57,7 @@ impl ConfigFormat {
 /// Where in a file something is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigLocation {
-    /// The file.
+    /// The configuration file that has the error.
     pub path: PathBuf,
     /// The line, counted from 1, where it is known.
     pub line: Option<u64>,
@@ -80,7 +80,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration file {}", path.display())]
     Read {
-        /// The file.
+        /// The file that cannot be read.
         path: PathBuf,
         /// What the system said.
         source: io::Error,
@@ -88,7 +88,7 @@ pub enum ConfigError {
     /// The file is not text, or too long to be a configuration.
     #[error("{} is not a configuration file: {reason}", path.display())]
     NotText {
-        /// The file.
+        /// The file whose content is refused.
         path: PathBuf,
         /// What makes it unusable.
         reason: String,

@@ -169,7 +169,7 @@ impl GrpcLimits {
 
 /// A set of gRPC services, ready to be served on a listener.
 pub struct GrpcServer {
-    /// The services.
+    /// The gRPC services that this listener offers.
     pub routes: Routes,
     /// For clients that speak HTTP/1.1, which are turned away without it. With TLS, all speak HTTP/2.
     pub http1_router: Option<axum::Router>,

@@ -88,7 +88,7 @@ pub enum KubernetesError {
     /// A file is missing or damaged.
     #[error("{} cannot be used: {problem}", path.display())]
     File {
-        /// The file.
+        /// The file that cannot be used.
         path: PathBuf,
         /// What is wrong with it.
         problem: String,
@@ -102,7 +102,7 @@ pub enum KubernetesError {
     /// The API server refused the request.
     #[error("the Kubernetes API answers {status}: {message}")]
     Status {
-        /// The status.
+        /// The HTTP status of the API server's answer.
         status: StatusCode,
         /// Its own words.
         message: String,

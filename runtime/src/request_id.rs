@@ -13,7 +13,6 @@ use tracing::Span;
 
 /// Metadata that carries the name.
 const HEADER: &str = "mintmark-request-id";
-/// Its length.
 const DIGITS: usize = 16;
 
 /// The name of one request.

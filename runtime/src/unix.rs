@@ -46,7 +46,7 @@ pub enum BindError {
     /// The folder could not be made.
     #[error("cannot create the socket directory {}", path.display())]
     CreateDirectory {
-        /// The folder.
+        /// The folder that should contain the socket.
         path: PathBuf,
         /// What the system said.
         source: io::Error,

@@ -51,7 +51,7 @@ pub struct CompletedNode {
     /// Position among the nodes of its level; it covers leaves
     /// `index << level .. (index + 1) << level`.
     pub index: u64,
-    /// Its hash.
+    /// The root hash of the subtree below this node.
     pub hash: Hash,
 }
 

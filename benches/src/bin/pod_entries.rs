@@ -27,7 +27,7 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use serde_json::json;
 
-/// The few.
+/// Pods in the small cluster.
 const FEW: usize = 100;
 /// The many, if nobody says.
 const MANY: usize = 10_000;

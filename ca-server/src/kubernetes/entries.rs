@@ -113,9 +113,9 @@ impl EntryReconciler {
         let mut view = KubernetesView::new(cluster, trust_domain, settings);
         let mut changes = select_all(self.changes(with_services));
         let (mut outcomes, mut statuses) = (OutcomesByOwner::new(), ResourceStatuses::default());
-        let mut tell = tokio::time::interval(STATUS_PERIOD);
-        let mut check = tokio::time::interval(CHECK_PERIOD);
-        for timer in [&mut tell, &mut check] {
+        let mut status_timer = tokio::time::interval(STATUS_PERIOD);
+        let mut check_timer = tokio::time::interval(CHECK_PERIOD);
+        for timer in [&mut status_timer, &mut check_timer] {
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         let mut is_checked = false;
@@ -126,12 +126,14 @@ impl EntryReconciler {
                     let more = std::iter::from_fn(|| changes.next().now_or_never().flatten());
                     more.take(CHANGES_PER_BATCH).for_each(|change| view.update(change));
                 }
-                _ = tell.tick() => if is_checked {
+                // Before all entries were checked, a status would show counts that are too low.
+                _ = status_timer.tick() => if is_checked {
                     let (api, host) = (&self.api, &self.context.host);
                     statuses.write_changed(api, host, &view, &outcomes).await;
                 },
-                _ = check.tick() => is_checked = false,
+                _ = check_timer.tick() => is_checked = false,
             }
+            // With a partial list, entries of pods that are not listed yet would be deleted.
             if !view.has_synced() {
                 continue;
             }

@@ -202,7 +202,7 @@ pub enum ApiError {
     /// Outside the audit log.
     #[error("{item_name} is outside the log, which has {size} leaves")]
     OutsideAuditLog {
-        /// The position.
+        /// What was asked for, such as a leaf with its index.
         item_name: String,
         /// The size of the log.
         size: u64,

@@ -72,7 +72,7 @@ impl FederatedTrustDomain {
         })
     }
 
-    /// Its name.
+    /// The other trust domain.
     #[must_use]
     pub const fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain

@@ -39,7 +39,7 @@ pub enum ReplacementPhase {
 /// How the replacement of one kind stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthorityKindProgress {
-    /// The kind.
+    /// Whether X.509 or JWT authorities are replaced.
     pub kind: AuthorityKind,
     /// What is being done.
     pub phase: ReplacementPhase,

@@ -15,7 +15,6 @@ use super::{Invariant, InvariantInput};
 
 const RULE: &str = "tried";
 
-/// The property.
 #[derive(Debug, Default)]
 pub struct AutomaticResponsesOnlyWithdraw(StateSamples);
 

@@ -15,7 +15,6 @@ use super::{Invariant, InvariantInput};
 /// How many approvals the policy demands.
 const DEMANDED: [u32; 3] = [0, 1, 3];
 
-/// The property.
 #[derive(Debug, Default)]
 pub struct PoliciesOnlyForbid(StateSamples);
 

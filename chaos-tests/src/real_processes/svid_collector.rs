@@ -79,7 +79,6 @@ struct Seen {
     refused: Vec<String>,
 }
 
-/// The workload.
 #[derive(Debug)]
 pub struct SvidCollector {
     socket: PathBuf,

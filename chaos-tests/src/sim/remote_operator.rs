@@ -72,10 +72,7 @@ pub enum RoleTrial {
         is_fresh: bool,
     },
     /// Ban the agent on this machine. None of the roles here may do that.
-    Ban {
-        /// Its machine.
-        agent: String,
-    },
+    Ban { agent: String },
 }
 
 /// The name of a workload that is registered for a short time only.

@@ -52,7 +52,7 @@ Examples:
         /// Service that the token must be for.
         #[arg(long)]
         audience: String,
-        /// The token.
+        /// The JWT-SVID to check.
         token: String,
     },
     /// Mint a token for any identity of the trust domain. The audit log records who did it.

@@ -37,7 +37,7 @@ Examples:
 /// Who is to trust whom.
 #[derive(Debug, Args)]
 pub struct SetupArgs {
-    /// The service.
+    /// The service that is to accept the tokens.
     #[arg(value_enum)]
     service: RelyingParty,
     /// The identity that it is to trust.

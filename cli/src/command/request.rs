@@ -85,7 +85,6 @@ Example:
     Verify(VerifyArgs),
 }
 
-/// A request.
 #[derive(Debug, Args)]
 pub struct RequestArg {
     /// ID of the request, from `mintmark request list`.

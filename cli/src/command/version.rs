@@ -12,7 +12,7 @@ struct Version {
     target: String,
     /// Always false, as in every release: kept for who reads it.
     failpoints: bool,
-    /// The same.
+    /// Always false, like `failpoints`.
     mutations: bool,
     agent_protocol: &'static str,
     peer_protocol: &'static str,

@@ -97,7 +97,7 @@ pub enum SkipReason {
     /// An earlier key of the same use has the same `kid`.
     #[error("kid {kid:?} is taken by an earlier key")]
     DuplicateKid {
-        /// The name.
+        /// The key ID, as the document has it.
         kid: String,
     },
     /// `x5c` is missing, empty or not standard base64.

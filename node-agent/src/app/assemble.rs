@@ -266,7 +266,7 @@ impl AgentContext {
         }
     }
 
-    /// Opens the gate when everything was heard once, and learns the trust-domain key then.
+    /// Reports the agent ready after its first update. From then on, it keeps the pin of the trust-domain key current.
     async fn first_update(
         self,
         pending_condition: PendingCondition,
@@ -276,18 +276,20 @@ impl AgentContext {
         let mut states = self.cache.watch();
         let mut connected = self.connected.subscribe();
         let stop = tasks.cancellation_token();
+        // Here and below, a wait fails only if its sender is gone: the agent is shutting down.
         tokio::select! {
             known = states.wait_for(|state| state.position.is_some()) => if known.is_err() { return },
             () = stop.cancelled() => return,
         }
         pending_condition.complete();
-        let told = |state: &Arc<AgentState>| state.defaults.trust_domain_key_pin.clone();
-        let mut heard = self.cache.watch();
+        let announced_pin = |state: &Arc<AgentState>| state.defaults.trust_domain_key_pin.clone();
+        let mut states_for_warning = self.cache.watch();
         let learning = async {
             let mut backoff = Backoff::new(PIN_FETCH_RETRY_FIRST, PIN_FETCH_RETRY_MAX);
             loop {
-                let is_due =
-                    states.wait_for(|state| pinned_trust_domain_key.should_learn_pin(&told(state)));
+                let is_due = states.wait_for(|state| {
+                    pinned_trust_domain_key.should_learn_pin(&announced_pin(state))
+                });
                 if is_due.await.is_err()
                     || connected.wait_for(|connected| *connected).await.is_err()
                 {
@@ -299,7 +301,8 @@ impl AgentContext {
                         .learn_pin(self.servers.channel(&server), seen)
                         .await;
                 }
-                if pinned_trust_domain_key.should_learn_pin(&told(&self.cache.current())) {
+                // After a failure the waits above return at once, so without a pause this would spin.
+                if pinned_trust_domain_key.should_learn_pin(&announced_pin(&self.cache.current())) {
                     let draw = draw_u64(self.local_api.host.entropy.as_ref());
                     tokio::time::sleep(backoff.next_delay(draw)).await;
                 } else {
@@ -308,9 +311,13 @@ impl AgentContext {
             }
         };
         let warning = async {
-            let is_outdated = heard
-                .wait_for(|state| pinned_trust_domain_key.is_configured_pin_outdated(&told(state)));
-            let Ok(pin) = is_outdated.await.map(|state| hex::encode(told(&state))) else {
+            let is_outdated = states_for_warning.wait_for(|state| {
+                pinned_trust_domain_key.is_configured_pin_outdated(&announced_pin(state))
+            });
+            let Ok(pin) = is_outdated
+                .await
+                .map(|state| hex::encode(announced_pin(&state)))
+            else {
                 return;
             };
             tracing::warn!(

@@ -10,7 +10,6 @@ use super::{NoEvidence, NodeAttestor};
 pub struct KnownKeyAttestor {
     /// The node's name.
     pub name: String,
-    /// Its key.
     pub key: SigningKey,
 }
 

@@ -58,7 +58,6 @@ pub enum X509PopSettings {
     Files {
         /// The node's certificate.
         certificate: PathBuf,
-        /// Its key.
         private_key: PathBuf,
         /// More certificates between it and the authority.
         intermediates: Option<PathBuf>,

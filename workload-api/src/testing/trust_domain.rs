@@ -29,7 +29,7 @@ const TOKEN_LIFE: Duration = Duration::from_secs(300);
 /// A trust domain with its authorities. Clones are the same one.
 #[derive(Clone)]
 pub struct FakeTrustDomain {
-    /// Its name.
+    /// The trust domain of all SVIDs that it issues.
     pub name: TrustDomain,
     /// The key that signs its tokens.
     pub jwt: Arc<SigningKey>,

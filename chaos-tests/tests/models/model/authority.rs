@@ -68,7 +68,6 @@ pub struct ModelBounds {
 
 pub const AGENT_COUNT: usize = 2;
 
-/// The protocol.
 #[derive(Debug, Clone, Copy)]
 pub struct AuthorityLifecycleModel {
     /// How much may happen.
@@ -328,7 +327,6 @@ pub const BUNDLE_KEEPS_LIVE_AUTHORITIES: &str =
     "the bundle has every unrevoked authority of an unexpired SVID";
 /// States only go forward, and one is active.
 pub const STATES_ONLY_ADVANCE: &str = "authorities only go forward, and at most one is active";
-/// Taint.
 pub const NO_TAINTED_SIGNATURE: &str = "nothing tainted or revoked signs";
 /// Liveness, when everybody answers.
 pub const ROTATION_COMPLETES: &str = "when agents acknowledge, rotation completes before force";

@@ -54,7 +54,6 @@ const SERIALS: u8 = 2;
 /// How often one proposal may arrive.
 const ARRIVALS_MAX: u8 = 2;
 
-/// The protocol.
 #[derive(Debug, Clone, Copy)]
 pub struct CommitThenSignModel {
     /// How much may happen.

@@ -53,7 +53,6 @@ const TIME_MAX: u8 = 2;
 const SERVERS: usize = 2;
 const AGENTS: usize = 2;
 
-/// The protocol.
 #[derive(Debug, Clone, Copy)]
 pub struct TokenRaceModel {
     /// How much may happen.

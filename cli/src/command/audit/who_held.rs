@@ -29,7 +29,7 @@ const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, Args)]
 pub struct WhoHeldArgs {
-    /// The identity.
+    /// The identity whose holders are listed.
     #[arg(value_name = "SPIFFE_ID")]
     spiffe_id: SpiffeId,
     /// When: 24h for that long ago, a date such as 2027-01-31, or 2027-01-31T18:00:00Z (default: now).

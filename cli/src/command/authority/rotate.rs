@@ -64,7 +64,7 @@ enum AuthorityKindsArg {
     X509,
     /// The one that signs JWT-SVIDs.
     Jwt,
-    /// Both.
+    /// Both X.509 and JWT authorities.
     All,
 }
 

@@ -19,7 +19,7 @@ use crate::time_format::format_unix_millis;
 /// A backup, and the key that opens it.
 #[derive(Debug, Args)]
 pub struct BackupFileArgs {
-    /// The backup.
+    /// A file that `mintmark backup create` or a server wrote.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// File with the secret key.

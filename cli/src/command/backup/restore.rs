@@ -22,7 +22,6 @@ use crate::stopped_server::{add_systemd_credential, give_files_to_service_user};
 /// What is restored, and where.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// The backup.
     #[command(flatten)]
     opening: BackupFileArgs,
     /// Configuration file of the new server.

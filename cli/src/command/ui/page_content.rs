@@ -71,7 +71,7 @@ pub struct Table {
     pub empty_message: &'static str,
 }
 
-/// An answer.
+/// What a page shows, before it becomes HTML.
 #[derive(Debug, Default)]
 pub struct PageContent {
     /// The answer in one sentence, if it has one.

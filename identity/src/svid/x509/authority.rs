@@ -95,7 +95,7 @@ impl CaCertificate {
         })
     }
 
-    /// The certificate.
+    /// The bytes that were parsed.
     #[must_use]
     pub fn certificate_der(&self) -> &[u8] {
         &self.certificate

@@ -76,7 +76,7 @@ pub enum AllowedKeyType {
     EcP256,
     /// ECDSA on P-384.
     EcP384,
-    /// RSA.
+    /// RSA with a size in [`ALLOWED_RSA_BITS`].
     Rsa {
         /// The size of the modulus.
         bits: usize,

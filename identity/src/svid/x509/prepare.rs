@@ -68,7 +68,7 @@ pub struct IntermediateRequest {
     pub serial: Serial,
     /// Within that of the authority above, in whole seconds.
     pub validity: Validity,
-    /// The subject.
+    /// The serial number is added to it.
     pub subject: CaSubject,
 }
 

@@ -132,7 +132,7 @@ pub struct TbsParts<'a> {
     pub signature_algorithm: &'a [u8],
     /// The issuer's name.
     pub issuer: &'a [u8],
-    /// The validity.
+    /// A SEQUENCE of notBefore and notAfter.
     pub validity: &'a [u8],
     /// The subject's name.
     pub subject: &'a [u8],

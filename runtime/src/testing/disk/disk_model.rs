@@ -95,7 +95,7 @@ impl DiskChange {
 /// A bit that was flipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlippedBit {
-    /// The file.
+    /// The file in which a bit is flipped.
     pub path: PathBuf,
     /// Counted from the lowest bit of the first byte.
     pub bit: u64,

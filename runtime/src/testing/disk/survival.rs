@@ -20,7 +20,7 @@ use super::file::PendingChange;
 pub enum WriteSurvival {
     /// Nothing that was not synced.
     Nothing,
-    /// Everything.
+    /// All writes, even those that were not synced.
     Everything,
     /// The first writes, and of the next one perhaps some blocks: a disk that keeps order.
     Prefix,

@@ -22,7 +22,7 @@ use crate::svid::x509::structure::{CERTIFICATE_BYTES_MAX, CertificateError};
 /// A certificate that an authority vouches for.
 #[derive(Debug, Clone)]
 pub struct NonSvidCertificate<'a> {
-    /// The certificate.
+    /// The leaf of the chain.
     pub certificate: Certificate<'a>,
     /// The certificates of those who vouch for it, in DER, from its issuer up.
     pub issuers: Vec<Vec<u8>>,
