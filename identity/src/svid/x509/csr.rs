@@ -174,7 +174,7 @@ pub struct VerifiedCsr {
     requested_names: RequestedNames,
 }
 
-/// The names and extensions that a request asks for. They are never copied into a certificate.
+/// The names and extensions that a request asks for. The names count only when an administrator mints an SVID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestedNames {
     /// URIs in their order.
