@@ -195,6 +195,12 @@ pub struct Update {
     /// set when changed
     #[prost(message, optional, tag = "12")]
     pub node: ::core::option::Option<Node>,
+    /// those of `entries` that do not belong to this node alone
+    #[prost(string, repeated, tag = "13")]
+    pub shared_entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// this server fills `shared_entry_ids`; those of release 0.3 do not
+    #[prost(bool, tag = "15")]
+    pub marks_shared_entries: bool,
 }
 /// What the agent's node is called beside the agent's own ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
