@@ -8,7 +8,7 @@ use std::{error::Error as _, io, time::Duration};
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::any::to_any;
-use mintmark_proto::google::rpc::{ErrorInfo, Status as RpcStatus};
+use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
 use mintmark_runtime::error_text::append_causes;
 use prost::{Message, Name};
 use rustls::{CertificateError, Error};
@@ -20,6 +20,10 @@ use crate::{cache::state::AgentDenial, code};
 pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
 /// What a server says to an agent whose SVID does not verify there.
 const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
+/// The code of a request that a server shed.
+const OVERLOADED_CODE: &str = "MM-1311";
+/// Longest retry hint that is honoured, so that a faulty server cannot keep an agent away.
+const RETRY_HINT_MAX: Duration = Duration::from_secs(30);
 /// Domain of our error details.
 const ERROR_DOMAIN: &str = "mintmark";
 /// Domain of the reasons that the Broker API names.
@@ -117,6 +121,24 @@ pub fn mintmark_error_code(status: &Status) -> Option<String> {
         .filter_map(|any| ErrorInfo::decode(any.value.as_slice()).ok())
         .find(|info| info.domain == ERROR_DOMAIN)
         .map(|info| info.reason)
+}
+
+/// How long the server asks the caller to wait before a retry (`google.rpc.RetryInfo`), at most 30 s.
+#[must_use]
+pub fn retry_after(status: &Status) -> Option<Duration> {
+    let details = RpcStatus::decode(status.details()).ok()?.details;
+    let info = details
+        .iter()
+        .find(|any| any.type_url == RetryInfo::type_url())?;
+    let delay = RetryInfo::decode(info.value.as_slice()).ok()?.retry_delay?;
+    Some(Duration::try_from(delay).ok()?.min(RETRY_HINT_MAX))
+}
+
+/// The retry hint of a request that an overloaded server shed. Unlike the hint of a rate limit, it has jitter and grows
+/// with the server's backlog, so it replaces the caller's own backoff.
+#[must_use]
+pub fn overload_delay(status: &Status) -> Option<Duration> {
+    retry_after(status).filter(|_| mintmark_error_code(status).as_deref() == Some(OVERLOADED_CODE))
 }
 
 /// Whether a server's refusal means that the trust domain denies this agent.
@@ -267,9 +289,44 @@ pub fn shutting_down() -> Status {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
+
+    fn with_hint(code: &str, delay: Duration) -> Status {
+        let reasons = [(ERROR_DOMAIN, code.to_owned())];
+        let status = with_error_infos(Code::ResourceExhausted, code.to_owned(), &reasons);
+        let mut packed = RpcStatus::decode(status.details()).unwrap();
+        let retry_delay = delay.try_into().ok();
+        packed.details.push(to_any(&RetryInfo { retry_delay }));
+        Status::with_details(status.code(), code, packed.encode_to_vec().into())
+    }
+
+    /// The status of a request that a server shed.
+    pub(crate) fn overloaded(delay: Duration) -> Status {
+        with_hint(OVERLOADED_CODE, delay)
+    }
+
+    #[test]
+    fn a_retry_hint_is_read_and_bounded() {
+        let delay = Duration::from_millis(1_500);
+        assert_eq!(overload_delay(&overloaded(delay)), Some(delay));
+        let for_a_day = overloaded(Duration::from_secs(86_400));
+        assert_eq!(retry_after(&for_a_day), Some(RETRY_HINT_MAX));
+        let rate_limited = with_hint("MM-1107", delay);
+        assert_eq!(retry_after(&rate_limited), Some(delay));
+        assert_eq!(overload_delay(&rate_limited), None);
+        assert_eq!(retry_after(&no_identity()), None);
+    }
+
+    #[test]
+    fn overload_is_temporary_and_neither_a_denial_nor_a_reason_to_fail_over() {
+        let status = overloaded(Duration::from_secs(1));
+        assert_eq!(agent_denial(&status), None);
+        assert!(!is_svid_rejected(&status));
+        assert!(!crate::server_client::is_server_failure(&status));
+        assert!(crate::issuer::IssueError::from_server(status.code(), "").is_temporary());
+    }
 
     #[test]
     fn spires_phrase_comes_first_and_the_code_is_in_text_and_details() {
