@@ -89,6 +89,8 @@ impl MemberPoller {
         self.presence.retain(|node| members.contains(&node));
         self.leaf_retention.retain(|node| members.contains(&node));
         self.member_health.retain(|node| members.contains(&node));
+        let round_trips = self.peers.round_trips();
+        round_trips.retain(|node| members.contains(&node));
         let own = self.peers.sessions().own_instance().node_id;
         let others = members.into_iter().filter(|node| *node != own);
         let asked = others.filter_map(|node| now.remote_member(node));
@@ -119,6 +121,8 @@ impl MemberPoller {
         match asked {
             Ok((sent, answer)) => {
                 self.presence.record_answer(&member);
+                let round_trip = self.clocks.now().since(sent);
+                self.peers.round_trips().record(member.node, round_trip);
                 self.clocks
                     .record_reading(member.node, sent, answer.clock_ms);
                 let marks: Vec<_> = answer

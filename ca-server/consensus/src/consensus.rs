@@ -39,6 +39,7 @@ use super::clocks::{ClockState, MemberClocks};
 use super::config::RaftConfig;
 use super::formats::MemberFormatVersions;
 use super::leaf_retention::LeafRetentionTracker;
+use super::links::LinkStatistics;
 use super::log_store::LogStore;
 use super::lost_leaves::LeafHashes;
 use super::member_health::MemberHealth;
@@ -225,6 +226,17 @@ impl<S: ReplicatedState> Consensus<S> {
             return None;
         }
         self.0.quorum.time_since_quorum()
+    }
+
+    /// Round-trip times, log sync latency and replication lag, as this server measures them.
+    #[must_use]
+    pub fn link_statistics(&self) -> LinkStatistics {
+        let syncs = self.0.log.syncs();
+        LinkStatistics {
+            round_trips: self.0.peers.round_trips().all(),
+            log_sync_latency: syncs.average().max(syncs.running_for()),
+            replication_lag: self.0.status.get().replication_lag(),
+        }
     }
 
     /// The present, for ages that also grow while the machine sleeps.

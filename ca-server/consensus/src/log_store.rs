@@ -12,6 +12,7 @@
 //! entries mean.
 
 mod log_view;
+mod sync_timer;
 mod tables;
 mod writer;
 
@@ -27,6 +28,7 @@ use openraft::{AnyError, OptionalSend, RaftLogReader};
 use tokio::sync::{mpsc, oneshot};
 
 use self::log_view::InMemoryLogState;
+pub use self::sync_timer::SyncTimer;
 pub use self::tables::LogOwner;
 use self::tables::{LOG_FILE, OpenedLog};
 pub use self::writer::LogWriter;
@@ -55,6 +57,7 @@ struct Shared {
     owner: LogOwner,
     view: Mutex<InMemoryLogState>,
     jobs: mpsc::Sender<WriteJob>,
+    syncs: SyncTimer,
 }
 
 impl LogStore {
@@ -85,6 +88,7 @@ impl LogStore {
             owner,
             view: Mutex::new(view),
             jobs,
+            syncs: SyncTimer::default(),
         });
         let writer = LogWriter::new(&shared, waiting);
         Ok((Self { shared }, writer))
@@ -94,6 +98,12 @@ impl LogStore {
     #[must_use]
     pub fn owner(&self) -> &LogOwner {
         &self.shared.owner
+    }
+
+    /// Durations of this log's writes.
+    #[must_use]
+    pub fn syncs(&self) -> &SyncTimer {
+        &self.shared.syncs
     }
 
     /// True if nothing was ever voted or written here.

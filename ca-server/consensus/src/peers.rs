@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 use super::auth::PeerAuth;
 use super::config::SNAPSHOT_TIMEOUT_MAX;
 use super::convert::ConvertError;
+use super::links::RoundTrips;
 use super::member_addresses::{MemberAddresses, RemoteMember};
 use super::session::{HelloError, InstanceId, PeerRefusal, PeerSessions, asks_for_hello};
 use super::type_config::NodeId;
@@ -89,6 +90,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     sessions: PeerSessions,
     addresses: MemberAddresses,
+    round_trips: RoundTrips,
     channels: Mutex<BTreeMap<NodeId, PeerConnection>>,
 }
 
@@ -116,6 +118,7 @@ impl PeerClients {
             clock,
             sessions,
             addresses,
+            round_trips: RoundTrips::default(),
             channels: Mutex::new(BTreeMap::new()),
         }))
     }
@@ -130,6 +133,12 @@ impl PeerClients {
     #[must_use]
     pub fn addresses(&self) -> &MemberAddresses {
         &self.0.addresses
+    }
+
+    /// Measured round-trip times to the members.
+    #[must_use]
+    pub fn round_trips(&self) -> &RoundTrips {
+        &self.0.round_trips
     }
 
     /// Makes a call, after a Hello if one is due. `message` is asked again if the peer

@@ -73,6 +73,17 @@ impl RaftStatus {
         has.is_some_and(|has| wanted.saturating_sub(has) <= LAG_MAX)
     }
 
+    /// On the leader: how many log entries each other member has yet to acknowledge.
+    pub(super) fn replication_lag(&self) -> BTreeMap<NodeId, u64> {
+        let length = |last: Option<u64>| last.map_or(0, |index| index.saturating_add(1));
+        let lag = |through| length(self.last_log_index).saturating_sub(length(through));
+        self.replicated_through
+            .iter()
+            .filter(|(node, _)| Some(**node) != self.leader)
+            .map(|(node, through)| (*node, lag(*through)))
+            .collect()
+    }
+
     /// Whether this server has certainly left the cluster.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {

@@ -15,6 +15,7 @@ mod cluster;
 mod crashes;
 mod divergence;
 mod harness;
+mod links;
 mod log;
 mod machine;
 mod peers;

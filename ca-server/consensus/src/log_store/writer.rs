@@ -16,12 +16,12 @@ use openraft::storage::LogFlushed;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::Shared;
 use super::log_view::{InMemoryLogState, RemovedEntries, set_write_stage};
 use super::tables::{
     COMMITTED_KEY, LOG_FILE, LOG_TABLE, META_TABLE, PEERS_TABLE, PURGED_KEY, VOTE_KEY,
     encode_log_id, encode_vote,
 };
+use super::{Shared, SyncTimer};
 use crate::batch::WriteStage;
 use crate::convert;
 use crate::store::StoreError;
@@ -107,6 +107,7 @@ pub struct LogWriter {
     database: Arc<ChecksummedDatabase>,
     disk: Arc<dyn Disk>,
     job_receiver: mpsc::Receiver<WriteJob>,
+    syncs: SyncTimer,
     /// The mark that stands on disk.
     committed: Option<LogId>,
 }
@@ -118,6 +119,7 @@ impl LogWriter {
             database: Arc::clone(&shared.database),
             disk: Arc::clone(&shared.disk),
             job_receiver,
+            syncs: shared.syncs.clone(),
             committed: shared.view().committed(),
         }
     }
@@ -166,9 +168,12 @@ impl LogWriter {
             return Ok(());
         }
         let database = Arc::clone(&self.database);
-        let written = self
+        let writing = self
             .disk
-            .run(move || write(&database, mutations, marked.as_ref()))
+            .run(move || write(&database, mutations, marked.as_ref()));
+        let written = self
+            .syncs
+            .time(writing)
             .await
             .unwrap_or(Err(StoreError::Interrupted { file: LOG_FILE }));
         match written {

@@ -1,0 +1,44 @@
+//! Measures how long log writes take.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::links::smooth;
+
+/// Times the writes of one log, which happen one at a time. Clones share the measurements.
+#[derive(Debug, Clone, Default)]
+pub struct SyncTimer(Arc<Mutex<Measurements>>);
+
+#[derive(Debug, Default)]
+struct Measurements {
+    average: Option<Duration>,
+    running_since: Option<Instant>,
+}
+
+impl SyncTimer {
+    pub(super) async fn time<T>(&self, write: impl Future<Output = T>) -> T {
+        let started = Instant::now();
+        self.lock().running_since = Some(started);
+        let result = write.await;
+        let mut measurements = self.lock();
+        measurements.running_since = None;
+        measurements.average = Some(smooth(measurements.average, started.elapsed()));
+        result
+    }
+
+    /// Smoothed duration of completed writes.
+    pub fn average(&self) -> Option<Duration> {
+        self.lock().average
+    }
+
+    /// How long the current write has been running, if there is one.
+    pub fn running_for(&self) -> Option<Duration> {
+        self.lock().running_since.map(|since| since.elapsed())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Measurements> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
