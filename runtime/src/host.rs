@@ -14,6 +14,7 @@ use mintmark_identity::entropy::{Entropy, SystemEntropy};
 use crate::boot_instant::OsClock;
 use crate::disk::{Disk, OsDisk};
 use crate::network::{Network, OsNetwork};
+use crate::task::Executor;
 
 /// The machine as seen by a daemon. A clone shares everything.
 #[derive(Clone, Debug)]
@@ -38,6 +39,12 @@ impl Host {
             network: Arc::new(OsNetwork),
             disk: Arc::new(OsDisk),
         }
+    }
+
+    /// The executor for tasks and sockets that must not wait behind request handling.
+    #[must_use]
+    pub fn priority_executor(&self) -> Executor {
+        self.network.priority_executor()
     }
 
     /// What the machine is called, if it has a name of its own. Anybody who runs it can change that.

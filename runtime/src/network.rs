@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use crate::task::Executor;
 use crate::unix;
 
 mod delivery;
@@ -85,7 +86,12 @@ pub trait Network: Send + Sync + fmt::Debug {
     /// the caller bounds the wait.
     async fn connect(&self, address: &Address) -> io::Result<BoxStream>;
 
-    /// The same, but never to this machine or into a private network, whatever a name resolves to: for addresses that
+    /// An executor with its own thread and I/O driver. Simulated networks work only on the caller's runtime.
+    fn priority_executor(&self) -> Executor {
+        Executor::default()
+    }
+
+    /// Like [`Self::connect`], but never to this machine or into a private network, whatever a name resolves to: for addresses that
     /// others choose. Simulated machines have names, which are public.
     ///
     /// # Errors

@@ -19,11 +19,14 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+mod executor;
 pub mod periodic;
+
+pub use self::executor::{Executor, without_blocking_priority_tasks};
 
 /// The tasks of one process (or of one simulated one). A clone shares them.
 #[derive(Clone)]
-pub struct Tasks(Arc<Inner>);
+pub struct Tasks(Arc<Inner>, Executor);
 
 struct Inner {
     token: CancellationToken,
@@ -76,13 +79,20 @@ impl Tasks {
     /// No tasks yet.
     #[must_use]
     pub fn new() -> Self {
-        Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             token: CancellationToken::new(),
             running: Mutex::default(),
             changed: watch::Sender::new(()),
             failure: watch::Sender::new(None),
             panics: AtomicU64::new(0),
-        }))
+        });
+        Self(inner, Executor::default())
+    }
+
+    /// A handle on the same tasks that starts new ones on `executor`.
+    #[must_use]
+    pub fn on(&self, executor: Executor) -> Self {
+        Self(Arc::clone(&self.0), executor)
     }
 
     /// Starts a task that the process cannot do without. If it panics, `Tasks::failed` returns.
@@ -116,7 +126,7 @@ impl Tasks {
             }
         };
         #[expect(clippy::disallowed_methods, reason = "this is where tasks are owned")]
-        let handle = tokio::spawn(guarded).abort_handle();
+        let handle = self.1.scope(|| tokio::spawn(guarded)).abort_handle();
         // The lock is taken only now: a runtime that is going away drops the task, and with it
         // its registration, inside `spawn`.
         let mut running = self.0.lock();

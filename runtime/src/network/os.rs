@@ -14,6 +14,7 @@ use super::{
     Address, BoxStream, ConnectionPeer, Listener, Network, NotPublicError, SocketPermissions,
     TcpAckTracker, is_public_address,
 };
+use crate::task::Executor;
 use crate::unix;
 
 /// [`Network`] of the machine we run on.
@@ -28,6 +29,10 @@ pub struct OsNetwork;
 impl Network for OsNetwork {
     async fn connect(&self, address: &Address) -> io::Result<BoxStream> {
         Ok(Box::new(tcp(address).await?))
+    }
+
+    fn priority_executor(&self) -> Executor {
+        Executor::priority()
     }
 
     async fn connect_public(&self, address: &Address) -> io::Result<BoxStream> {
