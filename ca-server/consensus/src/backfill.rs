@@ -20,7 +20,7 @@ use tonic::Code;
 
 use super::lost_leaves::{LostLeaves, MissingLeaves};
 use super::member_addresses::RemoteMember;
-use super::peers::{CallError, PeerClients};
+use super::peers::{CallError, Lane, PeerClients};
 use super::replicated_state::ReplicatedState;
 use super::state_machine::StateMachine;
 use super::status::StatusWatch;
@@ -33,7 +33,7 @@ pub const FETCH_LEAVES_MAX: u64 = 4096;
 /// Bytes of one message of leaves.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Time for a call, and again for each message of the answer.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often it is looked whether something is missing, and the pause after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Damaged leaves that are looked for at once.
@@ -209,7 +209,8 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         };
         let mut answer = self
             .peers
-            .call(
+            .call_on(
+                Lane::Bulk,
                 from,
                 CALL_TIMEOUT,
                 request,

@@ -28,6 +28,8 @@ const RECOVERY_TIME: Duration = Duration::from_secs(3);
 const READING_AGE_MAX: Duration = Duration::from_secs(600);
 /// A worse reading does not replace a better one that is younger than this.
 const FRESH_READING_AGE_MAX: Duration = Duration::from_secs(5);
+/// Longest gap between reading the monotonic clock and the wall clock.
+const READ_GAP_MAX: Duration = Duration::from_millis(100);
 
 /// What is known of this server's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -202,8 +204,8 @@ impl MemberClocks {
 
     /// The time, and whether it may be used. Both come from one reading, so that the clock cannot jump in between.
     pub fn read_time(&self) -> (Timestamp, ClockState) {
-        let own = self.0.wall_clock.now();
-        let state = self.lock().judge(self.now(), own.unix_millis());
+        let (now, own) = self.read_both_clocks();
+        let state = self.lock().judge(now, own.unix_millis());
         self.0.state.send_if_modified(|now| {
             let changed = !now.same_kind(state);
             *now = state;
@@ -212,11 +214,25 @@ impl MemberClocks {
         (own, state)
     }
 
+    /// Monotonic and wall time of the same moment. If the thread is descheduled between the two readings, the wall
+    /// clock would appear to be off by that long.
+    fn read_both_clocks(&self) -> (BootInstant, Timestamp) {
+        let mut before = self.now();
+        loop {
+            let wall = self.0.wall_clock.now();
+            let after = self.now();
+            if after.since(before) <= READ_GAP_MAX {
+                return (after, wall);
+            }
+            before = after;
+        }
+    }
+
     /// Whether a member's clock is near enough to the median for it to vote. False if not known.
     #[must_use]
     pub fn may_vote(&self, node: NodeId) -> bool {
-        let own_ms = self.0.wall_clock.now().unix_millis();
-        let (inner, now) = (self.lock(), self.now());
+        let (now, own) = self.read_both_clocks();
+        let (inner, own_ms) = (self.lock(), own.unix_millis());
         let median = inner.median(now, own_ms);
         let (Some(median), Some(shows)) = (median, inner.shows(node, now, own_ms)) else {
             return false;

@@ -1,15 +1,13 @@
 //! Compares clocks and states with the other members.
 //!
-//! Responsible for: asking for clocks and marks, and acting on what the clocks show: a server whose
-//! clock is off lets others lead. Always holds: leaders, followers and learners ask alike, so
-//! clocks are known also while nobody leads; a server campaigns only while its clock is known to be
-//! good; one that leads with a bad clock falls silent, so that another is elected. Not here: the
-//! verdicts ([`super::clocks`], [`super::state_digests`]).
+//! Leaders, followers and learners all poll, so clocks are known even while there is no leader. The verdicts are in
+//! [`super::clocks`] and [`super::state_digests`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_state::FORMAT_NEWEST;
 use tokio::time::Instant;
@@ -20,20 +18,20 @@ use super::formats::MemberFormatVersions;
 use super::leaf_retention::LeafRetentionTracker;
 use super::member_addresses::RemoteMember;
 use super::member_health::MemberHealth;
-use super::peers::PeerClients;
+use super::peers::{CALL_TIMEOUT, PeerClients};
 use super::presence::MemberReachability;
 use super::service::PeerService;
 use super::sink_progress::SharedSinkProgress;
 use super::state_digests::{StateDigest, StateDigests};
 use super::status::{RaftStatus, StatusWatch};
-use super::type_config::{NodeId, Raft};
+use super::type_config::NodeId;
 
 /// How often every member is asked.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while this clock is not known: elections wait for it.
 const UNKNOWN_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest that an answer may take; half of it is the greatest error of a clock's reading.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A clock reading is uncertain by half its round trip. Slower ones are discarded.
+const READING_ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 /// Asks the other members.
 pub struct MemberPoller {
@@ -53,20 +51,36 @@ impl MemberPoller {
     /// Compares until the process or consensus ends.
     pub async fn run(self) {
         let mut status = self.status.subscribe();
+        let mut responses = FuturesUnordered::new();
+        let mut awaited = BTreeSet::new();
+        let started = Instant::now();
         loop {
             let now = status.borrow_and_update().clone();
             let begun = Instant::now();
+            for member in self.other_members(&now) {
+                if awaited.insert(member.node) {
+                    responses.push(self.ask(member, now.leader));
+                }
+            }
+            let round = async {
+                while let Some(node) = responses.next().await {
+                    awaited.remove(&node);
+                }
+            };
             tokio::select! {
-                () = self.round(&now) => {}
+                // Slow calls continue during the next round, which then starts without a pause.
+                _ = tokio::time::timeout(COMPARE_INTERVAL, round) => {}
                 () = self.stop.cancelled() => return,
             }
-            if !now.voters.is_empty() {
+            if !now.voters.is_empty() && (awaited.is_empty() || started.elapsed() >= CALL_TIMEOUT) {
                 self.clocks.record_round_finished();
             }
             let period = match self.clocks.check() {
                 ClockState::Unknown => UNKNOWN_CLOCK_INTERVAL,
                 ClockState::Good(_) | ClockState::Skewed(_) => COMPARE_INTERVAL,
             };
+            self.digests
+                .set_latency_allowance(self.peers.latency_allowance());
             self.digests.stop_if_diverged();
             let changed = status
                 .wait_for(|next| (&next.members, &next.voters) != (&now.members, &now.voters));
@@ -82,7 +96,8 @@ impl MemberPoller {
         }
     }
 
-    async fn round(&self, now: &RaftStatus) {
+    /// Forgets former members, and returns the current ones.
+    fn other_members(&self, now: &RaftStatus) -> Vec<RemoteMember> {
         let members: BTreeSet<_> = now.members.keys().copied().collect();
         self.clocks.retain(|node| members.contains(&node));
         self.digests.retain(|node| members.contains(&node));
@@ -93,16 +108,15 @@ impl MemberPoller {
         round_trips.retain(|node| members.contains(&node));
         let own = self.peers.sessions().own_instance().node_id;
         let others = members.into_iter().filter(|node| *node != own);
-        let asked = others.filter_map(|node| now.remote_member(node));
-        join_all(asked.map(|member| self.ask(member, now.leader))).await;
+        others.filter_map(|node| now.remote_member(node)).collect()
     }
 
-    async fn ask(&self, member: RemoteMember, leader: Option<NodeId>) {
+    async fn ask(&self, member: RemoteMember, leader: Option<NodeId>) -> NodeId {
         let asked = self
             .peers
             .call(
                 &member,
-                ANSWER_TIMEOUT,
+                CALL_TIMEOUT,
                 || pb::CompareRequest {
                     marks: self
                         .digests
@@ -123,8 +137,10 @@ impl MemberPoller {
                 self.presence.record_answer(&member);
                 let round_trip = self.clocks.now().since(sent);
                 self.peers.round_trips().record(member.node, round_trip);
-                self.clocks
-                    .record_reading(member.node, sent, answer.clock_ms);
+                if round_trip <= READING_ROUND_TRIP_MAX {
+                    self.clocks
+                        .record_reading(member.node, sent, answer.clock_ms);
+                }
                 let marks: Vec<_> = answer
                     .marks
                     .iter()
@@ -146,6 +162,7 @@ impl MemberPoller {
                 tracing::debug!(%error, "a member could not be compared with");
             }
         }
+        member.node
     }
 }
 
@@ -176,14 +193,11 @@ impl PeerService {
     }
 }
 
-/// Lets the library campaign and lead only as the clock allows, and says so.
-pub async fn step_down_on_clock_skew(raft: Raft, clocks: MemberClocks, stop: CancellationToken) {
+/// Logs changes of the verdict on this server's clock.
+pub async fn log_clock_changes(clocks: MemberClocks, stop: CancellationToken) {
     let mut changes = clocks.subscribe();
     loop {
         let state = *changes.borrow_and_update();
-        // Without heartbeats another member is elected within a second.
-        raft.runtime_config().heartbeat(state.is_good());
-        raft.runtime_config().elect(state.is_good());
         match state {
             ClockState::Unknown => {
                 tracing::debug!("this server's clock is not compared with the voters' yet");

@@ -40,29 +40,24 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Heartbeats and elections.
-///
-/// openraft lets a leader's lease of `election_timeout_max` run out before the drawn election
-/// timeout begins, and looks at its timers one and a half heartbeats apart. So a lost
-/// leader is replaced after `election_timeout_max` plus a draw of `election_timeout_min..election_timeout_max`,
-/// rounded up: with the defaults in 0.55 to 0.85 s.
+/// Failure detection. Safety depends on none of these values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// How often a leader speaks to each member. Also the time that one message to a
-    /// follower may take, its sync included, so slow disks want more.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Least election timeout.
-    pub election_timeout_min: Duration,
-    /// Greatest election timeout, and the lease of a leader.
-    pub election_timeout_max: Duration,
+    /// Time without a heartbeat before a voter starts a pre-vote. Four measured round trips and a random delay of up
+    /// to a quarter are added. At least four heartbeat intervals.
+    pub election_timeout: Duration,
+    /// How long one log write may take before the leader gives up leadership.
+    pub disk_stall_timeout: Duration,
 }
 
 impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
-            election_timeout_min: Duration::from_millis(200),
-            election_timeout_max: Duration::from_millis(350),
+            election_timeout: Duration::from_millis(600),
+            disk_stall_timeout: Duration::from_secs(3),
         }
     }
 }
@@ -85,9 +80,9 @@ pub struct RaftConfig {
     /// Entries that stay in the log although a snapshot holds them, so that a member
     /// that was away for a moment needs no snapshot.
     pub entries_kept_after_snapshot: u64,
-    /// How long a proposal may take before its outcome is called unknown.
+    /// How long a proposal may take before its outcome is called unknown. Slow links extend it.
     pub propose_timeout: Duration,
-    /// How long a read index may take.
+    /// How long a read index may take. Slow links extend it.
     pub read_timeout: Duration,
 }
 
@@ -136,8 +131,10 @@ impl RaftConfig {
         let config = openraft::Config {
             cluster_name: self.cluster_id.to_string(),
             heartbeat_interval: millis(self.timing.heartbeat),
-            election_timeout_min: millis(self.timing.election_timeout_min),
-            election_timeout_max: millis(self.timing.election_timeout_max),
+            // Unused, but the library requires it to lie between its neighbours.
+            election_timeout_min: millis(self.timing.heartbeat).saturating_add(1),
+            // The library rejects votes for this long after a leader's message. That must be over when a pre-vote is granted.
+            election_timeout_max: millis(self.timing.election_timeout / 2),
             // The sender bounds a snapshot by its length; this bounds nothing of ours.
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT_MAX),
             max_payload_entries: ENTRIES_PER_MESSAGE,
@@ -145,7 +142,7 @@ impl RaftConfig {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.entries_per_snapshot),
             max_in_snapshot_log_to_keep: self.entries_kept_after_snapshot,
             purge_batch_size: 1,
-            // Not before the clock was compared; see `super::compare`.
+            // See `super::election` and `super::heartbeat`.
             enable_elect: false,
             enable_heartbeat: false,
             ..openraft::Config::default()

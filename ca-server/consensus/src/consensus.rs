@@ -37,6 +37,7 @@ use super::agent_presence::{AgentPresenceCollector, AgentPresenceSource};
 use super::auth::PeerAuth;
 use super::clocks::{ClockState, MemberClocks};
 use super::config::RaftConfig;
+use super::failure_detector::FailureDetector;
 use super::formats::MemberFormatVersions;
 use super::leaf_retention::LeafRetentionTracker;
 use super::links::LinkStatistics;
@@ -62,6 +63,8 @@ use crate::store::leaves::ReadLeavesError;
 
 /// Calls of one other member at one time; it has one connection or a few.
 const PEER_STREAMS_MAX: u32 = 1024;
+/// HTTP/2 window of the peer listener. It bounds a snapshot transfer to 27 MB/s at a round trip of 300 ms.
+const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Pause before a read index is asked for again.
 const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -81,6 +84,7 @@ struct Inner<S> {
     machine: StateMachine<S>,
     log: LogStore,
     peers: PeerClients,
+    detector: FailureDetector,
     quorum: QuorumTracker,
     clocks: MemberClocks,
     digests: StateDigests,
@@ -97,6 +101,7 @@ struct Inner<S> {
     membership: MembershipChanges,
     auth: Arc<dyn PeerAuth>,
     host: Host,
+    /// Starts tasks on the priority executor.
     tasks: Tasks,
     /// Held as long as the stores are open.
     _lock: Box<dyn DiskLock>,
@@ -189,7 +194,8 @@ impl<S: ReplicatedState> Consensus<S> {
                 tokio::time::sleep(READ_RETRY_PAUSE).await;
             }
         };
-        let read = tokio::time::timeout(self.0.config.read_timeout, reading).await;
+        let read =
+            tokio::time::timeout(self.extend_timeout(self.0.config.read_timeout), reading).await;
         read.map_err(|_| ReadIndexError::NoQuorum)
     }
 
@@ -218,14 +224,44 @@ impl<S: ReplicatedState> Consensus<S> {
         }
     }
 
-    /// An upper bound of the time since a quorum last stood behind the leader; `None`
-    /// if this member does not know that it ever did, or if its state is wrong.
+    /// An upper bound on how far this server's state is behind the cluster's. `None` if no quorum is known to have
+    /// confirmed the leader, or if the state has diverged.
     #[must_use]
-    pub fn time_since_quorum(&self) -> Option<Duration> {
+    pub fn state_age(&self) -> Option<Duration> {
         if self.0.digests.watch_divergence().borrow().is_some() {
             return None;
         }
+        let applied = self.0.machine.watch_progress().borrow().applied;
+        self.0
+            .quorum
+            .record_applied(applied.map_or(0, |id| id.index));
         self.0.quorum.time_since_quorum()
+    }
+
+    /// [`Self::state_age`], less the time that the measured network and disk latency explain: nothing on a LAN, and
+    /// at most two seconds. Limits that detect a lost quorum compare with this, so that distance does not trip them.
+    #[must_use]
+    pub fn time_since_quorum(&self) -> Option<Duration> {
+        let age = self.state_age()?;
+        Some(age.saturating_sub(self.0.peers.latency_allowance()))
+    }
+
+    /// On slow links, waits briefly until [`Self::state_age`] is within `limit`. Returns whether it waited, in which
+    /// case the state may have changed. It never waits on a LAN.
+    pub async fn wait_for_state_within(&self, limit: Duration) -> bool {
+        let (began, patience) = (self.now(), self.extend_timeout(Duration::ZERO));
+        let mut has_waited = false;
+        while self.state_age().is_none_or(|age| age > limit) && self.now().since(began) < patience {
+            tokio::time::sleep(READ_RETRY_PAUSE).await;
+            has_waited = true;
+        }
+        has_waited
+    }
+
+    /// Extends a timeout that suits a LAN for the measured network and disk latency, by at most four seconds.
+    #[must_use]
+    pub fn extend_timeout(&self, timeout: Duration) -> Duration {
+        self.0.peers.extend_timeout(timeout)
     }
 
     /// Round-trip times, log sync latency and replication lag, as this server measures them.
@@ -459,6 +495,9 @@ impl<S: ReplicatedState> Consensus<S> {
         let inner = &self.0;
         let service = PeerService {
             raft: inner.raft.clone(),
+            log: inner.log.clone(),
+            detector: inner.detector.clone(),
+            progress: inner.machine.watch_progress(),
             reads: inner.reads.clone(),
             sessions: inner.peers.sessions().clone(),
             addresses: inner.peers.addresses().clone(),
@@ -494,6 +533,7 @@ impl<S: ReplicatedState> Consensus<S> {
             max_concurrent_streams: PEER_STREAMS_MAX,
             // Each call of a peer brings its own, and a large snapshot takes minutes.
             default_deadline: None,
+            flow_control_window_bytes: PEER_WINDOW_BYTES,
             ..GrpcLimits::default()
         };
         let server = GrpcServer::new(self.peer_routes(), Arc::clone(&self.0.host.entropy));

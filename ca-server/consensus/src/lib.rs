@@ -20,7 +20,10 @@ mod consensus;
 mod agent_presence;
 #[doc(hidden)]
 pub mod convert;
+mod election;
+mod failure_detector;
 mod formats;
+mod heartbeat;
 mod leaf_retention;
 mod links;
 mod log_store;

@@ -3,7 +3,7 @@
 //! Round trips are sampled from the comparison that every member requests once a second. It touches no disk, so
 //! network and disk latency are measured separately.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,6 +11,11 @@ use super::type_config::NodeId;
 
 /// A new sample contributes one part in this many to an average.
 const SMOOTHING: u32 = 4;
+/// Samples that a round-trip estimate is the median of.
+const ROUND_TRIP_SAMPLES: usize = 5;
+/// Transit time that the fixed limits already include.
+const LAN_TRANSIT: Duration = Duration::from_millis(200);
+const ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 
 /// Latency and replication lag, as this server measures them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,15 +36,26 @@ pub fn smooth(average: Option<Duration>, sample: Duration) -> Duration {
     })
 }
 
-/// Smoothed round-trip times to the other members. Clones share them.
+/// How much longer than on a LAN it may take until this server learns of a commit.
+///
+/// Zero on a LAN with fast disks. The cap bounds how far a slow or hostile network can relax a staleness limit.
+pub fn latency_allowance(round_trip: Duration, log_sync: Duration) -> Duration {
+    let transit = round_trip.saturating_add(log_sync).saturating_mul(2);
+    transit.saturating_sub(LAN_TRANSIT).min(ALLOWANCE_MAX)
+}
+
+/// Recent round-trip times to the other members. Clones share them.
+///
+/// The estimate is a median, so that one response from a paused process does not slow down the next failover.
 #[derive(Debug, Clone, Default)]
-pub struct RoundTrips(Arc<Mutex<BTreeMap<NodeId, Duration>>>);
+pub struct RoundTrips(Arc<Mutex<BTreeMap<NodeId, VecDeque<Duration>>>>);
 
 impl RoundTrips {
     pub fn record(&self, node: NodeId, sample: Duration) {
         let mut known = self.lock();
-        let smoothed = smooth(known.get(&node).copied(), sample);
-        known.insert(node, smoothed);
+        let samples = known.entry(node).or_default();
+        samples.truncate(ROUND_TRIP_SAMPLES - 1);
+        samples.push_front(sample);
     }
 
     /// Forgets former members.
@@ -47,11 +63,56 @@ impl RoundTrips {
         self.lock().retain(|node, _| is_member(*node));
     }
 
-    pub fn all(&self) -> BTreeMap<NodeId, Duration> {
-        self.lock().clone()
+    pub fn to(&self, node: NodeId) -> Option<Duration> {
+        self.lock().get(&node).map(median)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
+    /// The round trip to the most distant member; zero if none was measured.
+    pub fn longest(&self) -> Duration {
+        self.lock().values().map(median).max().unwrap_or_default()
+    }
+
+    pub fn all(&self) -> BTreeMap<NodeId, Duration> {
+        let known = self.lock();
+        let estimates = known.iter().map(|(node, samples)| (*node, median(samples)));
+        estimates.collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, VecDeque<Duration>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn median(samples: &VecDeque<Duration>) -> Duration {
+    let mut sorted: Vec<Duration> = samples.iter().copied().collect();
+    sorted.sort_unstable();
+    let middle = sorted.len().saturating_sub(1) / 2;
+    sorted.get(middle).copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn the_round_trip_ignores_outliers_and_follows_a_lasting_change() {
+        let round_trips = RoundTrips::default();
+        for sample in [1, 1, 1, 4_000, 1, 1, 1, 1, 300, 300] {
+            round_trips.record(2, ms(sample));
+            assert_eq!(round_trips.to(2), Some(ms(1)));
+        }
+        round_trips.record(2, ms(300));
+        assert_eq!(round_trips.longest(), ms(300));
+    }
+
+    #[test]
+    fn the_allowance_is_zero_on_a_lan_and_is_capped() {
+        assert_eq!(latency_allowance(ms(20), ms(80)), Duration::ZERO);
+        assert_eq!(latency_allowance(ms(300), ms(500)), ms(1_400));
+        assert_eq!(latency_allowance(Duration::MAX, ms(1)), ALLOWANCE_MAX);
     }
 }

@@ -25,7 +25,7 @@ use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::disk::Disk;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use self::log_view::InMemoryLogState;
 pub use self::sync_timer::SyncTimer;
@@ -41,9 +41,9 @@ use crate::store::database::{ChecksummedDatabase, CommitMode, PageVerification};
 /// Jobs that may wait for the writer. openraft waits for each of its own, so this is
 /// reached only by a burst of marks; then the maker of the next one waits.
 const JOBS_MAX: usize = 1024;
-/// Entries of one answer to a replication stream. It has to arrive and be answered within a heartbeat, or the
-/// same is sent again; meanwhile the follower hears nothing from its leader, and would elect another.
-const READ_BYTES_MAX: usize = 128 * 1024;
+/// Bytes of one `AppendEntries` request. One is in flight per member, so this bounds replication to 1.7 MB/s at a round
+/// trip of 300 ms.
+const READ_BYTES_MAX: usize = 512 * 1024;
 
 /// The log of one member. A clone is another reader of the same log.
 #[derive(Clone)]
@@ -58,6 +58,7 @@ struct Shared {
     view: Mutex<InMemoryLogState>,
     jobs: mpsc::Sender<WriteJob>,
     syncs: SyncTimer,
+    saved_vote: watch::Sender<Option<Vote>>,
 }
 
 impl LogStore {
@@ -89,6 +90,7 @@ impl LogStore {
             view: Mutex::new(view),
             jobs,
             syncs: SyncTimer::default(),
+            saved_vote: watch::Sender::default(),
         });
         let writer = LogWriter::new(&shared, waiting);
         Ok((Self { shared }, writer))
@@ -124,6 +126,22 @@ impl LogStore {
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.shared.view().vote()
+    }
+
+    /// The last vote that this process saved, unlike [`Self::vote`] never one from before a restart. Notifies when
+    /// the write starts and again when it ends.
+    #[must_use]
+    pub fn watch_saved_vote(&self) -> watch::Receiver<Option<Vote>> {
+        self.shared.saved_vote.subscribe()
+    }
+
+    /// Whether an empty `AppendEntries` request with these fields is certain to succeed.
+    #[must_use]
+    pub fn accepts_heartbeat(&self, vote: Vote, prev_log_id: Option<LogId>) -> bool {
+        let view = self.shared.view();
+        view.vote() == Some(vote)
+            && view.fault().is_none()
+            && prev_log_id.is_none_or(|prev| view.holds_durably(prev))
     }
 
     /// [`Self::last_log_id`] and [`Self::vote`], of one moment.
@@ -327,7 +345,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.shared.view().set_vote(*vote);
+        self.shared.saved_vote.send_replace(Some(*vote));
         let written = self.shared.write_and_wait(LogMutation::Vote(*vote)).await;
+        self.shared.saved_vote.send_replace(Some(*vote));
         written.map_err(|fault| StorageIoError::write_vote(AnyError::new(&fault)).into())
     }
 

@@ -14,8 +14,8 @@ use super::status::StatusWatch;
 
 /// How long no quorum answers before anybody is looked for, and how often then. An election takes less.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for one address.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for one address: TCP, TLS and Hello take a round trip each.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks again and again, for ever.
 pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, status: StatusWatch) {
@@ -24,7 +24,7 @@ pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, statu
         tokio::time::sleep(SEARCH_INTERVAL).await;
         if quorum
             .time_since_quorum()
-            .is_some_and(|age| age < SEARCH_INTERVAL)
+            .is_some_and(|age| age < peers.extend_timeout(SEARCH_INTERVAL))
         {
             continue;
         }

@@ -157,7 +157,7 @@ impl MembershipChanges {
             }
             self.write(step).await
         };
-        tokio::time::timeout(CHANGE_TIMEOUT, changing)
+        tokio::time::timeout(self.peers.extend_timeout(CHANGE_TIMEOUT), changing)
             .await
             .unwrap_or(Err(MembershipError::OutcomeUnknown))
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::boot_instant::BootInstant;
+use mintmark_runtime::task::{Tasks, without_blocking_priority_tasks};
 use openraft::error::{Fatal, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
@@ -18,11 +19,13 @@ use openraft::raft::{
 };
 use openraft::{BasicNode, OptionalSend};
 use sha2::{Digest, Sha256};
+use tokio_util::sync::CancellationToken;
 
 use super::config::SNAPSHOT_TIMEOUT_MAX;
 use super::convert;
+use super::log_store::LogStore;
 use super::member_addresses::RemoteMember;
-use super::peers::{CallError, PeerClients};
+use super::peers::{CALL_TIMEOUT, CallError, Lane, PeerClients};
 use super::quorum::QuorumTracker;
 use super::type_config::{NodeId, RpcError, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
@@ -30,15 +33,21 @@ use super::type_config::{NodeId, RpcError, Snapshot, SnapshotMeta, TypeConfig, V
 const SNAPSHOT_CHUNK_LEN: usize = 64 * 1024;
 /// Time that the smallest snapshot may take.
 const SNAPSHOT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
-/// Slowest acceptable rate, in bytes per second.
-const SNAPSHOT_RATE_MIN: u64 = 1024 * 1024;
+/// Slowest acceptable rate, in bytes per second. TCP manages about 60 KB/s at 300 ms with 1 % loss.
+const SNAPSHOT_RATE_MIN: u64 = 16 * 1024;
+/// Deadline of a request with entries: the largest at that rate of TCP. Keep-alives detect a dead connection sooner.
+const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a member is tried again that could not be reached.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Makes links to members.
+#[derive(Clone)]
 pub struct PeerLinks {
     pub peers: PeerClients,
     pub quorum: QuorumTracker,
+    pub log: LogStore,
+    /// Ends pending calls, which would keep the log open after a shutdown.
+    stop: CancellationToken,
 }
 
 /// The link to one member.
@@ -46,20 +55,39 @@ pub struct PeerLink {
     to: RemoteMember,
     peers: PeerClients,
     quorum: QuorumTracker,
+    log: LogStore,
+    stop: CancellationToken,
+}
+
+impl PeerLinks {
+    pub fn new(peers: &PeerClients, quorum: &QuorumTracker, log: &LogStore, tasks: &Tasks) -> Self {
+        Self {
+            peers: peers.clone(),
+            quorum: quorum.clone(),
+            log: log.clone(),
+            stop: tasks.cancellation_token(),
+        }
+    }
+
+    pub fn link_to(&self, to: RemoteMember) -> PeerLink {
+        PeerLink {
+            to,
+            peers: self.peers.clone(),
+            quorum: self.quorum.clone(),
+            log: self.log.clone(),
+            stop: self.stop.clone(),
+        }
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for PeerLinks {
     type Network = PeerLink;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> PeerLink {
-        PeerLink {
-            to: RemoteMember {
-                node: target,
-                address: node.addr.clone(),
-            },
-            peers: self.peers.clone(),
-            quorum: self.quorum.clone(),
-        }
+        self.link_to(RemoteMember {
+            node: target,
+            address: node.addr.clone(),
+        })
     }
 }
 
@@ -93,31 +121,53 @@ impl PeerLink {
         Ok(())
     }
 
-    async fn append(
+    /// Encodes a request with the current quorum age and commit index.
+    fn encode(&self, request: &AppendEntriesRequest<TypeConfig>) -> pb::AppendEntriesRequest {
+        // The member takes age and commit index to be at least as recent as the echo, so the echo is read first.
+        let echo_ms = self.peers.sessions().latest_peer_clock_ms(self.to.node);
+        let age = self
+            .quorum
+            .time_since_quorum_with(self.to.node, &request.vote);
+        let committed = self.log.last_committed();
+        let mut message = convert::append_request_to_pb(request, u64::MAX, echo_ms);
+        // After a change of vote, both may belong to another leader.
+        if self.log.vote() == Some(request.vote) {
+            let age_ms = age.and_then(|age| u64::try_from(age.as_millis()).ok());
+            message.quorum_age_ms = age_ms.unwrap_or(u64::MAX);
+            let committed = committed.max(request.leader_commit);
+            message.leader_commit = committed.as_ref().map(convert::log_id_to_pb);
+        }
+        message
+    }
+
+    async fn until_stopped<T>(
+        &self,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let result = self.stop.run_until_cancelled(call).await;
+        result.unwrap_or(Err(CallError::Timeout { node: self.to.node }))
+    }
+
+    /// Sends entries or a heartbeat.
+    pub async fn append(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
-        time: Duration,
     ) -> Result<AppendEntriesResponse<NodeId>, CallError> {
         let sessions = self.peers.sessions();
-        let age = self.quorum.time_since_quorum().map_or(u64::MAX, |age| {
-            u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
-        });
+        let (lane, timeout) = if request.entries.is_empty() {
+            (Lane::Control, CALL_TIMEOUT)
+        } else {
+            (Lane::Log, ENTRIES_TIMEOUT)
+        };
         let sent = self.quorum.now();
-        let answer = self
-            .peers
-            .call(
-                &self.to,
-                time,
-                || {
-                    convert::append_request_to_pb(
-                        request,
-                        age,
-                        sessions.latest_peer_clock_ms(self.to.node),
-                    )
-                },
-                |mut client, request| async move { client.append_entries(request).await },
-            )
-            .await?;
+        let call = self.peers.call_on(
+            lane,
+            &self.to,
+            timeout,
+            || self.encode(request),
+            |mut client, request| async move { client.append_entries(request).await },
+        );
+        let answer = self.until_stopped(call).await?;
         sessions.record_peer_clock(self.to.node, answer.clock_ms);
         let answer = self.understood(convert::append_response_from_pb(answer))?;
         self.note(request, sent, &answer).await?;
@@ -130,14 +180,15 @@ impl PeerLink {
         snapshot: &Snapshot,
     ) -> Result<SnapshotResponse<NodeId>, CallError> {
         let content = &snapshot.snapshot.0;
-        let begin = begin(vote, &snapshot.meta, content);
+        let begin = without_blocking_priority_tasks(|| begin(vote, &snapshot.meta, content));
         let seconds = (content.len() as u64).div_ceil(SNAPSHOT_RATE_MIN);
         let time = SNAPSHOT_TIMEOUT_MIN
             .saturating_add(Duration::from_secs(seconds))
             .min(SNAPSHOT_TIMEOUT_MAX);
         let answer = self
             .peers
-            .call(
+            .call_on(
+                Lane::Bulk,
                 &self.to,
                 time,
                 || stream::iter(chunks(begin.clone(), content.clone())),
@@ -197,25 +248,25 @@ impl RaftNetwork<TypeConfig> for PeerLink {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
-        let answer = self.append(&request, option.hard_ttl()).await;
+        let answer = self.append(&request).await;
         answer.map_err(|error| unreachable(&error))
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<NodeId>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError> {
+        let call = self.peers.call(
+            &self.to,
+            CALL_TIMEOUT,
+            || convert::vote_request_to_pb(&request),
+            |mut client, request| async move { client.vote(request).await },
+        );
         let answer = self
-            .peers
-            .call(
-                &self.to,
-                option.hard_ttl(),
-                || convert::vote_request_to_pb(&request),
-                |mut client, request| async move { client.vote(request).await },
-            )
+            .until_stopped(call)
             .await
             .and_then(|answer| self.understood(convert::vote_response_from_pb(answer)));
         answer.map_err(|error| unreachable(&error))

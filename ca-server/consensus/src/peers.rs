@@ -21,7 +21,8 @@ use tonic::{Request, Response, Status};
 use super::auth::PeerAuth;
 use super::config::SNAPSHOT_TIMEOUT_MAX;
 use super::convert::ConvertError;
-use super::links::RoundTrips;
+use super::links::{RoundTrips, latency_allowance};
+use super::log_store::SyncTimer;
 use super::member_addresses::{MemberAddresses, RemoteMember};
 use super::session::{HelloError, InstanceId, PeerRefusal, PeerSessions, asks_for_hello};
 use super::type_config::NodeId;
@@ -30,11 +31,34 @@ use crate::store::StoreError;
 /// Bound of one message between members: above the entries of one `AppendEntries` (2 MiB
 /// and one batch of 1 MiB) and below what could hurt.
 pub const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
-/// Members are near; one that takes longer to connect to is down.
+/// Deadline of a small call. It may include a TLS handshake and a first Hello, which syncs on both sides.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time to connect, and again for the TLS handshake. It allows for one retransmitted SYN on a long link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A silent connection is given up after these two, so that calls move to a new one.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One of the connections to a member. TCP delivers in order, so on a lossy link a large message would delay the
+/// heartbeats behind it by seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Heartbeats, votes and other small calls.
+    Control,
+    /// Log entries and forwarded proposals.
+    Log,
+    /// Snapshots and audit leaves.
+    Bulk,
+}
+
+impl Lane {
+    /// How long a ping may go unanswered before calls move to a new connection. Pings queue behind data.
+    const fn keep_alive_timeout(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Control => 2,
+            Self::Log => 4,
+            Self::Bulk => 10,
+        })
+    }
+}
 
 /// Generated client on one of our channels.
 pub type Client = PeerClient<Channel>;
@@ -91,7 +115,8 @@ struct Inner {
     sessions: PeerSessions,
     addresses: MemberAddresses,
     round_trips: RoundTrips,
-    channels: Mutex<BTreeMap<NodeId, PeerConnection>>,
+    syncs: SyncTimer,
+    channels: Mutex<BTreeMap<(NodeId, Lane), PeerConnection>>,
 }
 
 /// A connection, and what it was made for.
@@ -111,6 +136,7 @@ impl PeerClients {
         clock: Arc<dyn Clock>,
         sessions: PeerSessions,
         addresses: MemberAddresses,
+        syncs: SyncTimer,
     ) -> Self {
         Self(Arc::new(Inner {
             network,
@@ -119,6 +145,7 @@ impl PeerClients {
             sessions,
             addresses,
             round_trips: RoundTrips::default(),
+            syncs,
             channels: Mutex::new(BTreeMap::new()),
         }))
     }
@@ -141,13 +168,45 @@ impl PeerClients {
         &self.0.round_trips
     }
 
+    /// See [`latency_allowance`].
+    #[must_use]
+    pub fn latency_allowance(&self) -> Duration {
+        latency_allowance(self.0.round_trips.longest(), self.0.syncs.recent_average())
+    }
+
+    /// Extends a timeout that suits a LAN for the measured latency.
+    #[must_use]
+    pub fn extend_timeout(&self, timeout: Duration) -> Duration {
+        timeout.saturating_add(self.latency_allowance().saturating_mul(2))
+    }
+
+    /// [`Self::call_on`] the control lane, with `timeout` extended for the measured latency.
+    ///
+    /// # Errors
+    /// When there is no acceptable answer in time.
+    pub async fn call<M, A, F>(
+        &self,
+        target: &RemoteMember,
+        timeout: Duration,
+        message: impl Fn() -> M,
+        rpc: impl Fn(Client, Request<M>) -> F,
+    ) -> Result<A, CallError>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let timeout = self.extend_timeout(timeout);
+        self.call_on(Lane::Control, target, timeout, message, rpc)
+            .await
+    }
+
     /// Makes a call, after a Hello if one is due. `message` is asked again if the peer
     /// turns out to have restarted.
     ///
     /// # Errors
     /// When there is no acceptable answer in `timeout`.
-    pub async fn call<M, A, F>(
+    pub async fn call_on<M, A, F>(
         &self,
+        lane: Lane,
         target: &RemoteMember,
         timeout: Duration,
         message: impl Fn() -> M,
@@ -164,7 +223,7 @@ impl PeerClients {
                     None => self.say_hello(target, timeout).await?,
                 };
                 let request = self.request(message(), timeout, Some(session));
-                match rpc(self.client(target)?, request).await {
+                match rpc(self.client(target, lane)?, request).await {
                     Ok(answer) => return self.check(target, answer, false),
                     Err(status) if asks_for_hello(&status) && !greeted => {
                         greeted = true;
@@ -188,13 +247,14 @@ impl PeerClients {
         target: &RemoteMember,
         timeout: Duration,
     ) -> Result<InstanceId, CallError> {
-        self.greet_over(self.client(target)?, target, timeout).await
+        self.greet_over(self.client(target, Lane::Control)?, target, timeout)
+            .await
     }
 
     /// Says Hello at each address where a member may be, until it answers.
     pub async fn find_member(&self, member: &RemoteMember, timeout: Duration) {
         for at in self.addresses().candidate_addresses(member) {
-            let found = match self.dial(&at) {
+            let found = match self.dial(&at, Lane::Control) {
                 Ok(channel) => self.greet_over(limited(channel), &at, timeout).await,
                 Err(error) => Err(error),
             };
@@ -294,7 +354,7 @@ impl PeerClients {
         }
     }
 
-    fn client(&self, to: &RemoteMember) -> Result<Client, CallError> {
+    fn client(&self, to: &RemoteMember, lane: Lane) -> Result<Client, CallError> {
         let mut channels = self
             .0
             .channels
@@ -305,26 +365,29 @@ impl PeerClients {
             self.0.auth.credentials_version(),
         );
         let is_current = |one: &&PeerConnection| one.address == address && one.changes == changes;
-        let channel = match channels.get(&to.node).filter(is_current) {
+        let channel = match channels.get(&(to.node, lane)).filter(is_current) {
             Some(known) => known.channel.clone(),
             None => {
-                let channel = self.dial(&RemoteMember {
-                    node: to.node,
-                    address: address.clone(),
-                })?;
+                let channel = self.dial(
+                    &RemoteMember {
+                        node: to.node,
+                        address: address.clone(),
+                    },
+                    lane,
+                )?;
                 let connected = PeerConnection {
                     address,
                     changes,
                     channel: channel.clone(),
                 };
-                channels.insert(to.node, connected);
+                channels.insert((to.node, lane), connected);
                 channel
             }
         };
         Ok(limited(channel))
     }
 
-    fn dial(&self, to: &RemoteMember) -> Result<Channel, CallError> {
+    fn dial(&self, to: &RemoteMember, lane: Lane) -> Result<Channel, CallError> {
         let address = Address::parse(&to.address).map_err(|source| CallError::InvalidAddress {
             node: to.node,
             source,
@@ -335,11 +398,14 @@ impl PeerClients {
             // Each call brings its own, shorter one.
             response_timeout: SNAPSHOT_TIMEOUT_MAX,
             keep_alive_interval: KEEP_ALIVE_INTERVAL,
-            keep_alive_timeout: KEEP_ALIVE_TIMEOUT,
+            keep_alive_timeout: lane.keep_alive_timeout(),
             keep_alive_while_idle: true,
             on_connected: None,
         };
         let target = DialTarget::Tcp { address, tls };
-        Ok(create_channel(Arc::clone(&self.0.network), target, options))
+        let network = Arc::clone(&self.0.network);
+        // The channel's tasks stay on the runtime that creates it, whichever task calls first.
+        let executor = network.priority_executor();
+        Ok(executor.scope(|| create_channel(network, target, options)))
     }
 }

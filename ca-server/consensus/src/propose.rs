@@ -27,7 +27,7 @@ pub use self::batcher::ProposalBatcher;
 use super::clocks::{ClockOffset, MemberClocks};
 use super::config::RaftConfig;
 use super::member_addresses::RemoteMember;
-use super::peers::PeerClients;
+use super::peers::{Lane, PeerClients};
 use super::state_digests::Divergence;
 use super::state_machine::ApplyProgress;
 use super::status::StatusWatch;
@@ -201,7 +201,8 @@ impl Proposer {
 
     fn deadline(&self) -> Instant {
         let now = Instant::now();
-        now.checked_add(self.timeout).unwrap_or(now)
+        now.checked_add(self.peers.extend_timeout(self.timeout))
+            .unwrap_or(now)
     }
 
     /// Takes a command that another member forwards. The verdict is that of this server
@@ -245,9 +246,13 @@ impl Proposer {
         };
         let answer = self
             .peers
-            .call(to, time, request, |mut client, request| async move {
-                client.propose(request).await
-            })
+            .call_on(
+                Lane::Log,
+                to,
+                time,
+                request,
+                |mut client, request| async move { client.propose(request).await },
+            )
             .await;
         match answer {
             Ok(answer) => ProposeOutcome::from_pb(answer),

@@ -4,10 +4,11 @@
 //! holds: the bound errs to the old side. A leader counts from when it *sent* what a
 //! voter then answered. A follower adds the age that the leader told to the time since
 //! its own last answer that the leader had seen when it spoke, so a message that was
-//! long under way makes it older, not younger. Time for which the machine slept counts.
+//! long under way makes it older, not younger. A report counts only once the follower has
+//! applied everything that was committed when it was made. Time for which the machine slept counts.
 //! Not here: what age is too old.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +16,9 @@ use mintmark_identity::clock::Clock;
 use mintmark_runtime::boot_instant::BootInstant;
 
 use super::type_config::{NodeId, Vote};
+
+/// Reports that wait for entries to be applied. Beyond this, the newest one is replaced.
+const PENDING_REPORTS_MAX: usize = 64;
 
 /// The age. A clone shares it.
 #[derive(Debug, Clone)]
@@ -31,8 +35,23 @@ struct Inner {
     configs: Vec<BTreeSet<NodeId>>,
     /// When we sent what was last answered.
     answered: BTreeMap<NodeId, BootInstant>,
-    /// The age that the leader sent, and as of when.
-    told: Option<(BootInstant, Duration)>,
+    /// The freshest report whose entries are applied.
+    told: Option<LeaderReport>,
+    pending: VecDeque<LeaderReport>,
+}
+
+/// A quorum age that the leader sent.
+#[derive(Debug, Clone, Copy)]
+struct LeaderReport {
+    as_of: BootInstant,
+    age: Duration,
+    commit_index: u64,
+}
+
+impl LeaderReport {
+    fn age_at(&self, now: BootInstant) -> Duration {
+        now.since(self.as_of).saturating_add(self.age)
+    }
 }
 
 impl QuorumTracker {
@@ -48,6 +67,7 @@ impl QuorumTracker {
             configs: Vec::new(),
             answered: BTreeMap::new(),
             told: None,
+            pending: VecDeque::new(),
         })))
     }
 
@@ -85,7 +105,13 @@ impl QuorumTracker {
     }
 
     /// Notes the age that the leader sent. It had then seen this member's answer of `echoed_clock_ms`; 0 if none.
-    pub fn record_leader_report(&self, time_since_quorum: Duration, echoed_clock_ms: u64) {
+    /// The report takes effect when [`Self::record_applied`] reaches `commit_index`.
+    pub fn record_leader_report(
+        &self,
+        time_since_quorum: Duration,
+        echoed_clock_ms: u64,
+        commit_index: u64,
+    ) {
         let mut inner = self.lock();
         let Some(as_of) = inner
             .start
@@ -97,7 +123,25 @@ impl QuorumTracker {
         if echoed_clock_ms == 0 || as_of > inner.now() {
             return;
         }
-        inner.told = Some((as_of, time_since_quorum));
+        inner.pending.truncate(PENDING_REPORTS_MAX - 1);
+        inner.pending.push_back(LeaderReport {
+            as_of,
+            age: time_since_quorum,
+            commit_index,
+        });
+    }
+
+    /// Lets the reports take effect whose entries this member has now applied.
+    pub fn record_applied(&self, applied_index: u64) {
+        let mut inner = self.lock();
+        let now = inner.now();
+        let is_applied = |report: &LeaderReport| report.commit_index <= applied_index;
+        let effective = inner.pending.iter().copied().filter(is_applied);
+        let freshest = effective
+            .chain(inner.told)
+            .min_by_key(|report| report.age_at(now));
+        inner.told = freshest;
+        inner.pending.retain(|report| !is_applied(report));
     }
 
     /// Our clock, for an answer. Never zero.
@@ -117,16 +161,20 @@ impl QuorumTracker {
         let inner = self.lock();
         let now = inner.now();
         if !inner.leading {
-            let (as_of, age) = inner.told?;
-            return Some(now.since(as_of).saturating_add(age));
+            return inner.told.map(|report| report.age_at(now));
         }
-        let mut oldest = None;
-        // While the membership changes, the old and the new voters both have to agree: the older answer counts.
-        for voters in &inner.configs {
-            let acked = inner.quorum_of(voters, now)?;
-            oldest = Some(oldest.map_or(acked, |oldest: BootInstant| oldest.min(acked)));
-        }
-        oldest.map(|oldest| now.since(oldest))
+        inner.leader_age(now, None)
+    }
+
+    /// The age to report to `member` while leading under `vote`. The member counts as current, since it uses the report
+    /// only if it still follows that vote. With three voters, this saves the report a round trip.
+    #[must_use]
+    pub fn time_since_quorum_with(&self, member: NodeId, vote: &Vote) -> Option<Duration> {
+        let inner = self.lock();
+        let is_leading = inner.leading && inner.vote.leader_id == vote.leader_id;
+        inner
+            .leader_age(inner.now(), Some(member))
+            .filter(|_| is_leading)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -139,12 +187,27 @@ impl Inner {
         BootInstant::now(&*self.clock)
     }
 
+    fn leader_age(&self, now: BootInstant, current: Option<NodeId>) -> Option<Duration> {
+        let mut oldest = None;
+        // While the membership changes, the old and the new voters both have to agree: the older answer counts.
+        for voters in &self.configs {
+            let acked = self.quorum_of(voters, now, current)?;
+            oldest = Some(oldest.map_or(acked, |oldest: BootInstant| oldest.min(acked)));
+        }
+        oldest.map(|oldest| now.since(oldest))
+    }
+
     /// The latest instant at which a majority of these voters stood behind us.
-    fn quorum_of(&self, voters: &BTreeSet<NodeId>, now: BootInstant) -> Option<BootInstant> {
+    fn quorum_of(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        now: BootInstant,
+        current: Option<NodeId>,
+    ) -> Option<BootInstant> {
         let mut times: Vec<BootInstant> = voters
             .iter()
             .filter_map(|node| {
-                if *node == self.own_node_id {
+                if *node == self.own_node_id || Some(*node) == current {
                     Some(now)
                 } else {
                     self.answered.get(node).copied()
@@ -167,6 +230,24 @@ mod tests {
     fn of(own_node_id: NodeId) -> (QuorumTracker, Arc<ManualClock>) {
         let wall = Arc::new(ManualClock::default());
         (QuorumTracker::new(own_node_id, wall.clone()), wall)
+    }
+
+    fn report(tracker: &QuorumTracker, age: Duration, echo: u64) {
+        tracker.record_leader_report(age, echo, 0);
+        tracker.record_applied(0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_counts_only_when_its_entries_are_applied() {
+        let (tracker, _) = of(2);
+        tokio::time::advance(SECOND).await;
+        report(&tracker, Duration::ZERO, tracker.clock_ms());
+        tokio::time::advance(SECOND).await;
+        tracker.record_leader_report(Duration::ZERO, tracker.clock_ms(), 7);
+        tracker.record_applied(6);
+        assert_eq!(tracker.time_since_quorum(), Some(SECOND));
+        tracker.record_applied(7);
+        assert_eq!(tracker.time_since_quorum(), Some(Duration::ZERO));
     }
 
     fn voters(ids: &[NodeId]) -> BTreeSet<NodeId> {
@@ -227,7 +308,7 @@ mod tests {
         wall.sleep(SECOND * 60);
         assert_eq!(clock.time_since_quorum(), Some(SECOND * 60), "a leader");
         clock.update_leadership(Vote::new_committed(4, 2), false, &[voters(&[1, 2, 3])]);
-        clock.record_leader_report(SECOND, clock.clock_ms());
+        report(&clock, SECOND, clock.clock_ms());
         wall.sleep(SECOND * 60);
         assert_eq!(clock.time_since_quorum(), Some(SECOND * 61), "a follower");
     }
@@ -238,16 +319,16 @@ mod tests {
         clock.update_leadership(Vote::new_committed(1, 1), false, &[voters(&[1, 2])]);
         tokio::time::advance(SECOND).await;
         let echo = clock.clock_ms();
-        clock.record_leader_report(SECOND / 10, 0);
+        report(&clock, SECOND / 10, 0);
         assert_eq!(
             clock.time_since_quorum(),
             None,
             "nothing bounds the way of this one"
         );
         tokio::time::advance(SECOND * 5).await;
-        clock.record_leader_report(SECOND / 10, echo);
+        report(&clock, SECOND / 10, echo);
         assert_eq!(clock.time_since_quorum(), Some(SECOND * 5 + SECOND / 10));
-        clock.record_leader_report(SECOND, u64::MAX);
+        report(&clock, SECOND, u64::MAX);
         assert_eq!(
             clock.time_since_quorum(),
             Some(SECOND * 5 + SECOND / 10),

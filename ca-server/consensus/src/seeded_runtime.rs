@@ -17,7 +17,11 @@ tokio::task_local! {
     static DRAWS: RefCell<SmallRng>;
 }
 
-/// Tokio, but for the source of random numbers.
+/// Replaces the library's shorter timeouts. It would cancel `AppendEntries` after one heartbeat interval and `Vote` after
+/// one election timeout, however far away the member is. [`super::network`] sets the real deadlines.
+const LIBRARY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+/// Tokio, except for random numbers and timeouts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SeededRuntime;
 
@@ -70,7 +74,7 @@ impl AsyncRuntime for SeededRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Tokio::timeout(duration, future)
+        Tokio::timeout(duration.max(LIBRARY_TIMEOUT_MIN), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -10,14 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::FutureExt as _;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_proto::mintmark::raft::v1::peer_server::Peer;
 use mintmark_runtime::caller_log::CallerLogLimiter;
 use mintmark_runtime::grpc::ConnectionInfo;
+use mintmark_runtime::task::without_blocking_priority_tasks;
 use openraft::error::{CheckIsLeaderError, RaftError};
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use prost::Message;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
@@ -27,7 +30,9 @@ use super::auth::PeerAuth;
 use super::backfill::{CHUNK_BYTES_MAX, FETCH_LEAVES_MAX};
 use super::clocks::MemberClocks;
 use super::convert::{self, ConvertError};
+use super::failure_detector::FailureDetector;
 use super::leaf_retention::LeafRetentionTracker;
+use super::log_store::LogStore;
 use super::member_addresses::MemberAddresses;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError, outcome_to_pb};
@@ -38,18 +43,22 @@ use super::session::{HelloError, PROTOCOL_VERSION, PeerRefusal, PeerSessions};
 use super::sink_progress::SharedSinkProgress;
 use super::snapshot::{SNAPSHOT_LEN_MAX, SnapshotBytes};
 use super::state_digests::StateDigests;
-use super::type_config::{NodeId, Raft, Snapshot, SnapshotMeta, Vote};
+use super::state_machine::ApplyProgress;
+use super::type_config::{LogId, NodeId, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::store::leaves::{LeafStore, ReadLeavesError};
 
 /// Longest that a forwarded proposal is waited for.
 const PROPOSE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Time for the next part of a snapshot to come.
-const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(5);
+const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(10);
 /// First piece of memory for a snapshot; it grows with what really arrives.
 const SNAPSHOT_BUFFER_LEN: usize = 1024 * 1024;
 
 pub struct PeerService {
     pub raft: Raft,
+    pub log: LogStore,
+    pub detector: FailureDetector,
+    pub progress: watch::Receiver<ApplyProgress>,
     pub reads: ReadIndex,
     pub sessions: PeerSessions,
     pub addresses: MemberAddresses,
@@ -116,6 +125,44 @@ impl PeerService {
         response
     }
 
+    /// Hands a request to the library. A heartbeat that is certain to succeed does not wait for its response.
+    async fn append(
+        &self,
+        message: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<NodeId>, Status> {
+        let is_certain = message.entries.is_empty()
+            && self
+                .log
+                .accepts_heartbeat(message.vote, message.prev_log_id)
+            && !self.detector.is_disk_stalled()
+            && self.raft.metrics().borrow().running_state.is_ok();
+        if !is_certain {
+            return self.raft.append_entries(message).await.map_err(stopped);
+        }
+        if message.leader_commit > self.log.last_committed() {
+            // The first poll queues the message.
+            let _ = self.raft.append_entries(message).now_or_never();
+        }
+        Ok(AppendEntriesResponse::Success)
+    }
+
+    fn record_leader_report(
+        &self,
+        vote: Vote,
+        committed: Option<LogId>,
+        age: Option<Duration>,
+        echo_ms: u64,
+    ) {
+        // A new leader knows the commit index only when an entry of its own term is committed.
+        let committed = committed.filter(|id| id.leader_id == vote.leader_id);
+        if let (Some(age), Some(committed)) = (age, committed) {
+            self.quorum
+                .record_leader_report(age, echo_ms, committed.index);
+            let applied = self.progress.borrow().applied;
+            self.quorum.record_applied(applied.map_or(0, |id| id.index));
+        }
+    }
+
     async fn receive_snapshot(
         &self,
         mut parts: Streaming<pb::SnapshotChunk>,
@@ -147,7 +194,7 @@ impl PeerService {
         if content.len() != expected {
             return Err(Status::data_loss("the snapshot is cut short"));
         }
-        if Sha256::digest(&content).as_slice() != head.sha256 {
+        if without_blocking_priority_tasks(|| Sha256::digest(&content)).as_slice() != head.sha256 {
             return Err(Status::data_loss("the snapshot is damaged"));
         }
         let membership = convert::stored_membership_from_pb(head.last_membership);
@@ -226,13 +273,22 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::AppendEntriesResponse>, Status> {
         self.caller(&request, false)?;
         let message = request.into_inner();
-        let (age_ms, echo_ms) = (message.quorum_age_ms, message.echo_ms);
+        let age = Some(message.quorum_age_ms).filter(|age| *age != u64::MAX);
+        let (age, echo_ms) = (age.map(Duration::from_millis), message.echo_ms);
         let message = convert::append_request_from_pb(message).map_err(malformed)?;
-        let answer = self.raft.append_entries(message).await.map_err(stopped)?;
+        let (vote, committed) = (message.vote, message.leader_commit);
+        let known_vote = self.log.vote();
+        // Before the library sees the message: it may be waiting for the disk.
+        if known_vote <= Some(vote) {
+            self.detector.record_leader_contact(age);
+        }
+        if known_vote == Some(vote) {
+            self.record_leader_report(vote, committed, age, echo_ms);
+        }
+        let answer = self.append(message).await?;
         // A leader that was replaced knows nothing of today's quorum.
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) && age_ms != u64::MAX {
-            self.quorum
-                .record_leader_report(Duration::from_millis(age_ms), echo_ms);
+        if known_vote != Some(vote) && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+            self.record_leader_report(vote, committed, age, echo_ms);
         }
         let mut answer = convert::append_response_to_pb(&answer);
         answer.clock_ms = self.quorum.clock_ms();
@@ -247,6 +303,16 @@ impl Peer for PeerService {
         let message = convert::vote_request_from_pb(request.into_inner()).map_err(malformed)?;
         let answer = self.raft.vote(message).await.map_err(stopped)?;
         Ok(self.answer(convert::vote_response_to_pb(&answer)))
+    }
+
+    async fn pre_vote(
+        &self,
+        request: Request<pb::PreVoteRequest>,
+    ) -> Result<Response<pb::PreVoteResponse>, Status> {
+        self.caller(&request, false)?;
+        let last = convert::optional_log_id_from_pb(request.into_inner().last_log_id);
+        let granted = self.detector.grants_pre_vote(last.map_err(malformed)?);
+        Ok(self.answer(pb::PreVoteResponse { granted }))
     }
 
     async fn install_snapshot(

@@ -136,6 +136,7 @@ struct Inner {
     recent: VecDeque<StateDigest>,
     whole: VecDeque<StateDigest>,
     seen: BTreeMap<NodeId, MemberDigests>,
+    agreement_time: Duration,
 }
 
 impl StateDigests {
@@ -150,6 +151,7 @@ impl StateDigests {
                 recent: VecDeque::new(),
                 whole: VecDeque::new(),
                 seen: BTreeMap::new(),
+                agreement_time: AGREEMENT_TIME,
             }),
             fault: watch::Sender::new(None),
         }))
@@ -170,6 +172,11 @@ impl StateDigests {
     #[must_use]
     pub fn full_digest_interval(&self) -> u64 {
         self.0.full_digest_interval
+    }
+
+    /// Gives distant or slow members this much longer to agree.
+    pub fn set_latency_allowance(&self, allowance: Duration) {
+        self.lock().agreement_time = AGREEMENT_TIME.saturating_add(allowance);
     }
 
     /// Takes over who votes.
@@ -329,7 +336,7 @@ impl Inner {
                 let hopeful = self.count(|seen| seen.differs.is_none());
                 // At once if no majority can agree any more. Otherwise slow members get some time to show that they
                 // do.
-                agreeing.is_none() && (hopeful.is_none() || waited >= AGREEMENT_TIME)
+                agreeing.is_none() && (hopeful.is_none() || waited >= self.agreement_time)
             })
             .map(|(divergence, _)| *divergence)
             .next()

@@ -7,11 +7,11 @@
 //! the server with the entry's id. Not here: the commands (`mintmark_state`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
-use mintmark_runtime::task::panic_message;
+use mintmark_runtime::task::{panic_message, without_blocking_priority_tasks};
 use mintmark_state::StatePosition;
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -230,7 +230,28 @@ impl<S: ReplicatedState> StateMachine<S> {
     }
 
     fn with_core<R>(&self, work: impl FnOnce(&MachineState<S>) -> R) -> R {
-        work(&self.0.core.read().unwrap_or_else(PoisonError::into_inner))
+        let core = self.0.core.try_read().ok();
+        let core = core.unwrap_or_else(|| {
+            without_blocking_priority_tasks(|| {
+                self.0.core.read().unwrap_or_else(PoisonError::into_inner)
+            })
+        });
+        work(&core)
+    }
+
+    /// The standard lock admits no new readers while a writer waits, so only those already inside delay this.
+    fn lock_for_writing(&self) -> RwLockWriteGuard<'_, MachineState<S>> {
+        let core = self.0.core.try_write().ok();
+        core.unwrap_or_else(|| {
+            without_blocking_priority_tasks(|| {
+                self.0.core.write().unwrap_or_else(PoisonError::into_inner)
+            })
+        })
+    }
+
+    /// Encodes the whole state, which takes long in a large cluster.
+    fn encode_snapshot(&self) -> Result<(SnapshotMeta, Bytes), StateMachineError> {
+        without_blocking_priority_tasks(|| self.with_core(MachineState::snapshot))
     }
 
     async fn apply_entry(&self, entry: Entry) -> Result<BatchResults, StateMachineError> {
@@ -239,13 +260,12 @@ impl<S: ReplicatedState> StateMachine<S> {
         if let EntryPayload::Normal(batch) = &entry.payload {
             self.0.growth.record_applied(index, batch.encoded().len());
         }
-        let (done, mark, digested) = {
-            let mut core = self.0.core.write().unwrap_or_else(PoisonError::into_inner);
-            let done = core.apply(entry)?;
-            let wanted = self.0.digests.wants_full_digest(index);
-            let digested = wanted.then(|| core.snapshot()).transpose()?;
-            (done, core.mark(), digested)
+        let (done, mark) = {
+            let mut core = self.lock_for_writing();
+            (core.apply(entry)?, core.mark())
         };
+        let wanted = self.0.digests.wants_full_digest(index);
+        let digested = wanted.then(|| self.encode_snapshot()).transpose()?;
         for (first, leaves) in done.leaves {
             if let Err(error) = self.0.leaves.append(first, leaves).await {
                 let mut core = self.0.core.write().unwrap_or_else(PoisonError::into_inner);
@@ -265,7 +285,8 @@ impl<S: ReplicatedState> StateMachine<S> {
 
     fn note_mark(&self, mut digest: StateDigest, digested: Option<(SnapshotMeta, Bytes)>) {
         if let Some((meta, content)) = digested {
-            digest.state_sha256 = Some(Sha256::digest(&content).into());
+            digest.state_sha256 =
+                Some(without_blocking_priority_tasks(|| Sha256::digest(&content)).into());
             let index = meta.last_log_id.map_or(0, |id| id.index);
             *self.digested() = self.will_be_saved(index).then_some((meta, content));
         }
@@ -297,7 +318,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         });
         match lately {
             Some(digested) => Ok(digested),
-            None => self.with_core(MachineState::snapshot),
+            None => self.encode_snapshot(),
         }
     }
 
@@ -350,17 +371,16 @@ impl<S: ReplicatedState> StateMachine<S> {
     }
 
     async fn install(&self, meta: &SnapshotMeta, content: Bytes) -> Result<(), StateMachineError> {
-        let core = MachineState::<S>::from_content(
-            meta.last_log_id,
-            meta.last_membership.clone(),
-            content.clone(),
-        )?;
+        let core = without_blocking_priority_tasks(|| {
+            let membership = meta.last_membership.clone();
+            MachineState::<S>::from_content(meta.last_log_id, membership, content.clone())
+        })?;
         let size = core.state.audit_size();
         let mark = core.mark();
         // The log that covers the leaves in memory gives way to the checkpoint.
         self.0.leaves.flush().await?;
         self.save_checkpoint(meta, content).await?;
-        *self.0.core.write().unwrap_or_else(PoisonError::into_inner) = core;
+        without_blocking_priority_tasks(|| *self.lock_for_writing() = core);
         self.0.leaves.extend_to(size);
         *self.digested() = None;
         if let Some(mark) = mark {
@@ -532,6 +552,10 @@ impl<S: ReplicatedState> RaftStateMachine<TypeConfig> for StateMachine<S> {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut results = Vec::with_capacity(entries.len());
         for entry in entries {
+            // A backlog must not delay heartbeats, which share this thread.
+            if !results.is_empty() {
+                tokio::task::yield_now().await;
+            }
             let log_id = entry.log_id;
             let applied = self.apply_entry(entry).await.map_err(|error| {
                 StorageError::from(StorageIoError::apply(log_id, self.failed(error)))

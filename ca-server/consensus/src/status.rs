@@ -97,6 +97,15 @@ impl RaftStatus {
         Some(RemoteMember { node, address })
     }
 
+    /// During a pre-vote the library still follows the leader that has gone silent.
+    fn with_suspicion(mut self, is_leader_suspected: bool) -> Self {
+        if is_leader_suspected && self.role == RaftRole::Follower {
+            self.role = RaftRole::Candidate;
+            self.leader = None;
+        }
+        self
+    }
+
     fn of(metrics: &RaftMetrics) -> Self {
         let membership = metrics.membership_config.membership();
         let members = membership.nodes();
@@ -172,6 +181,7 @@ impl StatusWatch {
         mut metrics: watch::Receiver<RaftMetrics>,
         position: watch::Receiver<StatePosition>,
         trackers: VoterTrackers,
+        mut suspicion: watch::Receiver<bool>,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let sender = watch::Sender::new(RaftStatus::default());
         let status = sender.subscribe();
@@ -180,13 +190,18 @@ impl StatusWatch {
                 let now = metrics.borrow_and_update().clone();
                 // Before the status changes: whoever acts on a new role must not meet readings of the last one.
                 trackers.update_trackers(&now);
-                let next = RaftStatus::of(&now);
+                let next = RaftStatus::of(&now).with_suspicion(*suspicion.borrow_and_update());
                 sender.send_if_modified(|status| {
                     let changed = *status != next;
                     *status = next;
                     changed
                 });
-                if metrics.changed().await.is_err() {
+                let has_stopped = tokio::select! {
+                    biased;
+                    changed = metrics.changed() => changed.is_err(),
+                    Ok(()) = suspicion.changed() => false,
+                };
+                if has_stopped {
                     sender.send_modify(|status| status.role = RaftRole::Stopped);
                     return;
                 }

@@ -13,10 +13,12 @@
 mod clocks;
 mod cluster;
 mod crashes;
+mod distance;
 mod divergence;
 mod harness;
 mod links;
 mod log;
+mod long_link;
 mod machine;
 mod peers;
 mod rot;

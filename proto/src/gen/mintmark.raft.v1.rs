@@ -1797,6 +1797,16 @@ pub struct VoteResponse {
     #[prost(message, optional, tag = "3")]
     pub last_log_id: ::core::option::Option<LogId>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreVoteRequest {
+    #[prost(message, optional, tag = "1")]
+    pub last_log_id: ::core::option::Option<LogId>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreVoteResponse {
+    #[prost(bool, tag = "1")]
+    pub granted: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotMeta {
     #[prost(message, optional, tag = "1")]
@@ -2261,6 +2271,32 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mintmark.raft.v1.Peer", "Vote"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks whether the member would vote for the caller. Changes nothing. Release
+        /// 0.3 does not implement it.
+        pub async fn pre_vote(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PreVoteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PreVoteResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.raft.v1.Peer/PreVote",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mintmark.raft.v1.Peer", "PreVote"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn install_snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
@@ -2466,6 +2502,12 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::VoteRequest>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status>> + Send;
+        /// Asks whether the member would vote for the caller. Changes nothing. Release
+        /// 0.3 does not implement it.
+        fn pre_vote(
+            &self,
+            request: tonic::Request<super::PreVoteRequest>,
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::PreVoteResponse>, tonic::Status>> + Send;
         fn install_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
@@ -2607,6 +2649,9 @@ pub mod peer_server {
                 }
                 "/mintmark.raft.v1.Peer/Vote" => {
                     crate::unary::serve!(self, req, <T as Peer>::vote)
+                }
+                "/mintmark.raft.v1.Peer/PreVote" => {
+                    crate::unary::serve!(self, req, <T as Peer>::pre_vote)
                 }
                 "/mintmark.raft.v1.Peer/InstallSnapshot" => {
                     #[allow(non_camel_case_types)]

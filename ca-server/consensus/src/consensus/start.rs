@@ -6,7 +6,6 @@
 //! do.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mintmark_identity::entropy::{draw_bytes, draw_u64};
 use mintmark_runtime::Host;
@@ -18,9 +17,12 @@ use super::{Consensus, Inner};
 use crate::agent_presence::AgentPresenceCollector;
 use crate::auth::PeerAuth;
 use crate::backfill::LeafBackfill;
-use crate::compare::{MemberPoller, step_down_on_clock_skew};
+use crate::compare::{MemberPoller, log_clock_changes};
 use crate::config::RaftConfig;
+use crate::election::ElectionTimer;
+use crate::failure_detector::FailureDetector;
 use crate::formats::MemberFormatVersions;
+use crate::heartbeat::HeartbeatSender;
 use crate::leaf_retention::LeafRetentionTracker;
 use crate::log_store::LogStore;
 use crate::lost_leaves::LostLeaves;
@@ -30,7 +32,7 @@ use crate::member_search;
 use crate::membership::MembershipChanges;
 use crate::network::PeerLinks;
 use crate::open::{OpenError, open_stores};
-use crate::peers::PeerClients;
+use crate::peers::{CALL_TIMEOUT, PeerClients};
 use crate::presence::MemberReachability;
 use crate::propose::{PendingCommand, ProposalBatcher, Proposer};
 use crate::read_index::ReadIndex;
@@ -46,9 +48,6 @@ use crate::store::checkpoint::{HEAD_RECORD, STATE_FILE};
 use crate::type_config::{NodeId, Raft};
 use crate::waiters::CommandWaiters;
 
-/// Time for a Hello when this member starts.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-
 impl<S: ReplicatedState> Consensus<S> {
     /// Opens the stores and takes part. A member that is new stays silent until it
     /// bootstraps a cluster or is added to one.
@@ -61,6 +60,22 @@ impl<S: ReplicatedState> Consensus<S> {
         auth: Arc<dyn PeerAuth>,
         tasks: &Tasks,
     ) -> Result<Self, OpenError> {
+        let executor = host.priority_executor();
+        let priority_tasks = tasks.on(executor.clone());
+        // The library spawns its own tasks on the current runtime.
+        let opening = Box::pin(Self::assemble(host, config, auth, &priority_tasks));
+        let (consensus, pending) = executor.scope_async(opening).await?;
+        consensus.start_failure_detection();
+        consensus.start(pending, tasks);
+        Ok(consensus)
+    }
+
+    async fn assemble(
+        host: &Host,
+        config: &RaftConfig,
+        auth: Arc<dyn PeerAuth>,
+        tasks: &Tasks,
+    ) -> Result<(Self, mpsc::Receiver<PendingCommand>), OpenError> {
         let timing = config
             .to_openraft_config()
             .map_err(|error| OpenError::InvalidTiming(error.to_string()))?;
@@ -77,16 +92,16 @@ impl<S: ReplicatedState> Consensus<S> {
         // The failure is noted in the log's view and in every answer.
         tasks.spawn("raft log writer", async move { drop(writer.run().await) });
         let peers = peers(host, config, &auth, &log);
-        let links = PeerLinks {
-            peers: peers.clone(),
-            quorum: quorum.clone(),
-        };
+        let detector =
+            FailureDetector::new(config.timing, log.clone(), peers.round_trips().clone());
+        let links = PeerLinks::new(&peers, &quorum, &log, tasks);
         let new = Raft::new(config.node_id, timing, links, log.clone(), machine.clone());
         let raft = SeededRuntime::run_seeded(draw_u64(&*host.entropy), new).await;
         let raft = raft.map_err(|error| open_error(&log, &machine, &error))?;
         lead_if_alone(&raft, config.node_id).await;
+        let (position, suspicion) = (machine.watch_position(), detector.watch_suspicion());
         let (status, keep) =
-            StatusWatch::from_metrics(raft.metrics(), machine.watch_position(), agreement);
+            StatusWatch::from_metrics(raft.metrics(), position, agreement, suspicion);
         tasks.spawn("raft status", keep);
         let (proposer, pending) = Proposer::new(
             config,
@@ -113,6 +128,7 @@ impl<S: ReplicatedState> Consensus<S> {
             log,
             agent_presence: AgentPresenceCollector::new(peers.clone(), status.clone()),
             peers,
+            detector,
             quorum,
             clocks,
             digests: marks,
@@ -131,11 +147,39 @@ impl<S: ReplicatedState> Consensus<S> {
             tasks: tasks.clone(),
             _lock: stores.lock,
         }));
-        consensus.start(pending);
-        Ok(consensus)
+        Ok((consensus, pending))
     }
 
-    fn start(&self, pending: mpsc::Receiver<PendingCommand>) {
+    fn start_failure_detection(&self) {
+        let inner = &self.0;
+        let tasks = &inner.tasks;
+        let heartbeats = HeartbeatSender {
+            raft: inner.raft.clone(),
+            links: PeerLinks::new(&inner.peers, &inner.quorum, &inner.log, tasks),
+            clocks: inner.clocks.clone(),
+            detector: inner.detector.clone(),
+            interval: inner.config.timing.heartbeat,
+        };
+        tasks.spawn(
+            "raft heartbeats",
+            until(tasks.cancellation_token(), heartbeats.run()),
+        );
+        let elections = ElectionTimer {
+            raft: inner.raft.clone(),
+            log: inner.log.clone(),
+            peers: inner.peers.clone(),
+            status: inner.status.clone(),
+            clocks: inner.clocks.clone(),
+            detector: inner.detector.clone(),
+            entropy: Arc::clone(&inner.host.entropy),
+        };
+        tasks.spawn(
+            "raft elections",
+            until(tasks.cancellation_token(), elections.run()),
+        );
+    }
+
+    fn start(&self, pending: mpsc::Receiver<PendingCommand>, ordinary_tasks: &Tasks) {
         let inner = &self.0;
         let tasks = &inner.tasks;
         let batcher = ProposalBatcher {
@@ -158,7 +202,8 @@ impl<S: ReplicatedState> Consensus<S> {
             },
             stop: tasks.cancellation_token(),
         };
-        tasks.spawn("audit leaf backfill", backfill.run());
+        // It hashes the whole audit log, and no commit waits for it.
+        ordinary_tasks.spawn("audit leaf backfill", backfill.run());
         let watch_over = until(
             tasks.cancellation_token(),
             inner.membership.clone().finish_interrupted_changes(),
@@ -188,12 +233,8 @@ impl<S: ReplicatedState> Consensus<S> {
             stop: tasks.cancellation_token(),
         };
         tasks.spawn("raft comparing", comparer.run());
-        let yielding = step_down_on_clock_skew(
-            inner.raft.clone(),
-            inner.clocks.clone(),
-            tasks.cancellation_token(),
-        );
-        tasks.spawn("raft clock", yielding);
+        let logging = log_clock_changes(inner.clocks.clone(), tasks.cancellation_token());
+        tasks.spawn("raft clock", logging);
         let saving = save_when_outgrown(inner.raft.clone(), inner.machine.clone());
         tasks.spawn("raft snapshots", until(tasks.cancellation_token(), saving));
         let halt = halt_when_diverged(inner.raft.clone(), inner.digests.clone());
@@ -295,6 +336,7 @@ fn peers(
             &config.address,
             config.fallback_member_host.clone(),
         ),
+        log.syncs().clone(),
     )
 }
 
@@ -310,7 +352,7 @@ async fn greet_all(peers: PeerClients, status: StatusWatch) {
     for node in now.members.keys().filter(|node| **node != own) {
         if peers.sessions().peer_instance(*node).is_none()
             && let Some(remote) = now.remote_member(*node)
-            && let Err(error) = peers.say_hello(&remote, HELLO_TIMEOUT).await
+            && let Err(error) = peers.say_hello(&remote, CALL_TIMEOUT).await
         {
             tracing::debug!(%error, "a member was not reached at start");
         }

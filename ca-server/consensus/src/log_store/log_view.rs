@@ -238,6 +238,13 @@ impl InMemoryLogState {
         })
     }
 
+    /// Whether this entry is in the log and on disk.
+    pub fn holds_durably(&self, log_id: LogId) -> bool {
+        Some(log_id) > self.purged
+            && log_id.index < self.durable_end
+            && self.log_id_at(log_id.index) == Some(log_id)
+    }
+
     /// The part of the range that only the disk has, and the entries of the rest.
     pub fn read(&self, start: u64, end: u64) -> (Option<(u64, u64)>, Vec<Entry>) {
         let log_end = self.last.map_or(0, |id| id.index.saturating_add(1));

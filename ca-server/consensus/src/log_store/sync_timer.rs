@@ -7,6 +7,9 @@ use tokio::time::Instant;
 
 use crate::links::smooth;
 
+/// How long after the last write the average still describes the disk.
+const RECENT: Duration = Duration::from_secs(10);
+
 /// Times the writes of one log, which happen one at a time. Clones share the measurements.
 #[derive(Debug, Clone, Default)]
 pub struct SyncTimer(Arc<Mutex<Measurements>>);
@@ -15,6 +18,7 @@ pub struct SyncTimer(Arc<Mutex<Measurements>>);
 struct Measurements {
     average: Option<Duration>,
     running_since: Option<Instant>,
+    finished_at: Option<Instant>,
 }
 
 impl SyncTimer {
@@ -24,6 +28,7 @@ impl SyncTimer {
         let result = write.await;
         let mut measurements = self.lock();
         measurements.running_since = None;
+        measurements.finished_at = Some(Instant::now());
         measurements.average = Some(smooth(measurements.average, started.elapsed()));
         result
     }
@@ -31,6 +36,19 @@ impl SyncTimer {
     /// Smoothed duration of completed writes.
     pub fn average(&self) -> Option<Duration> {
         self.lock().average
+    }
+
+    /// Like [`Self::average`], but zero if the log has been idle for a while.
+    pub fn recent_average(&self) -> Duration {
+        let measurements = self.lock();
+        let is_recent = measurements.running_since.is_some()
+            || measurements
+                .finished_at
+                .is_some_and(|at| at.elapsed() < RECENT);
+        measurements
+            .average
+            .filter(|_| is_recent)
+            .unwrap_or_default()
     }
 
     /// How long the current write has been running, if there is one.

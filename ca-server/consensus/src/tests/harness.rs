@@ -73,6 +73,8 @@ struct CutNetwork {
     own: NodeId,
     inner: MemoryNetwork,
     cuts: Cuts,
+    /// Seed of the next connection, if the members are far apart.
+    distant: Option<AtomicU64>,
 }
 
 struct CutStream {
@@ -128,9 +130,13 @@ impl Network for CutNetwork {
         if self.cuts.is_cut(ends) {
             return Err(io::ErrorKind::HostUnreachable.into());
         }
+        let mut inner = self.inner.connect(address).await?;
+        if let Some(seed) = &self.distant {
+            inner = super::long_link::connect(inner, seed.fetch_add(1, Ordering::SeqCst)).await;
+        }
         Ok(Box::new(CutStream {
             ends,
-            inner: self.inner.connect(address).await?,
+            inner,
             cuts: self.cuts.clone(),
         }))
     }
@@ -190,6 +196,8 @@ pub struct Cluster {
     pub entries_per_snapshot: u64,
     /// All machines have other addresses than those in the log.
     pub moved: bool,
+    /// Connections are long links.
+    pub is_distant: bool,
     /// Real files instead of disks in memory.
     pub files: Option<tempfile::TempDir>,
     network: MemoryNetwork,
@@ -221,6 +229,7 @@ impl Cluster {
             skews: BTreeMap::new(),
             entries_per_snapshot: 10_000,
             moved: false,
+            is_distant: false,
             files: None,
             network: MemoryNetwork::new(),
             clock: ElapsedClock::new(Timestamp::from_unix_secs(1_700_000_000)),
@@ -300,6 +309,7 @@ impl Cluster {
             network: Arc::new(CutNetwork {
                 own: node,
                 inner: self.network.clone(),
+                distant: self.is_distant.then(|| AtomicU64::new(self.starts * 1000)),
                 cuts: self.cuts.clone(),
             }),
             disk: match &self.files {

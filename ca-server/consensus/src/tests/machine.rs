@@ -158,3 +158,30 @@ async fn a_snapshot_that_is_late_does_not_replace_a_newer_one() {
     let current = reopened.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(current.meta, newer.meta);
 }
+
+#[tokio::test]
+async fn overlapping_readers_do_not_starve_apply() {
+    let mut machine = machine(&SimDisk::new(1), &waiters()).await;
+    let (started, has_started) = std::sync::mpsc::channel();
+    let readers: Vec<_> = (0..4)
+        .map(|_| {
+            let (machine, started) = (machine.clone(), started.clone());
+            // Each reader re-enters at once, so the lock is never free. It gives up after about a minute.
+            std::thread::spawn(move || {
+                (0..12_000).any(|_| {
+                    machine.read(|state| {
+                        let _ = started.send(());
+                        std::thread::sleep(std::time::Duration::from_millis(5));
+                        !state.names.is_empty()
+                    })
+                })
+            })
+        })
+        .collect();
+    assert_eq!(has_started.iter().take(8).count(), 8);
+    let entries = [entry(0, vec![command("applied", TERM)])];
+    machine.apply(entries).await.unwrap();
+    for reader in readers {
+        assert!(reader.join().unwrap(), "a reader never saw the entry");
+    }
+}

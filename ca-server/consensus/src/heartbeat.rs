@@ -1,0 +1,131 @@
+//! Sends the leader's heartbeats, in place of openraft.
+//!
+//! openraft sends nothing while it waits for its own log sync, and has one request in flight per member. These
+//! heartbeats wait for neither the disk nor the previous response. Each is an ordinary empty `AppendEntries` request,
+//! which servers of release 0.3 accept too.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use openraft::ServerState;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use tokio::time::MissedTickBehavior;
+
+use super::clocks::MemberClocks;
+use super::failure_detector::FailureDetector;
+use super::member_addresses::RemoteMember;
+use super::network::PeerLinks;
+use super::type_config::{LogId, NodeId, Raft, Vote};
+
+/// Unanswered heartbeats per member.
+const IN_FLIGHT_MAX: usize = 32;
+
+/// Sends heartbeats whenever this member leads.
+pub struct HeartbeatSender {
+    pub raft: Raft,
+    pub links: PeerLinks,
+    pub clocks: MemberClocks,
+    pub detector: FailureDetector,
+    pub interval: Duration,
+}
+
+impl HeartbeatSender {
+    /// Runs until it is dropped.
+    pub async fn run(self) {
+        let own = self.links.peers.sessions().own_instance().node_id;
+        // The vote shows leadership two syncs earlier than the library's metrics do.
+        let mut votes = self.links.log.watch_saved_vote();
+        loop {
+            let vote = *votes.borrow_and_update();
+            let leading = async {
+                match vote.filter(|vote| vote.committed && vote.leader_id.node_id == own) {
+                    Some(vote) => self.lead(vote).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                changed = async { votes.wait_for(|now| *now != vote).await.is_ok() } => if !changed {
+                    return;
+                },
+                () = leading => {}
+            }
+        }
+    }
+
+    async fn lead(&self, vote: Vote) {
+        let mut ticks = tokio::time::interval(self.interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut responses = FuturesUnordered::new();
+        let mut in_flight: BTreeMap<NodeId, usize> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(node) = responses.next() => {
+                    in_flight.entry(node).and_modify(|count| *count = count.saturating_sub(1));
+                    continue;
+                }
+                _ = ticks.tick() => {}
+            }
+            // Without heartbeats, the others elect a leader that can commit.
+            if !self.clocks.check().is_good() || self.detector.is_disk_stalled() {
+                continue;
+            }
+            let Some(members) = self.members(vote) else {
+                continue;
+            };
+            let quorum_age = self.links.quorum.time_since_quorum();
+            self.detector.record_leader_contact(quorum_age);
+            for (member, matching) in members {
+                // One Hello at a time is enough.
+                let session = self.links.peers.sessions().peer_instance(member.node);
+                let limit = session.map_or(1, |_| IN_FLIGHT_MAX);
+                let count = in_flight.entry(member.node).or_default();
+                if *count < limit {
+                    *count = count.saturating_add(1);
+                    responses.push(self.send(vote, member, matching));
+                }
+            }
+        }
+    }
+
+    /// The other members, each with the last entry it acknowledged under `vote`. `None` if this member has stepped down.
+    fn members(&self, vote: Vote) -> Option<Vec<(RemoteMember, Option<LogId>)>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let is_leading = matches!(metrics.state, ServerState::Leader | ServerState::Candidate);
+        if !is_leading || metrics.current_term != vote.leader_id.term {
+            return None;
+        }
+        let nodes = metrics.membership_config.membership().nodes();
+        let others = nodes.filter(|(node, _)| **node != metrics.id);
+        let members = others.map(|(node, record)| {
+            let member = RemoteMember {
+                node: *node,
+                address: record.addr.clone(),
+            };
+            let progress = metrics.replication.as_ref();
+            (member, progress.and_then(|all| *all.get(node)?))
+        });
+        Some(members.collect())
+    }
+
+    async fn send(&self, vote: Vote, member: RemoteMember, matching: Option<LogId>) -> NodeId {
+        let request = AppendEntriesRequest {
+            vote,
+            prev_log_id: matching,
+            // The link fills in the current commit index.
+            leader_commit: None,
+            entries: Vec::new(),
+        };
+        let node = member.node;
+        let response = self.links.link_to(member).append(&request).await;
+        if matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
+            // The library steps down when a request of its own is rejected. An error means that it has stopped.
+            let _ = self.raft.trigger().heartbeat().await;
+        }
+        node
+    }
+}
