@@ -9,6 +9,7 @@ pub mod audience;
 pub mod checked;
 mod faults;
 pub mod openid;
+mod raft_timing;
 pub mod sinks;
 pub mod web_certificate_files;
 
@@ -199,6 +200,12 @@ pub struct RawSignIn {
 pub struct RawRaft {
     /// Log entries between two snapshots; default 10000.
     pub snapshot_entries: Option<u64>,
+    /// Interval between the leader's heartbeats; default 100ms.
+    pub heartbeat_interval: Option<String>,
+    /// Time without a heartbeat before an election, to which measured latency is added; default 600ms.
+    pub election_timeout: Option<String>,
+    /// How long a log write may take before the leader is replaced; default 3s.
+    pub disk_stall_timeout: Option<String>,
 }
 
 /// `[upstream]`, one of the fields

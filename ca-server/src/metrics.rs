@@ -1,9 +1,11 @@
-//! The server's metrics; every name is in this file.
+//! The server's metrics; every name is in this module.
 //!
 //! Always: names carry the unit, counters end in `_total` when they are written out, and no label holds a
 //! SPIFFE ID or anything else that a caller chooses.
 //!
 //! Not here: how they are served (`mintmark_runtime::http`).
+
+mod links;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use mintmark_audit::detection::job::DetectionMetrics;
 use mintmark_audit::sink::SinkMetrics;
-use mintmark_consensus::ClockState;
+use mintmark_consensus::{ClockState, LinkStatistics};
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::disk::DiskSpace;
 use mintmark_runtime::grpc::ListenerMetrics;
@@ -23,6 +25,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 
+use self::links::LinkMetrics;
 use crate::policy::Action;
 
 /// Prefix of every name.
@@ -94,6 +97,7 @@ pub struct Metrics {
     raft_applied_index: Gauge<u64, AtomicU64>,
     raft_last_log_index: Gauge<u64, AtomicU64>,
     raft_leader_changes: Counter,
+    links: LinkMetrics,
     clock_offset: Gauge<f64, AtomicU64>,
     clock_good: Gauge,
     cluster_time_ahead: Gauge<f64, AtomicU64>,
@@ -191,6 +195,7 @@ pub struct GaugeReadings {
     pub applied_index: u64,
     /// Last log entry.
     pub last_log_index: u64,
+    pub links: LinkStatistics,
     /// Leaves of the audit log.
     pub audit_leaves: u64,
     /// Bytes that they take on the disk.
@@ -260,6 +265,7 @@ impl Metrics {
             raft_applied_index: Gauge::default(),
             raft_last_log_index: Gauge::default(),
             raft_leader_changes: Counter::default(),
+            links: LinkMetrics::default(),
             clock_offset: Gauge::default(),
             clock_good: Gauge::default(),
             cluster_time_ahead: Gauge::default(),
@@ -375,6 +381,7 @@ impl Metrics {
                 help,
                 self.raft_leader_changes.clone(),
             );
+            self.links.register(registry);
             let help = "Leaves of the audit log";
             registry.register("audit_leaves", help, self.audit_leaves.clone());
             let help = "Bytes that the audit log takes on this server's disk";
@@ -508,6 +515,7 @@ impl Metrics {
             .set(number(readings.federated_bundles_failing));
         self.raft_is_leader.set(i64::from(readings.is_leader));
         self.raft_term.set(readings.term);
+        self.links.set(&readings.links);
         self.raft_applied_index.set(readings.applied_index);
         self.raft_last_log_index.set(readings.last_log_index);
         self.audit_leaves.set(readings.audit_leaves);

@@ -122,6 +122,15 @@ impl RequestGuard {
     ) -> Result<(Caller, Permit), ApiError> {
         let mut caller = self.peer(info.as_ref());
         let mut decided = policy::decide(&caller, action);
+        if decided.as_ref().is_ok_and(Permit::is_granted_by_role)
+            && self
+                .consensus
+                .wait_for_state_within(ROLES_STALE_AFTER)
+                .await
+        {
+            caller = self.peer(info.as_ref());
+            decided = policy::decide(&caller, action);
+        }
         if decided
             .as_ref()
             .is_err_and(AccessDenied::discards_agent_identity)
@@ -355,7 +364,7 @@ impl RequestGuard {
     /// # Errors
     /// [`ApiError::StaleState`] when no quorum was heard for [`LEADER_SILENCE_MAX`].
     pub fn check_fresh(&self) -> Result<(), ApiError> {
-        self.fresh_within(LEADER_SILENCE_MAX)
+        Self::fresh_within(self.consensus.time_since_quorum(), LEADER_SILENCE_MAX)
     }
 
     /// Whether this server is up to date enough to know if the role behind a permit has ended.
@@ -364,13 +373,14 @@ impl RequestGuard {
     /// [`ApiError::StaleState`] when no quorum was heard for a second.
     pub fn check_roles_fresh(&self, permit: &Permit) -> Result<(), ApiError> {
         match permit.is_granted_by_role() {
-            true => self.fresh_within(ROLES_STALE_AFTER),
+            // Distance does not relax this limit.
+            true => Self::fresh_within(self.consensus.state_age(), ROLES_STALE_AFTER),
             false => Ok(()),
         }
     }
 
-    fn fresh_within(&self, longest: Duration) -> Result<(), ApiError> {
-        match self.consensus.time_since_quorum() {
+    fn fresh_within(age: Option<Duration>, longest: Duration) -> Result<(), ApiError> {
+        match age {
             Some(age) if age <= longest => Ok(()),
             _ => Err(ApiError::StaleState),
         }

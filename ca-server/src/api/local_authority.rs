@@ -195,7 +195,7 @@ impl LocalAuthorityService {
             if is_published && is_known {
                 return Some(Ground::Acknowledged);
             }
-            if began.elapsed() >= ACTIVATION_WAIT {
+            if began.elapsed() >= self.guard.consensus.extend_timeout(ACTIVATION_WAIT) {
                 return is_published.then_some(Ground::Operator);
             }
             self.rotation.run_now();

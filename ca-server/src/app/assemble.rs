@@ -67,7 +67,8 @@ impl ServerStartup {
         let (peer_listener, front) = listeners.take_peer_listener();
         let peer_tls = peers.server_tls()?;
         let (own_consensus, own_drain) = (consensus.clone(), watch.clone());
-        tasks.spawn("peer listener", async move {
+        let priority_tasks = tasks.on(host.priority_executor());
+        priority_tasks.spawn("peer listener", async move {
             own_consensus
                 .serve_peers(peer_listener, Some(peer_tls), own_drain)
                 .await;

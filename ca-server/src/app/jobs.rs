@@ -198,8 +198,8 @@ pub async fn watch_quorum(
         context.metrics.set_quorum_reachable(!lost);
         match (was_lost, lost) {
             (false, true) => tracing::warn!(
-                "no quorum answers, so this server is not ready: start the servers again that are gone; `mintmark \
-                 cluster status` shows which"
+                "no quorum answers, so this server is not ready: most servers are stopped, unreachable or too slow, or \
+                 this one is catching up; `mintmark cluster status` shows which of them respond"
             ),
             (true, false) => tracing::info!("a quorum answers"),
             _ => {}
@@ -318,6 +318,7 @@ fn readings(context: &ServerContext) -> GaugeReadings {
         last_log_index: raft.last_log_index.unwrap_or_default(),
         is_vault_sealed: context.keyring.vault().is_sealed(),
         clock_state: context.consensus.check_clock(),
+        links: context.consensus.link_statistics(),
         differing_members: context.consensus.diverged_member_count(),
         servers_in_other_epochs: context.job_failures.servers_in_other_epochs().len(),
         ..GaugeReadings::default()

@@ -72,7 +72,10 @@ impl Listeners {
         };
         Ok(Self {
             api: tcp(host, &listen.api).await?,
-            peer: tcp(host, &listen.peer).await?,
+            peer: host
+                .priority_executor()
+                .scope_async(tcp(host, &listen.peer))
+                .await?,
             admin: unix(host, &listen.admin_socket).await?,
             http,
             openid,

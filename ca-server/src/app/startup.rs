@@ -187,6 +187,7 @@ impl ServerStartup {
         let join = self.config.join.as_ref();
         let raft = RaftConfig {
             fallback_member_host: join.map(|join| join.address.host().to_owned()),
+            timing: self.config.raft_timing,
             ..RaftConfig::new(
                 node_id,
                 ClusterId(cluster_id),

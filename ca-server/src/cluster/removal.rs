@@ -55,7 +55,8 @@ pub async fn remove_server(
     let body = command::Body::RemoveServer(body);
     guard.propose(actor, body, idempotency_key).await?;
     let left = wait_until_server_removed(&guard.consensus, node_id);
-    Ok(tokio::time::timeout(REMOVAL_TIMEOUT, left).await.is_ok())
+    let timeout = guard.consensus.extend_timeout(REMOVAL_TIMEOUT);
+    Ok(tokio::time::timeout(timeout, left).await.is_ok())
 }
 
 fn is_voter(guard: &RequestGuard, node_id: u64) -> bool {

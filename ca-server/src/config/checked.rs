@@ -12,6 +12,7 @@ use std::time::Duration;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::web::ServedTiles;
+use mintmark_consensus::RaftTiming;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
@@ -103,6 +104,8 @@ pub struct Config {
     pub kubernetes: Option<KubernetesSettings>,
     /// Log entries between two snapshots.
     pub snapshot_entries: u64,
+    /// Failure detection between servers.
+    pub raft_timing: RaftTiming,
     /// Filter of log messages.
     pub log_level: String,
     /// How log messages are written.
@@ -254,6 +257,7 @@ impl RawConfig {
             kubernetes.map(|raw| raw.check(&mut |key, problem| faults.add(key, problem)));
         let log_format = self.check_log_format(&mut faults);
         let snapshot_entries = self.check_snapshot_entries(&mut faults);
+        let raft_timing = super::raft_timing::check(&self.raft, &mut faults);
         match (trust_domain, listen, log_format) {
             (Some(trust_domain), Some(listen), Some(log_format)) if faults.is_empty() => {
                 Ok(Config {
@@ -279,6 +283,7 @@ impl RawConfig {
                     federation,
                     kubernetes,
                     snapshot_entries,
+                    raft_timing,
                     log_level: self.log.level.clone().unwrap_or_else(|| "info".to_owned()),
                     log_format,
                 })

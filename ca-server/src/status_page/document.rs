@@ -84,11 +84,14 @@ fn alerts(page_data: &PageData) -> Vec<Alert> {
     let mut alerts: Vec<Alert> = Vec::new();
     let silent = status.members.iter().filter(|member| member.silent);
     alerts.extend(silent.map(|member| {
-        let what = format!("{} does not answer. Start it on its machine:", member.name);
+        let what = format!(
+            "{} does not answer. If it is stopped, start it on its machine:",
+            member.name
+        );
         (what, "mintmark server run")
     }));
     if page_data.unmet_readiness_checks.contains(&"quorum") {
-        let what = "Most of the servers are gone, so nothing is issued or changed. See which:";
+        let what = "Most servers are stopped, unreachable or too slow, so nothing is issued or changed. See which:";
         alerts.push((what.to_owned(), "mintmark cluster status"));
     } else if !page_data.unmet_readiness_checks.is_empty() {
         let what = format!(
