@@ -10,6 +10,7 @@
 pub mod agent;
 pub mod approvers;
 pub mod clock;
+pub mod conditions;
 pub mod faults;
 pub mod machine;
 pub mod network;

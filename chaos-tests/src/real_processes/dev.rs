@@ -47,6 +47,9 @@ pub struct ServerEndpoint {
     pub name: String,
     /// gRPC address, `host:port`.
     pub api: String,
+    /// Address of the peer listener.
+    #[serde(default)]
+    pub peer: String,
     /// Address of probes, metrics and the status page.
     #[serde(default)]
     pub http: String,

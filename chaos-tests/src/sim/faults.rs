@@ -6,6 +6,7 @@
 //! Not here: which fault when (`plan`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
 use super::agent::RACER_PREFIX;
+use super::conditions::SlowConditions;
 use super::disk::{DiskFaults, DiskOperation, Latency};
 use super::plan::{FaultTarget, PlannedFaultKind, RunParameters};
 use super::run::leader;
@@ -41,6 +43,7 @@ pub struct ActiveFaults {
     spares: Vec<String>,
     machines: Vec<String>,
     latency_max_ms: u64,
+    conditions: Option<SlowConditions>,
     svid_ttl: Duration,
     draws: SmallRng,
     active: Vec<Active>,
@@ -71,6 +74,7 @@ impl ActiveFaults {
             servers,
             spares,
             latency_max_ms: shape.latency_max_ms,
+            conditions: None,
             svid_ttl: Duration::from_secs(shape.svid_ttl_seconds),
             draws,
             active: Vec::new(),
@@ -241,10 +245,48 @@ impl ActiveFaults {
         *self.coverage.entry(fault.kind()).or_default() += 1;
     }
 
+    /// Starts or ends the conditions that faults add to.
+    pub fn set_conditions(
+        &mut self,
+        conditions: Option<SlowConditions>,
+        sim: &mut turmoil::Sim<'static>,
+        world: &SharedWorld,
+    ) {
+        if std::mem::replace(&mut self.conditions, conditions) == conditions {
+            return;
+        }
+        let lan = Duration::from_millis(1)..=Duration::from_millis(self.latency_max_ms);
+        self.set_latency_between_servers(&lan, sim);
+        self.set_links(sim);
+        self.set_disks(world);
+    }
+
+    fn set_latency_between_servers(
+        &self,
+        latency: &RangeInclusive<Duration>,
+        sim: &turmoil::Sim<'static>,
+    ) {
+        let servers = || self.servers.iter().chain(&self.spares);
+        for one in servers() {
+            for other in servers().filter(|other| *other > one) {
+                sim.set_link_latency(one.as_str(), other.as_str(), *latency.start());
+                sim.set_link_max_message_latency(one.as_str(), other.as_str(), *latency.end());
+            }
+        }
+    }
+
     /// What each disk does follows from all faults that are active.
     fn set_disks(&mut self, world: &SharedWorld) {
         for name in &self.machines {
             let (mut full, mut faults) = (false, DiskFaults::default());
+            let is_server = self.servers.contains(name) || self.spares.contains(name);
+            faults.latency = self
+                .conditions
+                .filter(|_| is_server)
+                .map(|conditions| Latency {
+                    min: Duration::ZERO,
+                    max: conditions.disk_stall_max,
+                });
             for active in self
                 .active
                 .iter()
@@ -403,7 +445,11 @@ impl ActiveFaults {
             _ => None,
         });
         let delay = delay.max().unwrap_or(self.latency_max_ms);
-        sim.set_max_message_latency(Duration::from_millis(delay));
+        let delay = Duration::from_millis(delay);
+        sim.set_max_message_latency(delay);
+        if let Some(SlowConditions { one_way, .. }) = self.conditions {
+            self.set_latency_between_servers(&(one_way..=one_way + one_way.max(delay)), sim);
+        }
     }
 }
 

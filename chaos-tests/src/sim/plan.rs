@@ -12,6 +12,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use super::conditions::SlowConditions;
 use super::power_cuts::PowerCut;
 use super::remote_operator::RoleTrial;
 use super::role_changes::RoleChange;
@@ -49,6 +50,8 @@ pub struct RunParameters {
     pub snapshot_entries: u64,
     /// Longest delay of a message.
     pub latency_max_ms: u64,
+    /// Distance between the servers, and the speed of their disks.
+    pub conditions: Option<SlowConditions>,
     /// How long faults and orders come.
     pub chaos: Duration,
     /// How long everything may take to heal after the last fault.
@@ -318,6 +321,7 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         hybrid: draws.gen_ratio(1, 8),
         snapshot_entries: draws.gen_range(20..80),
         latency_max_ms: draws.gen_range(2..40),
+        conditions: SlowConditions::from_seed(seed),
         chaos: Duration::from_secs(draws.gen_range(20..50)),
         healing: Duration::from_secs(60),
     }

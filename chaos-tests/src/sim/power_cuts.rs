@@ -98,6 +98,7 @@ pub fn power_cut_script() -> SimulationPlan {
             hybrid: false,
             snapshot_entries: 20,
             latency_max_ms: 5,
+            conditions: None,
             chaos: at(16_000),
             healing: Duration::from_secs(60),
         },

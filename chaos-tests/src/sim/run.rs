@@ -11,6 +11,7 @@ mod evicting;
 mod losing_power;
 mod registering;
 mod server_removal;
+mod slow_conditions;
 mod suspending;
 mod withdrawing;
 
@@ -236,7 +237,10 @@ impl<'p> Simulation<'p> {
 
     fn all(&mut self) -> Result<(), InvariantViolation> {
         self.arm_power_cut();
+        self.faults
+            .set_conditions(self.plan.shape.conditions, &mut self.sim, &self.world);
         self.set_up()?;
+        self.check_liveness_under_slow_conditions()?;
         self.world.trace_event("driver", "the chaos begins");
         self.chaos()?;
         self.world.trace_event("driver", "the healing begins");
@@ -622,6 +626,7 @@ impl<'p> Simulation<'p> {
     fn heal(&mut self) -> Result<(), InvariantViolation> {
         self.end_power_cuts()?;
         self.faults.end_all(&mut self.sim, &self.world);
+        self.faults.set_conditions(None, &mut self.sim, &self.world);
         self.situations
             .add(LONG_ABSENCE, self.faults.long_absences());
         // Orders that nobody took are not given any more.

@@ -115,6 +115,7 @@ fn config(name: &str, shape: &RunParameters, join: Option<RawJoin>) -> RawConfig
         },
         raft: RawRaft {
             snapshot_entries: Some(shape.snapshot_entries),
+            ..RawRaft::default()
         },
         ..RawConfig::default()
     }
