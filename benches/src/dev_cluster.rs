@@ -8,7 +8,7 @@ use chaos_tests::real_processes::dev::Endpoints;
 use mintmark_proto::spire::entry::{BatchCreateEntryRequest, CountEntriesRequest};
 use mintmark_proto::spire::types;
 
-use crate::issuance;
+use crate::admin;
 use crate::table::print_row;
 
 /// Entries of one request.
@@ -75,7 +75,7 @@ impl DevCluster {
 
     /// How many entries it has, if it answers.
     pub async fn entry_count(&self) -> Option<usize> {
-        let mut client = issuance::entry_client(&self.endpoints.servers[0].admin_socket);
+        let mut client = admin::entry_client(&self.endpoints.servers[0].admin_socket);
         let counted = client.count_entries(CountEntriesRequest::default()).await;
         counted.ok()?.into_inner().count.try_into().ok()
     }
@@ -95,7 +95,7 @@ impl DevCluster {
             }],
             ..Default::default()
         };
-        let mut client = issuance::entry_client(&self.endpoints.servers[0].admin_socket);
+        let mut client = admin::entry_client(&self.endpoints.servers[0].admin_socket);
         for start in (0..entries).step_by(CHUNK) {
             let asked = BatchCreateEntryRequest {
                 entries: (start..entries.min(start + CHUNK)).map(entry).collect(),

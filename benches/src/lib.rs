@@ -1,7 +1,6 @@
-//! Measurements, as ratios taken in one run.
+//! Benchmarks. `README.md` describes how to run them, and `docs/performance.md` has the results.
 //!
-//! Nothing here asserts a speed; `measure` prints what it saw, beside the limit that the same library
-//! has on the same machine in the same minute. The figures of a run are in `docs/performance.md`.
+//! Nothing here asserts an absolute speed.
 
 #![allow(
     missing_docs,
@@ -19,11 +18,21 @@
     reason = "a measuring tool stands outside the product and fails loudly"
 )]
 
+pub mod admin;
+pub mod agent_session;
+pub mod cluster;
+pub mod daemon;
+pub mod delay_proxy;
 pub mod dev_cluster;
+pub mod fleet;
 pub mod issuance;
 pub mod latency;
+pub mod metrics;
+pub mod node_ca;
+pub mod node_network;
 pub mod process;
 pub mod raw_signatures;
 pub mod sample_log;
 pub mod spire;
 pub mod table;
+pub mod wait;

@@ -13,13 +13,20 @@ pub fn cpu_time(pid: u32) -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-/// Resident memory of a process, in MiB.
+/// Resident memory of a process, in MiB; 0 if it has exited but is not reaped yet.
 pub fn resident_mib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
-        .expect("VmRSS");
-    let kib: f64 = line.split_whitespace().next().unwrap().parse().unwrap();
-    kib / 1024.0
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
+    kib.unwrap_or(0.0) / 1024.0
+}
+
+/// Open file descriptors of a process; 0 if they cannot be counted.
+pub fn open_descriptors(pid: u32) -> usize {
+    let path = format!("/proc/{pid}/fd");
+    match std::fs::read_dir(&path) {
+        Ok(descriptors) => descriptors.count(),
+        // The daemons are not dumpable, so only root can list the directory. Since Linux 6.2 its size is the count.
+        Err(_) => std::fs::metadata(&path).map_or(0, |directory| directory.len() as usize),
+    }
 }

@@ -1,35 +1,26 @@
-//! SPIRE's server, to be measured beside ours.
+//! Configuration of SPIRE's server: SQLite, no rate limits, and otherwise its defaults.
 
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use mintmark_proto::spire::entry::CountEntriesRequest;
+use crate::cluster::TRUST_DOMAIN;
+use crate::node_ca::AGENT_PATH_TEMPLATE;
 
-use crate::issuance::{SpireApiServer, entry_client};
-
-/// A server of SPIRE's with SQLite, and without limits of its own; it ends with the value.
-#[derive(Debug)]
-pub struct Spire {
-    child: Child,
-    pub server: SpireApiServer,
+/// Whether this is SPIRE's server, going by the file name.
+pub fn is_spire(binary: &Path) -> bool {
+    binary.ends_with("spire-server")
 }
 
-impl Spire {
-    /// Starts it and waits until it answers.
-    pub async fn start(binary: &Path, directory: &Path) -> Self {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = free.local_addr().unwrap().port();
-        drop(free);
-        let (folder, config) = (directory.display(), directory.join("server.conf"));
-        let text = format!(
-            r#"server {{
-  bind_address = "127.0.0.1"
+pub fn config(directory: &Path, api: SocketAddr, node_ca: &Path) -> String {
+    let (directory, node_ca) = (directory.display(), node_ca.display());
+    let (address, port) = (api.ip(), api.port());
+    format!(
+        r#"server {{
+  bind_address = "{address}"
   bind_port = "{port}"
-  socket_path = "{folder}/api.sock"
-  trust_domain = "example.org"
-  data_dir = "{folder}"
+  socket_path = "{directory}/admin.sock"
+  trust_domain = "{TRUST_DOMAIN}"
+  data_dir = "{directory}"
   log_level = "ERROR"
   ca_key_type = "ec-p256"
   ratelimit {{
@@ -41,51 +32,18 @@ plugins {{
   DataStore "sql" {{
     plugin_data {{
       database_type = "sqlite3"
-      connection_string = "{folder}/datastore.sqlite3"
+      connection_string = "{directory}/datastore.sqlite3"
     }}
   }}
   KeyManager "memory" {{ plugin_data {{}} }}
   NodeAttestor "join_token" {{ plugin_data {{}} }}
+  NodeAttestor "x509pop" {{
+    plugin_data {{
+      ca_bundle_path = "{node_ca}"
+      agent_path_template = "{AGENT_PATH_TEMPLATE}"
+    }}
+  }}
 }}
 "#
-        );
-        std::fs::write(&config, text).unwrap();
-        let log = std::fs::File::create(directory.join("output.log")).unwrap();
-        let child = Command::new(binary)
-            .args(["run", "-config"])
-            .arg(config)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let server = SpireApiServer {
-            trust_domain: "example.org".to_owned(),
-            admin_socket: directory.join("api.sock"),
-            api: format!("127.0.0.1:{port}"),
-        };
-        let answers = async || {
-            let mut client = entry_client(&server.admin_socket);
-            client
-                .count_entries(CountEntriesRequest::default())
-                .await
-                .is_ok()
-        };
-        while !answers().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        Self { child, server }
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-}
-
-impl Drop for Spire {
-    fn drop(&mut self) {
-        let id = self.child.id().to_string();
-        let _ = Command::new("kill").args(["-TERM", &id]).status();
-        let _ = self.child.wait();
-    }
+    )
 }

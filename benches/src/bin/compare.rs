@@ -1,12 +1,8 @@
-//! Compares builds of `mintmark` on one machine, one after the other: what an SVID costs a server, and what
-//! many entries do.
-//!
-//!     cargo run --release -p benches --bin compare -- ENTRIES BINARY...
-//!
-//! A binary whose name is `spire-server` is SPIRE's, and measured by the same callers.
+//! Compares the issuance throughput of servers on one machine, one after the other. See `benches/README.md`.
 
 #![allow(
     clippy::print_stdout,
+    clippy::print_stderr,
     clippy::unwrap_used,
     clippy::cast_precision_loss,
     clippy::disallowed_methods,
@@ -17,87 +13,86 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
+use benches::cluster::Cluster;
 use benches::dev_cluster::DevCluster;
-use benches::spire::Spire;
+use benches::issuance::{IDENTITIES, LoadAgent, measure_issuance};
 use benches::table::{format_ms, percentile, print_row};
-use benches::{issuance, process};
+use benches::{process, spire};
+use clap::Parser;
 
-const SPAN: Duration = Duration::from_secs(10);
-/// A server goes on working for its SVIDs after it has answered: it indexes its log, and rules read it. That counts too.
+/// A server indexes its audit log and runs detection rules after it has responded. That CPU time counts too.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
-/// Entries are created this far apart. Together they cover the five seconds after which SPIRE reads its database again.
-const ENTRY_SPACING: Duration = Duration::from_millis(550);
-const TIMED_ENTRIES: u32 = 9;
-/// Callers at one time, and SVIDs in each of their requests.
-const LOADS: [(usize, usize); 3] = [(8, 1), (64, 1), (8, 50)];
+
+/// Measure X.509-SVIDs per server CPU-second and per wall-clock second
+#[derive(Parser)]
+struct Arguments {
+    /// Builds of Mintmark, or SPIRE's server if the file is named spire-server
+    #[arg(required = true)]
+    binaries: Vec<PathBuf>,
+    /// Skip the measurement of memory and start time with many entries
+    #[arg(long)]
+    quick: bool,
+    /// Number of entries for that measurement
+    #[arg(long, default_value_t = 140_000)]
+    entries: usize,
+    /// Duration of each load
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Loads, as concurrent callers x SVIDs in each request
+    #[arg(long, value_delimiter = ',', value_parser = parse_load, default_value = "1x1,8x1,64x1,8x50")]
+    loads: Vec<(usize, usize)>,
+}
+
+fn parse_load(text: &str) -> Result<(usize, usize)> {
+    let (callers, batch) = text.split_once('x').context("expected CALLERSxBATCH")?;
+    Ok((callers.parse()?, batch.parse()?))
+}
 
 #[tokio::main]
-async fn main() {
-    let mut arguments = std::env::args().skip(1);
-    let entries: usize = arguments.next().unwrap().parse().unwrap();
+async fn main() -> Result<()> {
+    let arguments = Arguments::parse();
     println!("| What | Figure |\n|--|--|");
-    for binary in arguments {
-        let (binary, directory) = (PathBuf::from(binary), tempfile::tempdir().unwrap());
-        if binary.ends_with("spire-server") {
-            let spire = Spire::start(&binary, directory.path()).await;
-            issue(&binary, &spire.server, spire.pid()).await;
-            continue;
+    for binary in &arguments.binaries {
+        issue(binary, &arguments).await?;
+        if !arguments.quick && !spire::is_spire(binary) {
+            scale(binary, tempfile::tempdir()?.path(), arguments.entries).await;
         }
-        let cluster = DevCluster::start(&binary, directory.path(), 0).await;
-        issue(
-            &binary,
-            &(&cluster.endpoints).into(),
-            cluster.first_server_pid(),
-        )
-        .await;
-        drop(cluster);
-        scale(&binary, directory.path(), entries).await;
     }
+    Ok(())
 }
 
-async fn issue(binary: &Path, server: &issuance::SpireApiServer, pid: u32) {
-    let name = binary.file_name().unwrap().to_string_lossy();
+async fn issue(binary: &Path, arguments: &Arguments) -> Result<()> {
+    let name = binary.display();
+    let cluster = Cluster::start(binary, 1).await?;
+    let pid = cluster.servers[0].daemon.pid();
     let idle = format!("{:.0} MiB", process::resident_mib(pid));
     print_row(&format!("{name}: memory of the idle server"), &idle);
-    let delay = format!("p50 {}", format_ms(median_entry_delay(server).await));
-    print_row(&format!("{name}: new entry until its first SVID"), &delay);
-    for (callers, batch) in LOADS {
-        let mut agents = Vec::new();
-        for _ in 0..callers {
-            agents.push(issuance::LoadAgent::attest(server).await);
-        }
-        for agent in &mut agents {
-            agent.wait_until_ready().await;
-        }
+    let agents = LoadAgent::attest_many(&cluster.endpoints(), IDENTITIES).await?;
+    eprintln!("load starts on process {pid}");
+    let span = Duration::from_secs(arguments.seconds);
+    for &(callers, batch) in &arguments.loads {
         let before = process::cpu_time(pid);
-        let (issued, _, mut latencies) = issuance::measure_issuance(&agents, batch, SPAN).await;
+        let mut run = measure_issuance(&agents, callers, batch, span).await;
         tokio::time::sleep(SETTLE_TIME).await;
         let cpu = process::cpu_time(pid).saturating_sub(before);
-        let figure = format!(
-            "{:.0} per server CPU-second, p50 {}",
-            issued as f64 / cpu.as_secs_f64(),
-            format_ms(percentile(&mut latencies, 50.0)),
+        let mut figure = format!(
+            "{:.0} per server CPU-second, {:.0} per second",
+            run.issued as f64 / cpu.as_secs_f64(),
+            run.issued as f64 / run.wall.as_secs_f64(),
         );
-        print_row(
-            &format!("{name}: X.509-SVIDs, batches of {batch}, {callers} agents"),
-            &figure,
-        );
+        if !run.latencies.is_empty() {
+            let [p50, p99] = [50.0, 99.0].map(|p| format_ms(percentile(&mut run.latencies, p)));
+            figure += &format!(", p50 {p50}, p99 {p99}");
+        }
+        if let Some(first) = run.failures.first() {
+            let count = run.failures.len();
+            figure += &format!(", {count} requests FAILED, first: {}", first.message());
+        }
+        let what = format!("{name}: X.509-SVIDs, callers {callers}, batch size {batch}");
+        print_row(&what, &figure);
     }
-}
-
-/// How long it takes from the creation of an entry until an agent that keeps asking has an SVID for it.
-async fn median_entry_delay(server: &issuance::SpireApiServer) -> Duration {
-    let mut agents = tokio::task::JoinSet::new();
-    for _ in 0..TIMED_ENTRIES {
-        let mut agent = issuance::LoadAgent::attest(server).await;
-        let created = Instant::now();
-        agents.spawn(async move {
-            agent.wait_until_ready().await;
-            created.elapsed()
-        });
-        tokio::time::sleep(ENTRY_SPACING).await;
-    }
-    percentile(&mut agents.join_all().await, 50.0)
+    Ok(())
 }
 
 async fn scale(binary: &Path, directory: &Path, entries: usize) {

@@ -17,9 +17,8 @@ use benches::{issuance, latency, process, raw_signatures};
 use chaos_tests::real_processes::dev::DevCluster;
 
 const STARTS: usize = 7;
-const ENTRIES: usize = 400;
 const SPAN: Duration = Duration::from_secs(10);
-/// Agents that ask at the same time: together below what the server allows each of them.
+/// Concurrent callers.
 const AGENTS: usize = 8;
 
 fn main() {
@@ -54,32 +53,11 @@ async fn cluster(pq: &str) {
     let dev = DevCluster::start(&["--pq", pq, "--x509-ttl", "10m"]);
     let endpoints = dev.endpoints();
     let server = u32::try_from(endpoints.servers[0].pid).unwrap();
-    let agent_pid = u32::try_from(endpoints.agent_pid).unwrap();
     let label = if pq == "off" { "" } else { " (hybrid)" };
     if pq == "off" {
         print_row(
             "resident memory of the server, idle",
             &format!("{:.0} MiB", process::resident_mib(server)),
-        );
-        print_row(
-            "resident memory of the agent, 1 SVID",
-            &format!("{:.0} MiB", process::resident_mib(agent_pid)),
-        );
-        let (mut created, mut deleted) = latency::entry_to_svid(&dev, ENTRIES).await;
-        for (what, samples) in [
-            ("entry create to SVID on an open stream", &mut created),
-            ("entry delete to update without it", &mut deleted),
-        ] {
-            let figure = format!(
-                "p50 {}, p99 {}",
-                format_ms(percentile(samples, 50.0)),
-                format_ms(percentile(samples, 99.0))
-            );
-            print_row(&format!("{what}, {} entries", samples.len()), &figure);
-        }
-        print_row(
-            &format!("resident memory of the agent, {} SVIDs", ENTRIES / 2 + 1),
-            &format!("{:.0} MiB", process::resident_mib(agent_pid)),
         );
     }
     let limit = raw_signatures::svids_per_cpu_second(pq == "hybrid");
@@ -87,13 +65,17 @@ async fn cluster(pq: &str) {
         &format!("bare verify + sign + verify, per CPU-second{label}"),
         &format!("{limit:.0}"),
     );
-    let mut agents = Vec::new();
-    for _ in 0..AGENTS {
-        agents.push(issuance::LoadAgent::attest(&(&endpoints).into()).await);
-    }
+    let servers = [(&endpoints).into()];
+    let agents = issuance::LoadAgent::attest_many(&servers, issuance::IDENTITIES);
+    let agents = agents.await.unwrap();
     for batch in [1, 50] {
         let before = process::cpu_time(server);
-        let (issued, wall, mut latencies) = issuance::measure_issuance(&agents, batch, SPAN).await;
+        let issuance::Throughput {
+            issued,
+            wall,
+            mut latencies,
+            ..
+        } = issuance::measure_issuance(&agents, AGENTS, batch, SPAN).await;
         let cpu = process::cpu_time(server).saturating_sub(before);
         let per_cpu = issued as f64 / cpu.as_secs_f64();
         let figure = format!(

@@ -1,0 +1,77 @@
+//! The fleet benchmark. See `benches/README.md`.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a measuring tool stands outside the product"
+)]
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use benches::fleet::report::Report;
+use benches::fleet::settings::Settings;
+use benches::fleet::{plot, runner};
+use clap::Parser;
+
+/// Measure servers with thousands of agents
+#[derive(Parser)]
+enum Command {
+    /// Run scenarios against each target in turn
+    Run {
+        /// Builds of Mintmark, or SPIRE's server if the file is named spire-server
+        #[arg(required = true, value_name = "[LABEL=]BINARY")]
+        targets: Vec<String>,
+        /// Also write the results to this file
+        #[arg(long, value_name = "FILE")]
+        json: Option<PathBuf>,
+        /// Abort a scenario after this time. Scenarios that share a fleet count as one
+        #[arg(long, default_value_t = 600)]
+        limit_seconds: u64,
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// Plot the results of idle and shared-entries as SVG
+    Plot {
+        /// Files from `run --json`
+        #[arg(required = true)]
+        results: Vec<PathBuf>,
+        /// Directory for the plots
+        #[arg(long)]
+        out: PathBuf,
+    },
+}
+
+fn main() -> Result<()> {
+    match Command::parse() {
+        Command::Run {
+            targets,
+            json,
+            limit_seconds,
+            settings,
+        } => {
+            mintmark_runtime::hardening::raise_open_files_limit();
+            let (mut report, limit) = (Report::new(json), Duration::from_secs(limit_seconds));
+            for target in &targets {
+                let (label, binary) = target.split_once('=').unwrap_or((target, target));
+                label.clone_into(&mut report.target);
+                runner::run(Path::new(binary), &settings, limit, &mut report)?;
+            }
+            ensure!(
+                report.failures == 0,
+                "failed scenarios: {}",
+                report.failures
+            );
+            Ok(())
+        }
+        Command::Plot { results, out } => {
+            let mut rows = Vec::new();
+            for path in results {
+                let text = std::fs::read(&path);
+                let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+                rows.extend(serde_json::from_slice::<Vec<serde_json::Value>>(&text)?);
+            }
+            plot::write(&rows, &out)
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! A cluster with a growing fleet of agents: embedded ones for Mintmark, and polling ones for SPIRE.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mintmark_runtime::network::Address;
+use tokio::sync::watch;
+
+use super::agent_process::AgentProcess;
+use super::agent_view::{AgentHandle, AgentView};
+use super::embedded_agent::EmbeddedAgent;
+use super::latencies::{Latencies, SharedLatencies};
+use super::open_loop::open_loop;
+use super::polling_agent::{POLL_INTERVAL, PollingAgent};
+use super::settings::Settings;
+use super::usage::{Sample, Usage};
+use crate::admin::{entry, join_token_agent_id};
+use crate::agent_session::Evidence;
+use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::node_network::NodeNetwork;
+
+/// Entries that belong to each node alone. Agents hold their SVIDs even without a workload.
+pub const OWN_ENTRIES: usize = 2;
+/// The parent of entries that all agents share.
+pub const ALL_NODES: &str = "spiffe://example.org/all-nodes";
+
+pub struct Fleet {
+    /// Started on first use.
+    pub agent_process: Option<AgentProcess>,
+    pub cluster: Cluster,
+    pub settings: Settings,
+    pub agents: Vec<AgentHandle>,
+    /// The agents' periodic requests: renewals for Mintmark, and polls for SPIRE.
+    pub background: SharedLatencies,
+    /// Memory of the servers before the first agent.
+    pub empty_resident_mib: f64,
+    nodes_named: usize,
+}
+
+impl Fleet {
+    pub async fn new(cluster: Cluster, settings: &Settings) -> Self {
+        Self {
+            agent_process: None,
+            empty_resident_mib: Sample::take(&cluster).await.resident_mib(),
+            cluster,
+            settings: settings.clone(),
+            agents: Vec::new(),
+            background: SharedLatencies::default(),
+            nodes_named: 0,
+        }
+    }
+
+    /// Starts `count` more agents, and measures the time until each has the SVIDs of its own entries.
+    ///
+    /// Their credentials and entries are created before the measurement. The agents run until the runtime shuts down.
+    pub async fn enrol(&mut self, count: usize) -> Result<(Latencies, Usage)> {
+        let nodes = self.register(count).await?;
+        let agents = self.prepare(nodes).await?;
+        self.agents.extend(agents.iter().map(|one| one.0.clone()));
+        let start = Sample::take(&self.cluster).await;
+        let rate = self.settings.enrol_rate.unwrap_or(f64::INFINITY);
+        let patience = self.settings.patience();
+        let enrolled = open_loop(agents, rate, patience, |(handle, agent)| {
+            tokio::spawn(agent);
+            async move { handle.wait_until(|view| view.svids >= OWN_ENTRIES).await }
+        });
+        Ok((enrolled.await, start.until_now(&self.cluster).await))
+    }
+
+    /// Creates credentials and entries for new nodes, and returns the former with the agent IDs.
+    async fn register(&mut self, count: usize) -> Result<Vec<(String, Evidence)>> {
+        let first = self.nodes_named;
+        self.nodes_named += count;
+        let nodes = stream::iter(first..first + count).map(|number| self.credential(number));
+        let nodes: Vec<(String, Evidence)> = nodes.buffered(64).try_collect().await?;
+        let mut entries = Vec::new();
+        for (number, (agent_id, _)) in (first..).zip(&nodes) {
+            entries.extend((0..OWN_ENTRIES).map(|service| {
+                let id = format!("spiffe://{TRUST_DOMAIN}/node-{number}/service-{service}");
+                entry(&id, agent_id, &format!("unix:uid:{}", 70_000 + service))
+            }));
+        }
+        self.cluster.admin().create_entries(&entries).await?;
+        if self.cluster.is_spire() {
+            self.settle().await;
+        }
+        Ok(nodes)
+    }
+
+    async fn credential(&self, number: usize) -> Result<(String, Evidence)> {
+        if self.settings.shared_name {
+            let token = self.cluster.admin().create_join_token(Some(ALL_NODES));
+            let token = token.await?;
+            let id = join_token_agent_id(TRUST_DOMAIN, &token);
+            return Ok((id, Evidence::JoinToken(token)));
+        }
+        let name = format!("node-{number}");
+        let node = self.cluster.node_ca.issue(TRUST_DOMAIN, &name)?;
+        Ok((node.agent_id.clone(), Evidence::Certificate(Box::new(node))))
+    }
+
+    /// Returns the agents as futures that have not started yet.
+    async fn prepare(
+        &self,
+        nodes: Vec<(String, Evidence)>,
+    ) -> Result<Vec<(AgentHandle, BoxFuture<'static, ()>)>> {
+        let admin = self.cluster.admin();
+        let bundles = admin.bundles().await?;
+        let pin = match self.cluster.is_spire() {
+            true => None,
+            false => {
+                let pin = admin.status().await?.trust_domain_key_pin;
+                Some(pin.try_into().map_err(|_| anyhow!("malformed pin"))?)
+            }
+        };
+        let mut servers = Vec::new();
+        for server in &self.cluster.servers {
+            servers.push(Address::parse(&server.endpoints.api)?);
+        }
+        let prepare = |(id, evidence): (String, Evidence)| {
+            let network = match self.settings.one_address {
+                true => NodeNetwork::with_shared_address(),
+                false => NodeNetwork::with_own_address(),
+            };
+            let (views, view) = watch::channel(AgentView::default());
+            let agent = if let Some(pin) = pin {
+                let agent = EmbeddedAgent {
+                    network,
+                    servers: servers.clone(),
+                    pin,
+                    evidence,
+                    renewals: self.background.clone(),
+                };
+                async move { record_failure(agent.run(&views).await, &views) }.boxed()
+            } else {
+                let agent = PollingAgent {
+                    id: id.clone(),
+                    network,
+                    api: servers[0].to_string(),
+                    bundles: bundles.clone(),
+                    evidence,
+                    polls: self.background.clone(),
+                };
+                async move { record_failure(agent.run(&views).await, &views) }.boxed()
+            };
+            (AgentHandle { id, view }, agent)
+        };
+        Ok(nodes.into_iter().map(prepare).collect())
+    }
+
+    /// An agent that shows which identities its workload has.
+    pub async fn observed_agent(&mut self) -> Result<AgentHandle> {
+        if self.cluster.is_spire() {
+            return self.agents.first().cloned().context("there is no agent");
+        }
+        if self.agent_process.is_none() {
+            self.agent_process = Some(AgentProcess::start(&self.cluster).await?);
+        }
+        Ok(self.agent_process.as_ref().unwrap().handle.clone())
+    }
+
+    /// Measures, from now, when each agent meets the condition.
+    pub async fn wait_for_each(
+        &self,
+        condition: impl Fn(&AgentView) -> bool + Copy + Send + Sync + 'static,
+    ) -> Latencies {
+        let wait = move |agent: AgentHandle| async move { agent.wait_until(condition).await };
+        let patience = self.settings.patience();
+        open_loop(self.agents.clone(), f64::INFINITY, patience, wait).await
+    }
+
+    /// Waits until the servers have committed nothing for a while, but at most half a minute.
+    pub async fn settle(&self) {
+        if self.cluster.is_spire() {
+            // It reloads its entries at this interval.
+            return tokio::time::sleep(POLL_INTERVAL + Duration::from_secs(1)).await;
+        }
+        let (started, mut last) = (Instant::now(), None);
+        while started.elapsed() < Duration::from_secs(30) {
+            let applied = Some(self.cluster.metric("raft_applied_index").await);
+            if std::mem::replace(&mut last, applied) == applied {
+                return;
+            }
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+    }
+
+    /// Agents that have an update stream, according to the servers.
+    pub async fn connected(&self) -> f64 {
+        self.cluster.metric("agent_push_streams").await
+    }
+}
+
+fn record_failure(outcome: Result<()>, views: &watch::Sender<AgentView>) {
+    views.send_modify(|view| view.failure = outcome.err().map(|error| format!("{error:#}")));
+}

@@ -1,0 +1,16 @@
+//! One module for each scenario. Enrolment is part of [`super::agents::Fleet`], since all of them need it.
+
+pub mod ban;
+pub mod delay;
+pub mod growth;
+pub mod idle;
+pub mod large_agent;
+pub mod leader_failure;
+pub mod new_entry;
+pub mod overload;
+pub mod reconnect;
+pub mod renewal;
+pub mod rotation;
+pub mod scale_out;
+pub mod shared_entries;
+pub mod soak;

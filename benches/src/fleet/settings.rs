@@ -1,0 +1,136 @@
+//! The scenarios of a run, and their sizes.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// Time and server CPU until new agents have their SVIDs, at each fleet size
+    Enrol,
+    /// Server CPU and memory while nothing changes, at each fleet size
+    Idle,
+    /// Time until a workload sees a new or deleted entry, at each fleet size
+    NewEntry,
+    /// Time until an agent learns that it is banned
+    Ban,
+    /// Server CPU and renewal delay with one short-lived SVID on each agent
+    Renewal,
+    /// Time until all agents are back after all servers are killed and restarted
+    Reconnect,
+    /// Time until the X.509 CA and all its SVIDs are replaced
+    Rotation,
+    /// Issuance outage and agent failover when the leader is killed; needs --servers 3
+    LeaderFailure,
+    /// Idle cost against the number of entries that all agents share
+    SharedEntries,
+    /// Memory of an agent process, and its new-entry latency with many entries
+    LargeAgent,
+    /// Issuance, CA rotation and joining with delay and loss between three servers
+    Delay,
+    /// Goodput at a multiple of the peak throughput
+    Overload,
+    /// CPU of each server for the same load with and without non-voting servers
+    ScaleOut,
+    /// Check that memory, file descriptors and latency stay flat with short TTLs
+    Soak,
+    /// Check that work counters grow no faster than the load, and stand still when idle
+    Growth,
+}
+
+impl Scenario {
+    /// Whether the scenario runs on the one fleet that `--agents` describes, instead of its own.
+    pub fn shares_fleet(self) -> bool {
+        use Scenario::{Ban, Enrol, Idle, LeaderFailure, NewEntry, Reconnect, Renewal, Rotation};
+        matches!(
+            self,
+            Enrol | Idle | NewEntry | Ban | Renewal | Reconnect | Rotation | LeaderFailure
+        )
+    }
+
+    pub fn supports_spire(self) -> bool {
+        matches!(
+            self,
+            Self::Enrol | Self::Idle | Self::NewEntry | Self::SharedEntries
+        )
+    }
+
+    pub fn name(self) -> String {
+        self.to_possible_value().unwrap().get_name().to_owned()
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Settings {
+    /// Scenarios to run
+    #[arg(long, value_delimiter = ',', default_value = "enrol,idle,new-entry")]
+    pub scenarios: Vec<Scenario>,
+    /// Sizes through which the fleet grows. shared-entries and soak use the first
+    #[arg(long, value_delimiter = ',', default_value = "100")]
+    pub agents: Vec<usize>,
+    /// Voting servers. delay and scale-out always have three, and SPIRE one
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    pub servers: u8,
+    /// Duration of each measurement
+    #[arg(long, default_value_t = 10)]
+    pub seconds: u64,
+    /// Duration of each idle measurement. A multiple of the agents' keep-alive interval avoids bias
+    #[arg(long, default_value_t = 24)]
+    pub idle_seconds: u64,
+    /// Longest wait for the fleet to enrol, reconnect or rotate
+    #[arg(long, default_value_t = 120)]
+    pub patience_seconds: u64,
+    /// Agents that start in each second [default: all at once]
+    #[arg(long)]
+    pub enrol_rate: Option<f64>,
+    /// Connect all agents from one source address, as behind NAT
+    #[arg(long)]
+    pub one_address: bool,
+    /// Enrol with join tokens that all have the same node name, instead of node certificates
+    #[arg(long)]
+    pub shared_name: bool,
+    /// TTL of the SVIDs in renewal
+    #[arg(long, default_value_t = 30)]
+    pub renewal_ttl_seconds: u16,
+    /// How often leader-failure kills the leader
+    #[arg(long, default_value_t = 3)]
+    pub kills: usize,
+    /// Entry counts of shared-entries
+    #[arg(long, value_delimiter = ',', default_value = "100,1000,10000")]
+    pub shared_entries: Vec<usize>,
+    /// Entry count of large-agent
+    #[arg(long, default_value_t = 100_000)]
+    pub agent_entries: usize,
+    /// Round-trip times of delay
+    #[arg(long, value_delimiter = ',', default_value = "150,300")]
+    pub round_trip_ms: Vec<u64>,
+    /// Packet loss of delay
+    #[arg(long, default_value_t = 1.0)]
+    pub loss_percent: f64,
+    /// Offered load of overload, as a multiple of the peak
+    #[arg(long, default_value_t = 10.0)]
+    pub overload_factor: f64,
+    /// SVIDs in each request of overload. Small batches overload the generator first
+    #[arg(long, default_value_t = 50)]
+    pub overload_batch: usize,
+    /// SVIDs per second in scale-out
+    #[arg(long, default_value_t = 500.0)]
+    pub scale_out_rate: f64,
+    /// Duration of soak. The CA rotates about every 30 seconds
+    #[arg(long, default_value_t = 120)]
+    pub soak_seconds: u64,
+}
+
+impl Settings {
+    pub fn has(&self, scenario: Scenario) -> bool {
+        self.scenarios.contains(&scenario)
+    }
+
+    pub fn span(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+
+    pub fn patience(&self) -> Duration {
+        Duration::from_secs(self.patience_seconds)
+    }
+}
