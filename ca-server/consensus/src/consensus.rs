@@ -271,6 +271,7 @@ impl<S: ReplicatedState> Consensus<S> {
         LinkStatistics {
             round_trips: self.0.peers.round_trips().all(),
             log_sync_latency: syncs.average().max(syncs.running_for()),
+            log_sync_count: syncs.count(),
             replication_lag: self.0.status.get().replication_lag(),
         }
     }

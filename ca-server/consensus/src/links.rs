@@ -25,6 +25,8 @@ pub struct LinkStatistics {
     /// Smoothed duration of this server's recent log writes, sync included. `None` before the first write. While a
     /// write is taking longer than that, its duration so far.
     pub log_sync_latency: Option<Duration>,
+    /// Log writes since the start of this server. Each ends with one sync.
+    pub log_sync_count: u64,
     /// Log entries that each other member has yet to acknowledge. Empty unless this server is the leader.
     pub replication_lag: BTreeMap<NodeId, u64>,
 }

@@ -1,9 +1,10 @@
 //! Metrics for the latency between servers and of the Raft log.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use mintmark_consensus::LinkStatistics;
 use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -17,6 +18,7 @@ struct PeerLabel {
 pub(super) struct LinkMetrics {
     round_trip: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     log_sync: Gauge<f64, AtomicU64>,
+    log_syncs: Counter,
     replication_lag: Family<PeerLabel, Gauge<u64, AtomicU64>>,
 }
 
@@ -30,6 +32,8 @@ impl LinkMetrics {
         );
         let help = "Smoothed duration of a Raft log write, including its sync";
         registry.register("raft_log_sync_seconds", help, self.log_sync.clone());
+        let help = "Synced writes to the Raft log";
+        registry.register("raft_log_syncs", help, self.log_syncs.clone());
         let help = "On the leader: log entries that another server has yet to acknowledge";
         registry.register(
             "raft_replication_lag_entries",
@@ -51,6 +55,9 @@ impl LinkMetrics {
                 .unwrap_or_default()
                 .as_secs_f64(),
         );
+        // Concurrent scrapes must not set the counter back.
+        let syncs = self.log_syncs.inner();
+        syncs.fetch_max(statistics.log_sync_count, Ordering::Relaxed);
         self.replication_lag.clear();
         for (&peer, &lag) in &statistics.replication_lag {
             self.replication_lag

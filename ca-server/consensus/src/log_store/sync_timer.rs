@@ -16,6 +16,7 @@ pub struct SyncTimer(Arc<Mutex<Measurements>>);
 
 #[derive(Debug, Default)]
 struct Measurements {
+    count: u64,
     average: Option<Duration>,
     running_since: Option<Instant>,
     finished_at: Option<Instant>,
@@ -27,10 +28,16 @@ impl SyncTimer {
         self.lock().running_since = Some(started);
         let result = write.await;
         let mut measurements = self.lock();
+        measurements.count = measurements.count.saturating_add(1);
         measurements.running_since = None;
         measurements.finished_at = Some(Instant::now());
         measurements.average = Some(smooth(measurements.average, started.elapsed()));
         result
+    }
+
+    /// Number of completed writes.
+    pub fn count(&self) -> u64 {
+        self.lock().count
     }
 
     /// Smoothed duration of completed writes.
