@@ -244,11 +244,8 @@ impl AgentSvidManager {
                     Some(Err(AttemptFailure::SvidExpired)) => continue,
                     Some(Err(failure)) => {
                         self.server_refusal.set(failure.refusal_reason());
-                        let (reason, is_unverified_server) = failure.into_retry_reason()?;
-                        attempts.log_failure(step, &reason);
                         let draw = draw_u64(self.host.entropy.as_ref());
-                        let Some(pause) = attempts.record_failure(is_unverified_server, draw)
-                        else {
+                        let Some(pause) = attempts.pause_after(step, failure, draw)? else {
                             // The servers may be unknown only because the bundle is old: ask for it at once.
                             continue;
                         };

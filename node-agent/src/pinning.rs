@@ -30,6 +30,7 @@ use tonic::transport::Channel;
 use self::saved_statement::SavedTrustStatement;
 use crate::{
     code,
+    grpc_status::overload_delay,
     server_client::{CallFailure, ServerClient},
     server_tls::ClientTls,
     statement::{self, StatementError, VerifiedStatement},
@@ -43,6 +44,9 @@ const RECHECK_AFTER_FAILURES: u32 = 5;
 /// After a pause of this length it asks in any case: authorities may have turned since it asked last, and one
 /// more question costs little.
 const RECHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
+
+/// Shortest delay before a shed request is retried, whatever the hint is.
+const SHED_RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// How long a server that denies the agent may take to show that it is up to date. A denial does not wait for longer.
 const FRESHNESS_PROOF_TIMEOUT: Duration = Duration::from_secs(1);
@@ -169,10 +173,8 @@ impl PinnedTrustDomainKey {
         let mut replaced = trust.watch_bundle_changes();
         replaced.mark_unchanged();
         let ask = async |address| {
-            let (channel, kept) = (self.unverified(address), self.kept.to_response());
-            let question = statement::statement_request(&*self.host.entropy, kept);
-            let asked = self.signed_statement(channel, question, Some(pin), min_epoch_and_sequence);
-            let (statement, _) = asked.await?;
+            let asked = self.unverified_statement(address, pin, min_epoch_and_sequence);
+            let statement = asked.await?;
             if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::Older {
                 return Err(StatementError::refused(
                     "it is older than what this agent has heard meanwhile",
@@ -207,6 +209,31 @@ impl PinnedTrustDomainKey {
         tracing::info!("a statement of the trust-domain key gave the bundle");
         trust.save().await;
         Ok(())
+    }
+
+    /// Requests a statement from a server that is not verified. A shed request is retried on the same connection, which
+    /// spares the server a handshake. The caller bounds the time, and meanwhile tries other servers, so an impostor
+    /// gains nothing by claiming overload.
+    async fn unverified_statement(
+        &self,
+        address: Address,
+        pin: TrustDomainKeyPin,
+        min_epoch_and_sequence: (u64, u64),
+    ) -> Result<VerifiedStatement, StatementError> {
+        let channel = self.unverified(address);
+        loop {
+            let question =
+                statement::statement_request(&*self.host.entropy, self.kept.to_response());
+            let asked =
+                self.signed_statement(channel.clone(), question, Some(pin), min_epoch_and_sequence);
+            let answer = asked.await.map(|(statement, _)| statement);
+            let delay = match &answer {
+                Err(StatementError::NoAnswer(status)) => overload_delay(status),
+                _ => None,
+            };
+            let Some(delay) = delay else { return answer };
+            tokio::time::sleep(delay.max(SHED_RETRY_DELAY_MIN)).await;
+        }
     }
 
     /// A connection to whoever is there; only a signed statement is taken from it.

@@ -14,15 +14,20 @@ use mintmark_identity::{
 use mintmark_proto::mintmark::agent::v1::{
     IssueJwtRequest, IssueX509Request, IssueX509Response, issue_x509_request, issue_x509_response,
 };
+use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::{Host, request_id::RequestId};
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataValue};
 
+pub use self::overload::RetryHints;
+use self::overload::renewal_urgency;
 use crate::{
     cache::{AgentCache, entries::CachedEntry},
     issuer::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request},
     log_check::AuditLogCheckQueue,
     server_client::ServerClient,
 };
+
+mod overload;
 
 /// How far clocks of server and agent may be apart before the agent mistrusts a token.
 const LEEWAY: Duration = Duration::from_secs(60);
@@ -36,6 +41,7 @@ pub struct RemoteIssuer {
     pub host: Host,
     /// Looks some of them up in the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
+    pub retry_hints: RetryHints,
 }
 
 #[async_trait]
@@ -44,6 +50,8 @@ impl SvidIssuer for RemoteIssuer {
         &self,
         items: Vec<X509Request>,
     ) -> Result<Vec<Result<IssuedChain, IssueError>>, IssueError> {
+        let urgency = self.urgency(&items);
+        self.retry_hints.wait(urgency).await;
         let items = items.into_iter().map(|item| issue_x509_request::Item {
             entry_id: item.entry_id.to_string(),
             entry_revision: item.entry_revision,
@@ -54,8 +62,8 @@ impl SvidIssuer for RemoteIssuer {
             agent_csr: Vec::new(),
         };
         let id = RequestId::draw(self.host.entropy.as_ref());
-        let response = self.issue(&request, id).await;
-        let response = response.map_err(|status| IssueError::from_status(&status, id))?;
+        let response = self.issue(&request, id, urgency).await;
+        let response = response.map_err(|status| self.failure(&status, id, urgency))?;
         let answers = response.items.into_iter().map(issued_chain);
         let answers: Vec<_> = answers
             .map(|answer| answer.map_err(|error| error.with_request_id(id)))
@@ -81,6 +89,8 @@ impl RemoteIssuer {
         audience: &Audience,
         person: Option<&SpiffeId>,
     ) -> Result<IssuedToken, IssueError> {
+        // A workload is waiting, and may be served a cached token instead.
+        self.retry_hints.check(Urgency::Normal)?;
         let request = IssueJwtRequest {
             entry_id: entry.entry.id.to_string(),
             entry_revision: entry.entry.revision,
@@ -94,7 +104,7 @@ impl RemoteIssuer {
         });
         let response = response
             .await
-            .map_err(|status| IssueError::from_status(&status, id))?;
+            .map_err(|status| self.failure(&status, id, Urgency::Normal))?;
         let response = response.into_inner();
         let issued_at = Timestamp::from_unix_millis(response.issued_at_ms);
         let program = &entry.entry.spiffe_id;
@@ -113,12 +123,35 @@ impl RemoteIssuer {
         &self,
         request: &IssueX509Request,
         id: RequestId,
+        urgency: Urgency,
     ) -> Result<IssueX509Response, Status> {
         let response = self.servers.call(|address| {
-            let (mut client, request) = (self.servers.agent_client(&address), request.clone());
-            async move { client.issue_x509(id.attach_to(request)).await }
+            let mut client = self.servers.agent_client(&address);
+            let mut request = id.attach_to(request.clone());
+            let urgency = MetadataValue::from_static(urgency.as_str());
+            request.metadata_mut().insert(URGENCY_HEADER, urgency);
+            async move { client.issue_x509(request).await }
         });
         Ok(response.await?.into_inner())
+    }
+
+    /// The urgency of a batch is that of its most urgent item.
+    fn urgency(&self, items: &[X509Request]) -> Urgency {
+        let (state, now) = (self.cache.current(), self.host.clock.now());
+        let of_item = |item: &X509Request| {
+            let Some(svid) = state.svids.get(&item.entry_id) else {
+                return Urgency::Normal;
+            };
+            let tainted = state.taint_replacement_time(&svid.authority_id, 0);
+            renewal_urgency(svid.validity, tainted.is_some(), now)
+        };
+        items.iter().map(of_item).max().unwrap_or_default()
+    }
+
+    fn failure(&self, status: &Status, id: RequestId, urgency: Urgency) -> IssueError {
+        let error = IssueError::from_status(status, id);
+        self.retry_hints.record(urgency, status, &error);
+        error
     }
 
     /// Verifies a token as its verifiers will, and compares it with what was asked.

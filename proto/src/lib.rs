@@ -18,6 +18,7 @@ pub mod descriptors;
 mod redacted;
 #[cfg(feature = "services")]
 mod unary;
+pub mod urgency;
 
 /// Wraps generated files into the modules that their packages ask for.
 macro_rules! packages {

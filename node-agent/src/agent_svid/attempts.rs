@@ -13,7 +13,7 @@ use super::{
     store::IdentityStoreError,
 };
 use crate::{
-    grpc_status::{describe_with_causes, is_unknown_authority},
+    grpc_status::{describe_with_causes, is_unknown_authority, overload_delay},
     pinning::BundleRecheck,
 };
 
@@ -39,7 +39,7 @@ impl AttemptHistory {
     }
 
     /// Says in the log why an attempt failed, once for each reason: it is tried every few seconds, perhaps for hours.
-    pub(super) fn log_failure(&mut self, step: IdentityStep, reason: &str) {
+    fn log_failure(&mut self, step: IdentityStep, reason: &str) {
         if self.told == reason {
             tracing::debug!(?step, reason, "the agent's SVID: trying again");
         } else {
@@ -64,13 +64,27 @@ impl AttemptHistory {
         self.told.clear();
     }
 
+    /// Logs a failed attempt, and returns the pause before the next one, as [`Self::record_failure`] does.
+    pub(super) fn pause_after(
+        &mut self,
+        step: IdentityStep,
+        failure: AttemptFailure,
+        jitter_seed: u64,
+    ) -> Result<Option<Duration>, FatalAgentError> {
+        let hint = match &failure {
+            AttemptFailure::Overloaded(delay) => Some(RETRY_FIRST.max(*delay)),
+            _ => None,
+        };
+        let (reason, is_unverified_server) = failure.into_retry_reason()?;
+        self.log_failure(step, &reason);
+        // A shed attempt does not count as a failure: the backoff would outlast the overload, and repeated failures
+        // make the agent open a connection to fetch the bundle again.
+        Ok(hint.or_else(|| self.record_failure(is_unverified_server, jitter_seed)))
+    }
+
     /// The pause before the next attempt. `None` if the agent should ask for a new bundle at once: pauses are for
     /// servers that cannot answer.
-    pub(super) fn record_failure(
-        &mut self,
-        is_unverified_server: bool,
-        jitter_seed: u64,
-    ) -> Option<Duration> {
+    fn record_failure(&mut self, is_unverified_server: bool, jitter_seed: u64) -> Option<Duration> {
         let pause = self.backoff.next_delay(jitter_seed);
         let failures = self.backoff.consecutive_failures();
         let asks_at_once =
@@ -84,6 +98,8 @@ impl AttemptHistory {
 pub(super) enum AttemptFailure {
     /// Trying again may help.
     Retryable(String),
+    /// The server shed the request, and asks for a retry after this delay.
+    Overloaded(Duration),
     /// Trying again may help once there is another bundle: this one does not verify the server.
     UnverifiedServer(String),
     /// The evidence cannot be obtained or confirmed now. An existing SVID can be renewed without it.
@@ -103,7 +119,9 @@ impl AttemptFailure {
     /// Sorts a failed call that may be tried again.
     pub(super) fn from_status(status: &Status) -> Self {
         let reason = describe_with_causes(status);
-        if is_unknown_authority(status) {
+        if let Some(delay) = overload_delay(status) {
+            Self::Overloaded(delay)
+        } else if is_unknown_authority(status) {
             Self::UnverifiedServer(reason)
         } else {
             Self::Retryable(reason)
@@ -111,12 +129,13 @@ impl AttemptFailure {
     }
 
     /// The reason, and whether the bundle could not verify the server; or the error that a person has to see.
-    pub(super) fn into_retry_reason(self) -> Result<(String, bool), FatalAgentError> {
+    fn into_retry_reason(self) -> Result<(String, bool), FatalAgentError> {
         match self {
             Self::Retryable(reason) | Self::EvidenceUnconfirmed(reason) => Ok((reason, false)),
             Self::Refused(refused) => Ok((refused.to_string(), false)),
             Self::UnverifiedServer(reason) => Ok((reason, true)),
             Self::RefusedByUnverifiedServer(refused) => Ok((refused.to_string(), true)),
+            Self::Overloaded(_) => Ok(("the server is overloaded (MM-1311)".to_owned(), false)),
             Self::SvidExpired => Ok(("it expired".to_owned(), false)),
             Self::Fatal(error) => Err(error),
         }
@@ -142,6 +161,19 @@ impl From<IdentityStoreError> for AttemptFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shed_attempts_follow_the_hint_and_never_cause_a_bundle_fetch() {
+        let (mut attempts, delay) = (AttemptHistory::new(), Duration::from_secs(2));
+        for _ in 0..10 {
+            let status = crate::grpc_status::tests::overloaded(delay);
+            let failure = AttemptFailure::from_status(&status);
+            assert_eq!(failure.refusal_reason(), None);
+            let pause = attempts.pause_after(IdentityStep::Attest, failure, 0);
+            assert_eq!(pause.ok(), Some(Some(delay)));
+            assert!(!attempts.bundle_recheck.is_due());
+        }
+    }
 
     #[test]
     fn the_first_attempt_to_resume_begins_the_pauses_anew_and_the_next_ones_do_not() {

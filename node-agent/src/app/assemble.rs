@@ -77,6 +77,7 @@ impl AgentContext {
                 cache: cache.clone(),
                 host: host.clone(),
                 audit_log_checks: audit_log_checks.clone(),
+                retry_hints: Default::default(),
             },
             metrics: Arc::clone(&metrics),
         });

@@ -1,0 +1,103 @@
+//! The agent's side of load shedding: how urgent a request is, and when it may be sent after a server shed one.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use mintmark_identity::{clock::Timestamp, validity::Validity};
+use mintmark_proto::urgency::Urgency;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::{grpc_status::overload_delay, issuer::IssueError};
+
+/// The urgency of renewing an SVID with this validity. Renewal starts before half of the lifetime, so an SVID in its
+/// last quarter has been failing to renew for a while.
+pub(super) fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timestamp) -> Urgency {
+    let ttl = validity.not_after.since(validity.issue_time());
+    if validity.remaining(now) <= ttl / 4 {
+        Urgency::Expiring
+    } else if is_tainted {
+        Urgency::Normal
+    } else {
+        Urgency::Deferrable
+    }
+}
+
+/// The retry hints that are in force, by urgency: a shed routine renewal must not delay an expiring one. Clones share
+/// them.
+#[derive(Clone, Debug, Default)]
+pub struct RetryHints(Arc<Mutex<BTreeMap<Urgency, (Instant, IssueError)>>>);
+
+impl RetryHints {
+    /// Records the hint of a failed call, if the server shed it. `error` is the failure as callers see it.
+    pub(super) fn record(&self, urgency: Urgency, status: &Status, error: &IssueError) {
+        if let Some(delay) = overload_delay(status) {
+            let until = Instant::now() + delay;
+            self.lock().insert(urgency, (until, error.clone()));
+        }
+    }
+
+    /// Waits until a request of this urgency may be sent.
+    pub(super) async fn wait(&self, urgency: Urgency) {
+        if let Some((until, _)) = self.in_force(urgency) {
+            tokio::time::sleep_until(until).await;
+        }
+    }
+
+    /// Repeats the server's error while its hint is in force, for callers that cannot wait.
+    pub(super) fn check(&self, urgency: Urgency) -> Result<(), IssueError> {
+        self.in_force(urgency)
+            .map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    fn in_force(&self, urgency: Urgency) -> Option<(Instant, IssueError)> {
+        let hints = self.lock();
+        let hint = hints.get(&urgency);
+        hint.filter(|(until, _)| *until > Instant::now()).cloned()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Urgency, (Instant, IssueError)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::grpc_status::tests::overloaded;
+
+    #[test]
+    fn a_renewal_becomes_urgent_in_the_last_quarter_of_the_lifetime() {
+        let at = Timestamp::from_unix_secs;
+        let validity = Validity::issued_at(at(1_000), Duration::from_secs(400));
+        for (now, is_tainted, expected) in [
+            (1_180, false, Urgency::Deferrable),
+            (1_299, false, Urgency::Deferrable),
+            (1_010, true, Urgency::Normal),
+            (1_300, false, Urgency::Expiring),
+            (1_300, true, Urgency::Expiring),
+            (1_500, false, Urgency::Expiring),
+        ] {
+            let urgency = renewal_urgency(validity, is_tainted, at(now));
+            assert_eq!(urgency, expected, "{now}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hint_delays_only_requests_of_the_urgency_that_was_shed() {
+        let (hints, started) = (RetryHints::default(), Instant::now());
+        let (delay, error) = (Duration::from_secs(3), IssueError::no_answer());
+        hints.record(Urgency::Normal, &overloaded(delay), &error);
+        hints.record(Urgency::Expiring, &Status::unavailable("down"), &error);
+        hints.wait(Urgency::Expiring).await;
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert_eq!(hints.check(Urgency::Normal), Err(error));
+        hints.wait(Urgency::Normal).await;
+        assert_eq!(started.elapsed(), delay);
+        assert_eq!(hints.check(Urgency::Normal), Ok(()));
+    }
+}
