@@ -48,6 +48,7 @@ fn mapped_data_bytes() -> Option<u64> {
 
 /// Descriptors that connections leave to files, other daemons and probes.
 const RESERVED_DESCRIPTORS: u64 = 256;
+const RESERVED_DESCRIPTORS_MAX: u64 = 2048;
 /// Descriptors of a connection: its socket, and for a local one the process at its other end.
 const DESCRIPTORS_PER_CONNECTION: u64 = 2;
 
@@ -66,7 +67,16 @@ pub fn open_files_max() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(limit, _)| limit)
 }
 
-/// As many of these connections as fit beside everything else that is open. Says so if not all do.
+/// How many TCP connections a server's API may have with this open-file limit. An eighth, within bounds, is reserved
+/// for files and the other listeners.
+#[must_use]
+pub fn tcp_connections_within(open_files: u64) -> usize {
+    let reserve = (open_files / 8).clamp(RESERVED_DESCRIPTORS, RESERVED_DESCRIPTORS_MAX);
+    let room = usize::try_from(open_files.saturating_sub(reserve));
+    room.unwrap_or(usize::MAX).max(1)
+}
+
+/// As many of these Unix connections as fit beside everything else that is open. Says so if not all do.
 #[must_use]
 pub fn cap_connections_to_fd_limit(max_connections: usize) -> usize {
     let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) else {
@@ -98,6 +108,12 @@ mod tests {
         disable_dumps_and_ptrace();
         assert_eq!(getrlimit(Resource::RLIMIT_CORE).unwrap(), (0, 0));
         assert!(!get_dumpable().unwrap());
+    }
+
+    #[test]
+    fn a_tcp_listener_may_use_all_descriptors_but_a_reserve() {
+        let room = [100, 1_024, 8_000, 20_000].map(tcp_connections_within);
+        assert_eq!(room, [1, 768, 7_000, 17_952]);
     }
 
     #[test]

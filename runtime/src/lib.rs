@@ -38,6 +38,7 @@ pub mod telemetry;
 pub mod testing;
 pub mod tls;
 pub mod unix;
+pub mod work_queue;
 
 pub use self::host::Host;
 

@@ -11,9 +11,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Callers that are remembered at once; the one that was idle longest is forgotten first, and a
+/// Callers that are remembered at once; those that were idle longest are forgotten first, and a
 /// forgotten one starts with a full bucket.
 const CALLERS_MAX: usize = 16_384;
+
+/// Longest time for which a caller pays off what [`RateLimiter::charge`] took beyond its bucket.
+const DEBT_SECONDS_MAX: f64 = 30.0;
 
 /// How often one caller may do something.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -65,46 +68,80 @@ impl RateLimiter {
         count: usize,
         per_second: u32,
     ) -> Result<(), Duration> {
-        let now = Instant::now();
-        let burst = f64::from(self.rate.burst);
         let per_second = f64::from(per_second.max(1));
-        let wanted = f64::from(u32::try_from(count).unwrap_or(u32::MAX)).min(burst);
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        let full = Bucket {
-            tokens: burst,
-            at: now,
-        };
-        let bucket = buckets.get(caller).copied().unwrap_or(full);
-        let grown = now.saturating_duration_since(bucket.at).as_secs_f64() * per_second;
-        let tokens = (bucket.tokens + grown).min(burst);
-        let enough = tokens >= wanted;
-        let left = if enough { tokens - wanted } else { tokens };
-        buckets.insert(
-            caller.to_owned(),
-            Bucket {
-                tokens: left,
-                at: now,
-            },
+        let wanted = f64::from(
+            u32::try_from(count)
+                .unwrap_or(u32::MAX)
+                .min(self.rate.burst),
         );
-        if buckets.len() > CALLERS_MAX {
-            forget_idle(&mut buckets, caller);
-        }
-        if enough {
+        self.with_tokens(caller, per_second, |tokens| {
+            wait_for(wanted, *tokens, per_second)?;
+            *tokens -= wanted;
             Ok(())
-        } else {
-            Err(Duration::from_secs_f64((wanted - tokens) / per_second))
+        })
+    }
+
+    /// Checks that the caller has a token, without taking it.
+    ///
+    /// # Errors
+    /// The wait until it has one.
+    pub fn check(&self, caller: &str) -> Result<(), Duration> {
+        let per_second = f64::from(self.rate.per_second.max(1));
+        self.with_tokens(caller, per_second, |tokens| {
+            wait_for(1.0, *tokens, per_second)
+        })
+    }
+
+    /// Takes a token for work that is already done. Concurrent work that passed [`Self::check`] may overdraw the bucket.
+    pub fn charge(&self, caller: &str) {
+        let per_second = f64::from(self.rate.per_second.max(1));
+        self.with_tokens(caller, per_second, |tokens| {
+            *tokens = (*tokens - 1.0).max(-per_second * DEBT_SECONDS_MAX);
+        });
+    }
+
+    /// Refills the caller's bucket, and lets `spend` change it.
+    fn with_tokens<R>(
+        &self,
+        caller: &str,
+        per_second: f64,
+        spend: impl FnOnce(&mut f64) -> R,
+    ) -> R {
+        let (now, burst) = (Instant::now(), f64::from(self.rate.burst));
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bucket) = buckets.get_mut(caller) {
+            let grown = now.saturating_duration_since(bucket.at).as_secs_f64() * per_second;
+            bucket.tokens = (bucket.tokens + grown).min(burst);
+            bucket.at = now;
+            return spend(&mut bucket.tokens);
         }
+        if buckets.len() >= CALLERS_MAX {
+            forget_idle(&mut buckets);
+        }
+        let mut tokens = burst;
+        let spent = spend(&mut tokens);
+        buckets.insert(caller.to_owned(), Bucket { tokens, at: now });
+        spent
     }
 }
 
-fn forget_idle(buckets: &mut BTreeMap<String, Bucket>, keep: &str) {
-    let idle = buckets.iter().filter(|(caller, _)| caller.as_str() != keep);
-    let oldest = idle
-        .min_by_key(|(_, bucket)| bucket.at)
-        .map(|(caller, _)| caller.clone());
-    if let Some(oldest) = oldest {
-        buckets.remove(&oldest);
+fn wait_for(wanted: f64, tokens: f64, per_second: f64) -> Result<(), Duration> {
+    match tokens >= wanted {
+        true => Ok(()),
+        false => Err(Duration::from_secs_f64((wanted - tokens) / per_second)),
     }
+}
+
+/// Forgets an eighth of the callers at once, so that a flood of new ones does not cost a scan each.
+fn forget_idle(buckets: &mut BTreeMap<String, Bucket>) {
+    let mut last_used: Vec<Instant> = buckets.values().map(|bucket| bucket.at).collect();
+    let mut remaining = last_used.len() / 8;
+    let cutoff = *last_used.select_nth_unstable(remaining).1;
+    buckets.retain(|_, bucket| {
+        let is_forgotten = remaining > 0 && bucket.at <= cutoff;
+        remaining -= usize::from(is_forgotten);
+        !is_forgotten
+    });
 }
 
 #[cfg(test)]
@@ -152,6 +189,19 @@ mod tests {
             let _ = limiter.try_acquire(&format!("caller {caller}"), 1);
         }
         let held = limiter.buckets.lock().map(|buckets| buckets.len()).ok();
-        assert_eq!(held, Some(CALLERS_MAX));
+        assert_eq!(held, Some(CALLERS_MAX - CALLERS_MAX / 8 + 10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn charges_overdraw_the_bucket_up_to_a_bound() {
+        let limiter = RateLimiter::new(Rate {
+            burst: 2,
+            per_second: 1,
+        });
+        assert!((0..100).all(|_| limiter.check("a").is_ok()));
+        (0..5).for_each(|_| limiter.charge("a"));
+        assert_eq!(limiter.check("a"), Err(Duration::from_secs(4)));
+        (0..5_000).for_each(|_| limiter.charge("a"));
+        assert_eq!(limiter.check("a"), Err(Duration::from_secs(31)));
     }
 }

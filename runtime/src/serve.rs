@@ -1,8 +1,8 @@
 //! The life of accepted connections, whatever is spoken on them.
 //!
 //! Responsible for accepting, the TLS handshake, maximum age and draining. Always holds: nothing a
-//! peer does ends a listener; every wait for a peer is bounded; a connection beyond a limit is
-//! closed at once, never queued. Not here: whose places are how many (`admission`), and the
+//! peer does ends a listener; every wait for a peer is bounded; handshakes queue for the CPU, and a
+//! connection beyond a limit is closed. Not here: whose places are how many (`admission`), and the
 //! protocol ([`crate::grpc`], [`crate::http`]).
 
 use std::fmt;
@@ -84,7 +84,7 @@ impl fmt::Debug for ConnectionInfo {
 pub struct ConnectionLimits {
     /// Connections at one time.
     pub max_connections: usize,
-    /// TLS handshakes at one time; from one address half as many.
+    /// Connections that wait for their TLS handshake or are in it; from one address half as many.
     pub max_handshakes: usize,
     /// Connections at one time of network clients without a certificate.
     pub max_anonymous_connections: usize,
@@ -236,15 +236,24 @@ pub(crate) async fn establish_connection(
         };
         return Ok(EstablishedConnection { stream, info, slot });
     };
-    let config = tls::with_default_server_alpn(source(), alpn);
-    let secured = tokio::select! {
-        biased;
-        secured = tls::accept(stream, config, handshake_timeout) => secured?,
-        () = slot.wait_until_evicted() => return Err(EstablishError::QuotaExceeded),
-    };
-    if !slot.try_move_to_peer_quota(&secured.peer_certificates) {
-        return Err(EstablishError::QuotaExceeded);
-    }
+    // Boxed, so that an established connection does not keep the memory of its handshake.
+    let secured = Box::pin(async {
+        let started = tokio::time::Instant::now();
+        let hello = tls::read_client_hello(stream, handshake_timeout);
+        let hello = slot.unless_evicted(hello).await?;
+        let turn = slot.wait_for_handshake_turn().await?;
+        let config = tls::with_default_server_alpn(source(), alpn);
+        let remaining = handshake_timeout.saturating_sub(started.elapsed());
+        let finish = slot.unless_evicted(tls::answer_client_hello(hello, config, remaining));
+        // The turn covers the cryptography only, so a slow or distant client holds up no other.
+        let (secured, ()) = futures_util::future::join(finish, turn.release_after_yield()).await;
+        let secured = secured?;
+        match slot.move_to_peer_quota(&secured.peer_certificates).await {
+            true => Ok(secured),
+            false => Err(EstablishError::QuotaExceeded),
+        }
+    })
+    .await?;
     let info = ConnectionInfo {
         peer,
         peer_certificates: secured.peer_certificates.into(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector};
 
 use crate::network::BoxStream;
 
@@ -61,7 +61,28 @@ pub async fn accept(
     config: Arc<ServerConfig>,
     handshake_timeout: Duration,
 ) -> io::Result<TlsServerStream> {
-    let handshake = TlsAcceptor::from(config).accept(stream);
+    let started = tokio::time::Instant::now();
+    let hello = read_client_hello(stream, handshake_timeout).await?;
+    let remaining = handshake_timeout.saturating_sub(started.elapsed());
+    answer_client_hello(hello, config, remaining).await
+}
+
+/// The first half of [`accept`], which involves no cryptography.
+pub(crate) async fn read_client_hello(
+    stream: BoxStream,
+    timeout: Duration,
+) -> io::Result<StartHandshake<BoxStream>> {
+    let acceptor = rustls::server::Acceptor::default();
+    within(timeout, LazyConfigAcceptor::new(acceptor, stream)).await
+}
+
+/// The second half of [`accept`]. Its first poll does the key exchange and the signature.
+pub(crate) async fn answer_client_hello(
+    hello: StartHandshake<BoxStream>,
+    config: Arc<ServerConfig>,
+    handshake_timeout: Duration,
+) -> io::Result<TlsServerStream> {
+    let handshake = hello.into_stream(config);
     let stream = within(handshake_timeout, handshake).await?;
     let (peer_certificates, tls_exporter) = established(stream.get_ref().1);
     Ok(TlsStream {

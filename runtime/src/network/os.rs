@@ -9,6 +9,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use async_trait::async_trait;
+use nix::sys::socket::Backlog;
 
 use super::{
     Address, BoxStream, ConnectionPeer, Listener, Network, NotPublicError, SocketPermissions,
@@ -68,6 +69,10 @@ impl Network for OsNetwork {
                     },
                 )
             })?;
+        // With tokio's backlog of 128, the kernel drops most SYNs of a fleet that reconnects at once.
+        if let Err(error) = nix::sys::socket::listen(&listener, Backlog::MAXALLOWABLE) {
+            tracing::warn!(%error, %address, "cannot raise the listen backlog");
+        }
         Ok(Box::new(TcpListener(listener)))
     }
 

@@ -3,7 +3,7 @@
 //! Responsible for the bounds of [`ConnectionLimits`]. A connection belongs to several parties at one
 //! time (everybody, those without a certificate, those from its address), and each party has a bound
 //! of its own, so that nobody takes the places or the memory of others. Always holds: what is over a
-//! bound is refused at once, never queued; a party is remembered only while it has a connection, so
+//! bound is refused, at once or after a bounded wait; a party is remembered only while it has a connection, so
 //! there are no more of them than connections allow. Not here: the connections themselves
 //! ([`super`]), and what a request is charged ([`crate::grpc`]).
 
@@ -14,15 +14,26 @@ use std::time::Duration;
 
 use mintmark_identity::svid::x509::Certificate;
 use rustls_pki_types::CertificateDer;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::{ConnectionLimits, ListenerMetrics};
+use super::{ConnectionLimits, EstablishError, ListenerMetrics};
 use crate::network::{ConnectionPeer, rate_limit_address};
+use crate::work_queue::{Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads};
 
 /// How long a TLS handshake is let alone, however many others wait: two round trips to the other side
 /// of the world.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 /// How often a longer one is looked at.
 const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Handshakes that each worker thread starts before established connections are served again.
+const HANDSHAKES_PER_THREAD: usize = 16;
+/// How long a handshake waits for the CPU under sustained load. A burst waits three times as long, which is still less
+/// than the 5 s after which agents give up.
+const HANDSHAKE_QUEUE_WAIT: Duration = Duration::from_millis(1_400);
+/// How long a client without a certificate waits for room after its handshake, which closing it would waste.
+const ANONYMOUS_WAIT: Duration = Duration::from_secs(5);
 
 /// User ids in one range. Containers and user namespaces get ids in ranges of this size, so one user may have a
 /// whole range.
@@ -176,12 +187,15 @@ struct Inner {
     limits: ConnectionLimits,
     metrics: ListenerMetrics,
     ledger: Mutex<QuotaLedger>,
+    handshakes: WorkQueue,
 }
 
 #[derive(Default)]
 struct QuotaLedger {
     shares: BTreeMap<QuotaHolder, Quota>,
     next_connection: u64,
+    /// Clients without a certificate that wait for room, by address and connection.
+    waiting: BTreeMap<(IpAddr, u64), oneshot::Sender<()>>,
 }
 
 impl QuotaLedger {
@@ -222,6 +236,16 @@ impl QuotaLedger {
         }
     }
 
+    /// Wakes one waiting client after a connection from this address has closed. One from the same address is sure to fit.
+    fn wake_one(&mut self, from: IpAddr) {
+        let same_address = self.waiting.range((from, 0)..=(from, u64::MAX));
+        let next = same_address.chain(&self.waiting).next();
+        let next = next.map(|(key, _)| *key);
+        if let Some(wake) = next.and_then(|key| self.waiting.remove(&key)) {
+            let _ = wake.send(());
+        }
+    }
+
     fn share(&self, party: &QuotaHolder) -> Quota {
         self.shares.get(party).copied().unwrap_or_default()
     }
@@ -238,6 +262,11 @@ impl ConnectionAdmission {
             limits: limits.clone(),
             metrics,
             ledger: Mutex::default(),
+            handshakes: WorkQueue::new(WorkQueueLimits {
+                capacity: HANDSHAKES_PER_THREAD.saturating_mul(worker_threads()),
+                slot_max: 1,
+                wait: HANDSHAKE_QUEUE_WAIT,
+            }),
         }))
     }
 
@@ -291,9 +320,35 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
+    /// Waits until the CPU has time for this handshake. Addresses take turns.
+    pub(super) async fn wait_for_handshake_turn(&self) -> Result<WorkSlot, EstablishError> {
+        let from = match self.peer_identity {
+            PeerIdentity::Newcomer(from) => from.to_string(),
+            _ => String::new(),
+        };
+        let handshakes = &self.admission.0.handshakes;
+        let turn = handshakes.admit(Priority::Normal, &from, 1).await;
+        turn.map_err(|_| {
+            self.metrics().count_refused_connection("overload");
+            EstablishError::QuotaExceeded
+        })
+    }
+
+    /// Runs a step of the handshake that waits for the client.
+    pub(super) async fn unless_evicted<T>(
+        &self,
+        step: impl Future<Output = std::io::Result<T>>,
+    ) -> Result<T, EstablishError> {
+        tokio::select! {
+            biased;
+            output = step => Ok(output?),
+            () = self.wait_until_evicted() => Err(EstablishError::QuotaExceeded),
+        }
+    }
+
     /// Returns when a handshake has lasted long while others wait for places, so that slow ones keep
     /// nobody out.
-    pub(super) async fn wait_until_evicted(&self) {
+    async fn wait_until_evicted(&self) {
         tokio::time::sleep(HANDSHAKE_GRACE).await;
         while !self.is_crowded() {
             tokio::time::sleep(HANDSHAKE_CHECK_INTERVAL).await;
@@ -307,37 +362,64 @@ impl ConnectionSlot {
     fn is_crowded(&self) -> bool {
         let ledger = self.admission.ledger();
         self.parties.iter().any(|party| {
-            let is_handshake = matches!(
-                party,
-                QuotaHolder::Handshakes | QuotaHolder::HandshakesFrom(_)
-            );
             let bound = party.bound(&self.admission.0.limits).connections;
-            is_handshake && ledger.share(party).connections > bound / 2
+            ledger.share(party).connections > bound.saturating_mul(7) / 8
         })
     }
 
-    /// Takes the place that the peer is entitled to, now that a handshake has told who it is. False if
-    /// there is none.
-    pub(super) fn try_move_to_peer_quota(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
-        let PeerIdentity::Newcomer(from) = self.peer_identity else {
-            return true;
+    /// Moves the connection to the quota of its peer, now that the handshake has identified it. A client without a
+    /// certificate waits for room. Returns false if there is none.
+    pub(super) async fn move_to_peer_quota(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
+        let started = Instant::now();
+        let may_wait = |slot: &Self| {
+            let waited = started.elapsed();
+            waited < ANONYMOUS_WAIT && (waited < HANDSHAKE_GRACE || !slot.is_crowded())
         };
-        self.peer_identity = match certificates.first() {
+        while certificates.is_empty() && may_wait(self) {
+            let (wake, woken) = oneshot::channel();
+            if self.change_quota(certificates, Some(wake)).is_ok() {
+                return true;
+            }
+            let _ = tokio::time::timeout(HANDSHAKE_CHECK_INTERVAL, woken).await;
+        }
+        self.try_move_to_peer_quota(certificates)
+    }
+
+    /// The same without waiting.
+    fn try_move_to_peer_quota(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
+        let changed = self.change_quota(certificates, None);
+        changed
+            .inspect_err(|full| self.metrics().count_refused_connection(full.name()))
+            .is_ok()
+    }
+
+    /// If the peer's quota is full, the connection stays in that of handshakes, and `wake` is told when there is room.
+    fn change_quota(
+        &mut self,
+        certificates: &[CertificateDer<'_>],
+        wake: Option<oneshot::Sender<()>>,
+    ) -> Result<(), QuotaHolder> {
+        let PeerIdentity::Newcomer(from) = self.peer_identity else {
+            return Ok(());
+        };
+        let identity = match certificates.first() {
             Some(certificate) => PeerIdentity::Certified(uri_or_serial(certificate)),
             None => PeerIdentity::Stranger(from),
         };
-        let next = self.peer_identity.parties(self.id);
+        let (next, limits) = (identity.parties(self.id), &self.admission.0.limits);
         let mut ledger = self.admission.ledger();
-        ledger.subtract(&std::mem::take(&mut self.parties), ONE_CONNECTION);
-        if let Some(full) = ledger.add(&next, ONE_CONNECTION, &self.admission.0.limits) {
-            self.admission
-                .0
-                .metrics
-                .count_refused_connection(full.name());
-            return false;
+        ledger.subtract(&self.parties, ONE_CONNECTION);
+        if let Some(full) = ledger.add(&next, ONE_CONNECTION, limits) {
+            // It fits: the lock has been held since it was subtracted.
+            ledger.add(&self.parties, ONE_CONNECTION, limits);
+            ledger
+                .waiting
+                .extend(wake.map(|wake| ((from, self.id), wake)));
+            return Err(full);
         }
-        self.parties = next;
-        true
+        ledger.waiting.remove(&(from, self.id));
+        (self.peer_identity, self.parties) = (identity, next);
+        Ok(())
     }
 
     pub(crate) fn metrics(&self) -> &ListenerMetrics {
@@ -365,9 +447,13 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.admission
-            .ledger()
-            .subtract(&self.parties, ONE_CONNECTION);
+        let mut ledger = self.admission.ledger();
+        ledger.subtract(&self.parties, ONE_CONNECTION);
+        match self.peer_identity {
+            PeerIdentity::Newcomer(from) => drop(ledger.waiting.remove(&(from, self.id))),
+            PeerIdentity::Stranger(from) => ledger.wake_one(from),
+            _ => {}
+        }
         self.admission.0.metrics.open.dec();
     }
 }

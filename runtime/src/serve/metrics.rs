@@ -58,7 +58,7 @@ impl ListenerMetrics {
     }
 
     /// Connections closed so far because this bound was reached: `listener`, `handshakes`, `address`,
-    /// `no_certificate`, `identity`, `user` or `user_range`.
+    /// `no_certificate`, `identity`, `user`, `user_range`, or `overload` for a handshake that waited too long.
     #[must_use]
     pub fn connections_refused(&self, reason: &'static str) -> u64 {
         self.connections_refused

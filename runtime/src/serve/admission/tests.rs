@@ -190,3 +190,48 @@ async fn a_slow_handshake_gives_way_only_when_others_wait() {
     assert!(admission.admit(&at("192.0.2.1"), true).is_some());
     assert_eq!(began.elapsed(), Duration::from_secs(12));
 }
+
+#[tokio::test(start_paused = true)]
+async fn five_thousand_clients_from_one_address_queue_and_none_is_refused() {
+    use futures_util::StreamExt as _;
+    let admission = admission(ConnectionLimits {
+        max_handshakes: 12_288,
+        max_anonymous_connections_per_ip: 1_024,
+        ..ConnectionLimits::default()
+    });
+    let clients = (0..5_000).map(async |_| {
+        let mut slot = admission.admit(&at("192.0.2.1"), true).unwrap();
+        let turn = slot.wait_for_handshake_turn().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(8)).await;
+        drop(turn);
+        assert!(slot.move_to_peer_quota(&[]).await);
+        let anonymous = admission.ledger().share(&QuotaHolder::Strangers);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        anonymous.connections
+    });
+    let clients: futures_util::stream::FuturesUnordered<_> = clients.collect();
+    let anonymous: Vec<usize> = clients.collect().await;
+    assert_eq!(anonymous.into_iter().max(), Some(1_024));
+    let ledger = admission.ledger();
+    assert!(ledger.shares.is_empty() && ledger.waiting.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_handshakes_does_not_delay_another_address() {
+    let admission = admission(ConnectionLimits::default());
+    let began = Instant::now();
+    let handshake = async |address| {
+        let slot = admission.admit(&at(address), true).unwrap();
+        let turn = slot.wait_for_handshake_turn().await;
+        let waited = began.elapsed();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        turn.ok().map(|_| waited)
+    };
+    let flood = futures_util::future::join_all((0..500).map(|_| handshake("192.0.2.1")));
+    let (_, agent) = tokio::join!(flood, async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        handshake("192.0.2.2").await
+    });
+    assert_eq!(agent, Some(Duration::from_millis(500)));
+    assert!(refused(&admission, "overload") > 300);
+}

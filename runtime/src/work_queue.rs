@@ -1,0 +1,263 @@
+//! Admission control for CPU-bound work.
+//!
+//! A [`WorkQueue`] lets a small, fixed amount of work start at a time. The rest waits here, where it can be ordered
+//! and shed, instead of in the scheduler's run queue, where it cannot. Slots free up as fast as the CPU works, so the
+//! queue needs no configured rate: work is shed only when it has waited too long.
+//!
+//! A slot must be held across a point at which other tasks run, or the queue never sees contention. It must not be
+//! held while waiting for a peer, or distance looks like load.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use self::lane::{Lane, Waiter};
+use crate::backoff::random_fraction;
+
+mod lane;
+
+/// How many times longer than [`WorkQueueLimits::wait`] urgent work may wait, and any work at the start of a burst.
+const BURST_WAIT_FACTOR: u32 = 3;
+/// Queue length beyond which only callers with nothing queued may join.
+const WAITERS_MAX: usize = 8192;
+/// Authenticated work that starts for each unit of unauthenticated work while both wait.
+const AUTHENTICATED_SHARE: i64 = 3;
+/// Bounds of a retry hint, before jitter shortens it by up to half.
+const RETRY_HINT_MIN: Duration = Duration::from_millis(500);
+const RETRY_HINT_MAX: Duration = Duration::from_secs(10);
+
+/// The order in which waiting work starts. Within a priority, callers take turns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// Before other authenticated work.
+    Urgent,
+    /// After urgent work.
+    Normal,
+    /// Only while no other authenticated work waits.
+    Deferrable,
+    /// A quarter of the capacity while authenticated work waits, so that neither can starve the other.
+    Unauthenticated,
+}
+
+/// The size of a [`WorkQueue`], in the units of the costs that it is given.
+#[derive(Clone, Copy, Debug)]
+pub struct WorkQueueLimits {
+    /// Work starts while less than this is in progress.
+    pub capacity: usize,
+    /// The most that one slot takes of the capacity. Large work uses one thread, and must leave room for the others.
+    pub slot_max: usize,
+    /// How long work may wait under sustained overload.
+    pub wait: Duration,
+}
+
+/// The work was not started, because it would have waited too long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("too much work is waiting")]
+pub struct Shed;
+
+/// A fair priority queue in front of the CPU. Clones share it.
+#[derive(Clone, Debug)]
+pub struct WorkQueue {
+    limits: WorkQueueLimits,
+    state: Arc<Mutex<QueueState>>,
+}
+
+#[derive(Debug, Default)]
+struct QueueState {
+    in_progress: usize,
+    urgent: Lane,
+    normal: Lane,
+    deferrable: Lane,
+    unauthenticated: Lane,
+    waiters: usize,
+    next_waiter: u64,
+    /// Unauthenticated work goes next while this is positive.
+    unauthenticated_credit: i64,
+    /// Since when the queue has not been empty.
+    congested_since: Option<Instant>,
+    /// Moving average of the time that one unit of work takes at full load.
+    unit_time: Duration,
+    /// When the work that was shed so far would be done.
+    backlog_until: Option<Instant>,
+}
+
+/// Worker threads of the current runtime.
+#[must_use]
+pub fn worker_threads() -> usize {
+    tokio::runtime::Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
+}
+
+impl WorkQueue {
+    /// Creates an empty queue.
+    #[must_use]
+    pub fn new(limits: WorkQueueLimits) -> Self {
+        let state = Arc::default();
+        Self { limits, state }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until work of this cost may start. Dropping the future leaves the queue.
+    ///
+    /// # Errors
+    /// [`Shed`] if it waited too long, or the queue is full and the caller already has work in it.
+    pub async fn admit(
+        &self,
+        priority: Priority,
+        caller: &str,
+        cost: usize,
+    ) -> Result<WorkSlot, Shed> {
+        let (now, cost) = (Instant::now(), cost.max(1));
+        let size = cost.min(self.limits.slot_max);
+        let slot = |stage| WorkSlot {
+            queue: self.clone(),
+            cost,
+            size,
+            stage,
+        };
+        let (mut slot, started, patience) = {
+            let mut state = self.lock();
+            // Nothing waits while there is room, so this overtakes nobody.
+            if state.in_progress < self.limits.capacity {
+                state.in_progress = state.in_progress.saturating_add(size);
+                return Ok(slot(Stage::Started(now)));
+            }
+            if state.waiters >= WAITERS_MAX && state.lane(priority).contains(caller) {
+                return Err(Shed);
+            }
+            let (start, started) = oneshot::channel();
+            let id = state.next_waiter;
+            state.next_waiter = id.wrapping_add(1);
+            state.waiters = state.waiters.saturating_add(1);
+            let caller: Arc<str> = caller.into();
+            let waiter = Waiter { cost, size, start };
+            state.lane(priority).push(&caller, id, waiter);
+            let burst = self.limits.wait.saturating_mul(BURST_WAIT_FACTOR);
+            let is_sustained = now - *state.congested_since.get_or_insert(now) > burst;
+            let patience = match is_sustained && priority != Priority::Urgent {
+                true => self.limits.wait,
+                false => burst,
+            };
+            (slot(Stage::Queued(priority, caller, id)), started, patience)
+        };
+        let started = tokio::time::timeout(patience, started).await;
+        slot.stage = Stage::Started(started.map_err(|_| Shed)?.map_err(|_| Shed)?);
+        Ok(slot)
+    }
+
+    /// Suggests when to retry shed work of this cost. Each call extends the backlog, so retries are spread over the time
+    /// that all shed work needs.
+    #[must_use]
+    pub fn retry_hint(&self, cost: usize, jitter_seed: u64) -> Duration {
+        let (now, mut state) = (Instant::now(), self.lock());
+        let backlog = state
+            .backlog_until
+            .map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+            .saturating_add(state.unit_time.saturating_mul(units(cost)))
+            .min(RETRY_HINT_MAX);
+        state.backlog_until = Some(now + backlog);
+        let half = backlog.max(RETRY_HINT_MIN) / 2;
+        half.saturating_add(random_fraction(half, jitter_seed))
+    }
+}
+
+fn units(cost: usize) -> u32 {
+    u32::try_from(cost).unwrap_or(u32::MAX).max(1)
+}
+
+impl QueueState {
+    const fn lane(&mut self, priority: Priority) -> &mut Lane {
+        match priority {
+            Priority::Urgent => &mut self.urgent,
+            Priority::Normal => &mut self.normal,
+            Priority::Deferrable => &mut self.deferrable,
+            Priority::Unauthenticated => &mut self.unauthenticated,
+        }
+    }
+
+    fn next_waiter(&mut self) -> Option<Waiter> {
+        let authenticated = [&mut self.urgent, &mut self.normal, &mut self.deferrable]
+            .into_iter()
+            .find(|lane| !lane.is_empty());
+        let Some(authenticated) = authenticated else {
+            return self.unauthenticated.pop();
+        };
+        if self.unauthenticated.is_empty() {
+            self.unauthenticated_credit = 0;
+            return authenticated.pop();
+        }
+        let (waiter, weight) = match self.unauthenticated_credit > 0 {
+            true => (self.unauthenticated.pop()?, -AUTHENTICATED_SHARE),
+            false => (authenticated.pop()?, 1),
+        };
+        self.unauthenticated_credit += weight * i64::from(units(waiter.cost));
+        Some(waiter)
+    }
+
+    fn note_departure(&mut self) {
+        self.waiters = self.waiters.saturating_sub(1);
+        if self.waiters == 0 {
+            self.congested_since = None;
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Stage {
+    Queued(Priority, Arc<str>, u64),
+    Started(Instant),
+}
+
+/// Permission to do admitted work. Dropping it lets the next work start.
+#[derive(Debug)]
+#[must_use = "the slot is released when it is dropped"]
+pub struct WorkSlot {
+    queue: WorkQueue,
+    cost: usize,
+    size: usize,
+    stage: Stage,
+}
+
+impl WorkSlot {
+    /// Releases the slot after other ready tasks have run. For work that was done without an `await`.
+    pub async fn release_after_yield(self) {
+        tokio::task::yield_now().await;
+    }
+}
+
+impl Drop for WorkSlot {
+    fn drop(&mut self) {
+        let (now, capacity) = (Instant::now(), self.queue.limits.capacity);
+        let mut state = self.queue.lock();
+        match &self.stage {
+            Stage::Queued(priority, caller, id) => {
+                // If it is no longer there, it was started a moment ago and has capacity to return.
+                if state.lane(*priority).remove(caller, *id) {
+                    return state.note_departure();
+                }
+            }
+            // By Little's law, a full queue completes `capacity` in the time for which one slot is held.
+            Stage::Started(since) => {
+                let held = now.saturating_duration_since(*since);
+                let sample = held.saturating_mul(units(self.size)) / units(self.cost);
+                state.unit_time = state.unit_time * 7 / 8 + sample / units(capacity) / 8;
+            }
+        }
+        state.in_progress = state.in_progress.saturating_sub(self.size);
+        while state.in_progress < capacity
+            && let Some(waiter) = state.next_waiter()
+        {
+            state.note_departure();
+            state.in_progress = state.in_progress.saturating_add(waiter.size);
+            // A waiter that is being dropped returns the capacity itself.
+            let _ = waiter.start.send(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

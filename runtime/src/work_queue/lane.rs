@@ -1,0 +1,77 @@
+//! The waiters of one priority: round robin among callers, first in first out for each.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+#[derive(Debug)]
+pub(super) struct Waiter {
+    pub(super) cost: usize,
+    /// The part of the queue's capacity that it takes.
+    pub(super) size: usize,
+    pub(super) start: oneshot::Sender<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lane {
+    turns: BTreeMap<u64, Arc<str>>,
+    /// Only callers that have a waiter.
+    callers: BTreeMap<Arc<str>, CallerQueue>,
+    last_turn: u64,
+}
+
+#[derive(Debug)]
+struct CallerQueue {
+    turn: u64,
+    waiters: BTreeMap<u64, Waiter>,
+}
+
+impl Lane {
+    pub(super) fn is_empty(&self) -> bool {
+        self.callers.is_empty()
+    }
+
+    pub(super) fn contains(&self, caller: &str) -> bool {
+        self.callers.contains_key(caller)
+    }
+
+    /// Adds a waiter. IDs must increase.
+    pub(super) fn push(&mut self, caller: &Arc<str>, id: u64, waiter: Waiter) {
+        match self.callers.get_mut(caller) {
+            Some(queue) => drop(queue.waiters.insert(id, waiter)),
+            None => self.append(Arc::clone(caller), BTreeMap::from([(id, waiter)])),
+        }
+    }
+
+    fn append(&mut self, caller: Arc<str>, waiters: BTreeMap<u64, Waiter>) {
+        self.last_turn = self.last_turn.wrapping_add(1);
+        let turn = self.last_turn;
+        self.turns.insert(turn, Arc::clone(&caller));
+        self.callers.insert(caller, CallerQueue { turn, waiters });
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Waiter> {
+        let (_, caller) = self.turns.pop_first()?;
+        let mut waiters = self.callers.remove(&caller)?.waiters;
+        let (_, waiter) = waiters.pop_first()?;
+        if !waiters.is_empty() {
+            self.append(caller, waiters);
+        }
+        Some(waiter)
+    }
+
+    /// Removes a waiter, and returns whether it was there.
+    pub(super) fn remove(&mut self, caller: &str, id: u64) -> bool {
+        let Some(queue) = self.callers.get_mut(caller) else {
+            return false;
+        };
+        let was_there = queue.waiters.remove(&id).is_some();
+        if queue.waiters.is_empty() {
+            self.turns.remove(&queue.turn);
+            self.callers.remove(caller);
+        }
+        was_there
+    }
+}
