@@ -9,22 +9,21 @@
 
 use std::sync::Arc;
 
+use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::task::Tasks;
 use openraft::error::{ClientWriteError, RaftError};
-use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
+use self::backlog::Backlog;
 use super::{PendingCommand, ProposeOutcome};
 use crate::batch::{LogBatch, WriteStage};
 use crate::clocks::MemberClocks;
 use crate::state_machine::ApplyProgress;
 use crate::type_config::{NodeId, Raft};
 
-/// Commands of one entry.
-const BATCH_COMMANDS_MAX: usize = 256;
-/// Bytes of one entry, which has to reach a follower within a heartbeat; one command may be longer on its own.
-const BATCH_BYTES_MAX: usize = 128 * 1024;
+mod backlog;
+
 /// Entries that are written but not yet applied: several round trips' worth.
 const UNAPPLIED_MAX: usize = 32;
 
@@ -48,34 +47,37 @@ impl ProposalBatcher {
         let unapplied = Arc::new(Semaphore::new(UNAPPLIED_MAX));
         let token = self.tasks.cancellation_token();
         let mut last_time_ms = i64::MIN;
-        let mut next = None;
+        let mut backlog = Backlog::default();
         loop {
             // A leader without followers applies nothing. Unbounded, it would fill its log with entries that may be
             // void.
-            let Ok(permit) = Arc::clone(&unapplied).acquire_owned().await else {
+            let permit = Arc::clone(&unapplied).acquire_owned();
+            let Ok(permit) = backlog.receive_until(&mut self.pending, permit).await else {
                 return;
             };
-            let first = match next.take() {
-                Some(first) => first,
-                None => tokio::select! {
+            if backlog.is_empty() {
+                tokio::select! {
                     first = self.pending.recv() => match first {
-                        Some(first) => first,
+                        Some(first) => backlog.push(first),
                         None => return,
                     },
                     () = token.cancelled() => return,
-                },
-            };
-            let gathered = gather(&mut self.pending, first, &mut next);
+                }
+            }
+            backlog.receive_ready(&mut self.pending);
             // One look: a clock that jumps after it is judged at the next one.
             let (time, state) = self.clocks.read_time();
             // Not accepted, so that the proposers try again: perhaps another server leads by then.
             if !state.is_good() {
-                let verdicts = gathered.into_iter().map(|pending| pending.verdict);
-                refuse_all(verdicts, &not_accepted(None));
+                refuse_all(backlog.take_all(), &not_accepted(None));
                 continue;
             }
             // The clock may have been set back a little since the last entry.
             last_time_ms = last_time_ms.max(time.unix_millis());
+            let gathered = backlog.next_entry(Timestamp::from_unix_millis(last_time_ms));
+            if gathered.is_empty() {
+                continue;
+            }
             let (commands, verdicts) = stamp(gathered, last_time_ms);
             let (batch, mut stage) = LogBatch::for_proposal(&commands);
             let (done, mut finished) = oneshot::channel::<()>();
@@ -85,38 +87,16 @@ impl ProposalBatcher {
                 decided.await;
                 drop((permit, done));
             });
-            tokio::select! {
-                // Either way the disk is free for the next entry.
-                _ = stage.wait_for(|stage| *stage == WriteStage::Durable) => {}
-                _ = &mut finished => {}
-            }
+            let written = async {
+                tokio::select! {
+                    // Either way the disk is free for the next entry.
+                    _ = stage.wait_for(|stage| *stage == WriteStage::Durable) => {}
+                    _ = &mut finished => {}
+                }
+            };
+            backlog.receive_until(&mut self.pending, written).await;
         }
     }
-}
-
-/// Takes what waits, up to the bounds; what does not fit is left in `next`.
-fn gather(
-    pending: &mut mpsc::Receiver<PendingCommand>,
-    first: PendingCommand,
-    next: &mut Option<PendingCommand>,
-) -> Vec<PendingCommand> {
-    let mut bytes = first.command.encoded_len();
-    let mut gathered = vec![first];
-    while gathered.len() < BATCH_COMMANDS_MAX
-        && let Ok(more) = pending.try_recv()
-    {
-        // Its proposer has given up, so it never was accepted.
-        if more.verdict.is_closed() {
-            continue;
-        }
-        bytes = bytes.saturating_add(more.command.encoded_len());
-        if bytes > BATCH_BYTES_MAX {
-            *next = Some(more);
-            break;
-        }
-        gathered.push(more);
-    }
-    gathered
 }
 
 fn stamp(

@@ -1,0 +1,221 @@
+//! Commands that wait on the leader for a log entry.
+//!
+//! Bulk commands (issuance and enrolment) are written last and shed first, so a ban or any other command never waits
+//! behind them and is never refused because of them.
+
+use std::collections::VecDeque;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::validity::SVID_BACKDATE;
+use mintmark_proto::mintmark::raft::v1::{Intent, command::Body};
+use mintmark_state::ISSUANCE_CLOCK_SKEW_MAX;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+
+use super::super::{PendingCommand, ProposeOutcome};
+use super::answer;
+
+/// Commands of one entry.
+const BATCH_COMMANDS_MAX: usize = 256;
+/// Bytes of one entry, which has to reach a follower within a heartbeat; one command may be longer on its own.
+const BATCH_BYTES_MAX: usize = 128 * 1024;
+/// Length of the bulk queue at which enrolments are shed.
+const ENROLMENTS_MAX: usize = 1024;
+/// Length of the bulk queue at which issuance is shed too. Higher, so that enrolments cannot crowd out renewals.
+const BULK_MAX: usize = 2 * ENROLMENTS_MAX;
+/// Other commands that may wait. Beyond that the channel fills up.
+const REGULAR_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    regular: VecDeque<PendingCommand>,
+    bulk: VecDeque<PendingCommand>,
+}
+
+impl Backlog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.regular.is_empty() && self.bulk.is_empty()
+    }
+
+    fn has_room(&self) -> bool {
+        self.regular.len() < REGULAR_MAX
+    }
+
+    pub(super) fn push(&mut self, pending: PendingCommand) {
+        let limit = match pending.command.body {
+            Some(Body::IssueBatch(_)) => BULK_MAX,
+            Some(Body::AttestNode(_) | Body::RecordResume(_) | Body::ExchangeToken(_)) => {
+                ENROLMENTS_MAX
+            }
+            _ => return self.regular.push_back(pending),
+        };
+        while self.bulk.front().is_some_and(is_abandoned) {
+            self.bulk.pop_front();
+        }
+        if self.bulk.len() < limit {
+            self.bulk.push_back(pending);
+        } else {
+            answer(pending.verdict, ProposeOutcome::Overloaded);
+        }
+    }
+
+    /// Takes the commands that are already in the channel.
+    pub(super) fn receive_ready(&mut self, channel: &mut mpsc::Receiver<PendingCommand>) {
+        for _ in 0..channel.len() {
+            if self.has_room()
+                && let Ok(pending) = channel.try_recv()
+            {
+                self.push(pending);
+            }
+        }
+    }
+
+    /// Empties the channel until `event` completes, so that bulk commands cannot fill it.
+    pub(super) async fn receive_until<T>(
+        &mut self,
+        channel: &mut mpsc::Receiver<PendingCommand>,
+        event: impl Future<Output = T>,
+    ) -> T {
+        let mut event = std::pin::pin!(event);
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut event => return output,
+                Some(pending) = channel.recv(), if self.has_room() => self.push(pending),
+            }
+        }
+    }
+
+    /// Removes all commands, and returns the channels on which their proposers wait.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = oneshot::Sender<ProposeOutcome>> {
+        let all = self.regular.drain(..).chain(self.bulk.drain(..));
+        all.map(|pending| pending.verdict)
+    }
+
+    /// Takes the commands of one entry that will be stamped with `time`. Intents that have waited too long for that
+    /// time are shed: `apply()` would deny each with an audit event, and blame a clock.
+    pub(super) fn next_entry(&mut self, time: Timestamp) -> Vec<PendingCommand> {
+        let (mut entry, mut bytes) = (Vec::new(), 0_usize);
+        for queue in [&mut self.regular, &mut self.bulk] {
+            while entry.len() < BATCH_COMMANDS_MAX
+                && let Some(pending) = queue.pop_front()
+            {
+                if is_abandoned(&pending) {
+                    continue;
+                }
+                if let Some(Body::IssueBatch(batch)) = &pending.command.body
+                    && batch.intents.iter().any(|intent| is_too_old(intent, time))
+                {
+                    answer(pending.verdict, ProposeOutcome::Overloaded);
+                    continue;
+                }
+                bytes = bytes.saturating_add(pending.command.encoded_len());
+                if bytes > BATCH_BYTES_MAX && !entry.is_empty() {
+                    queue.push_front(pending);
+                    return entry;
+                }
+                entry.push(pending);
+            }
+        }
+        entry
+    }
+}
+
+/// Whether the proposer has given up. The command was never accepted then.
+fn is_abandoned(pending: &PendingCommand) -> bool {
+    pending.verdict.is_closed()
+}
+
+/// Whether an intent is too old to be accepted at `time`. One without a lifetime is malformed, which `apply()` reports.
+fn is_too_old(intent: &Intent, time: Timestamp) -> bool {
+    let earliest = time.saturating_sub(SVID_BACKDATE.saturating_add(ISSUANCE_CLOCK_SKEW_MAX));
+    intent.not_before_ms < intent.not_after_ms
+        && (intent.not_before_ms < earliest.unix_millis()
+            || intent.not_after_ms <= time.unix_millis())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_proto::mintmark::raft::v1 as pb;
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::from_unix_millis(1_000_000);
+
+    fn pending(body: Body) -> (PendingCommand, oneshot::Receiver<ProposeOutcome>) {
+        let (verdict, outcome) = oneshot::channel();
+        let command = pb::Command {
+            body: Some(body),
+            ..pb::Command::default()
+        };
+        (PendingCommand { command, verdict }, outcome)
+    }
+
+    fn issue(not_before_ms: i64, not_after_ms: i64) -> Body {
+        let intents = vec![Intent {
+            not_before_ms,
+            not_after_ms,
+            ..Intent::default()
+        }];
+        Body::IssueBatch(pb::IssueBatch { intents })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ban_overtakes_a_flood_of_enrolments_while_the_disk_stalls() {
+        let (sender, mut channel) = mpsc::channel(8);
+        let mut backlog = Backlog::default();
+        let ban = Body::BanAgent(pb::BanAgent::default());
+        let flood = vec![Body::AttestNode(pb::AttestNode::default()); 5_000];
+        let propose = async {
+            let mut outcomes = Vec::new();
+            for body in flood
+                .into_iter()
+                .chain([issue(990_000, 2_000_000), ban.clone()])
+            {
+                let (command, outcome) = pending(body);
+                sender.send(command).await.unwrap();
+                outcomes.push(outcome);
+            }
+            outcomes
+        };
+        let mut outcomes = backlog.receive_until(&mut channel, propose).await;
+        backlog.receive_ready(&mut channel);
+        let shed: Vec<bool> = outcomes
+            .iter_mut()
+            .map(|outcome| outcome.try_recv() == Ok(ProposeOutcome::Overloaded))
+            .collect();
+        let count = shed.iter().filter(|shed| **shed).count();
+        assert_eq!(count, 5_000 - ENROLMENTS_MAX);
+        assert!(shed.ends_with(&[false, false]), "the renewal and the ban");
+        let entry = backlog.next_entry(NOW);
+        assert_eq!(entry.len(), BATCH_COMMANDS_MAX);
+        assert_eq!(entry[0].command.body, Some(ban));
+    }
+
+    #[test]
+    fn intents_that_are_too_old_for_the_time_stamp_are_shed() {
+        for (not_before_ms, not_after_ms, is_shed) in [
+            (985_000, 2_000_000, false),
+            (984_999, 2_000_000, true),
+            (989_000, 1_000_001, false),
+            (989_000, 1_000_000, true),
+        ] {
+            let mut backlog = Backlog::default();
+            let (command, mut outcome) = pending(issue(not_before_ms, not_after_ms));
+            backlog.push(command);
+            let entry = backlog.next_entry(NOW);
+            assert_eq!(entry.is_empty(), is_shed, "{not_before_ms}..{not_after_ms}");
+            let outcome = outcome.try_recv().ok();
+            assert_eq!(outcome, is_shed.then_some(ProposeOutcome::Overloaded));
+        }
+    }
+
+    #[test]
+    fn a_command_whose_proposer_has_gone_is_not_written() {
+        let mut backlog = Backlog::default();
+        backlog.push(pending(issue(990_000, 2_000_000)).0);
+        assert!(backlog.next_entry(NOW).is_empty() && backlog.is_empty());
+    }
+}
