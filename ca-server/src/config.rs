@@ -8,6 +8,7 @@
 pub mod audience;
 pub mod checked;
 mod faults;
+pub mod limits;
 pub mod openid;
 mod raft_timing;
 pub mod sinks;
@@ -21,6 +22,7 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use self::checked::EnvLookup;
+use self::limits::RawLimits;
 use self::openid::RawOpenId;
 use crate::federation::settings::RawFederation;
 use crate::kubernetes::settings::RawKubernetes;
@@ -77,6 +79,7 @@ pub struct RawConfig {
     /// What operators call this server; default: `server`.
     pub name: Option<String>,
     pub listen: RawListen,
+    pub limits: RawLimits,
     /// Where services outside read how to verify tokens.
     pub openid: RawOpenId,
     /// Where the key-encryption key comes from; default: a file in `keys_dir`.

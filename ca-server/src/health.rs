@@ -11,6 +11,7 @@ use mintmark_consensus::ClockState;
 use mintmark_proto::mintmark::cluster::v1::{Health, Trouble};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 
+use crate::limit_monitor::LimitMonitor;
 use crate::server_context::ServerContext;
 
 /// How often it is told.
@@ -26,13 +27,15 @@ pub async fn report_health(context: ServerContext, data_dir: PathBuf) {
         LoopWaker::new(),
         context.tasks.cancellation_token(),
     );
+    let mut limits = LimitMonitor::default();
     while schedule.next().await {
         let space = context.host.disk.space(&data_dir).unwrap_or_default();
-        let health = Health {
+        let mut health = Health {
             disk_free_bytes: space.free_bytes,
             disk_size_bytes: space.total_bytes,
             ..present(&context)
         };
+        health.troubles.extend(limits.check(&context.metrics));
         context.consensus.member_health().set_own_health(health);
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! Not here: who may ask (`policy`), what is true of the subject (`state::issuance`), the wire (`api`).
 
+pub mod admission;
 pub mod batch;
 mod entry_counts;
 pub mod limits;
@@ -33,6 +34,7 @@ use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_runtime::host::Host;
+use mintmark_runtime::work_queue::WorkSlot;
 use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord, authority_record_name};
 use thiserror::Error;
 
@@ -173,18 +175,20 @@ impl SvidIssuer {
         consensus.read(|state| state.authorized_entries(agent, now).len())
     }
 
-    /// Issues X.509-SVIDs, one outcome for each ask, in order.
+    /// Issues X.509-SVIDs, one outcome for each ask, in order. `slot` is released when they are proposed.
     pub async fn issue_x509(
         &self,
         permit: Permit,
         requests: &[X509Request],
+        slot: Option<WorkSlot>,
     ) -> Vec<Result<SignedX509, IssueError>> {
         let actor = command_actor(&permit);
         let prepare = |index: usize| {
             let ask = requests.get(index).ok_or(IssueError::NotReady)?;
             self.prepare_x509(ask)
         };
-        self.issue(requests.len(), actor, prepare, sign_x509).await
+        self.issue(requests.len(), actor, slot, prepare, sign_x509)
+            .await
     }
 
     /// Issues JWT-SVIDs, one outcome for each ask, in order.
@@ -192,13 +196,15 @@ impl SvidIssuer {
         &self,
         permit: Permit,
         requests: &[JwtRequest],
+        slot: Option<WorkSlot>,
     ) -> Vec<Result<SignedJwt, IssueError>> {
         let actor = command_actor(&permit);
         let prepare = |index: usize| {
             let ask = requests.get(index).ok_or(IssueError::NotReady)?;
             self.prepare_jwt(ask)
         };
-        self.issue(requests.len(), actor, prepare, sign_jwt).await
+        self.issue(requests.len(), actor, slot, prepare, sign_jwt)
+            .await
     }
 
     /// Issues one X.509-SVID.
@@ -209,8 +215,9 @@ impl SvidIssuer {
         &self,
         permit: Permit,
         request: X509Request,
+        slot: Option<WorkSlot>,
     ) -> Result<SignedX509, IssueError> {
-        let mut outcomes = self.issue_x509(permit, &[request]).await;
+        let mut outcomes = self.issue_x509(permit, &[request], slot).await;
         outcomes.pop().unwrap_or(Err(IssueError::NotReady))
     }
 
@@ -231,11 +238,11 @@ impl SvidIssuer {
                 let ask = tokens.get(index).ok_or(IssueError::NotReady)?;
                 self.prepare_jwt(ask)
             };
-            let issued = self.issue(tokens.len(), actor.clone(), prepare, sign_jwt);
+            let issued = self.issue(tokens.len(), actor.clone(), None, prepare, sign_jwt);
             signed = issued.await.into_iter().collect::<Result<_, _>>()?;
         }
         let prepare = |_| self.prepare_x509(certificate);
-        let mut outcomes = self.issue(1, actor, prepare, sign_x509).await;
+        let mut outcomes = self.issue(1, actor, None, prepare, sign_x509).await;
         let certificate = outcomes.pop().unwrap_or(Err(IssueError::NotReady))?;
         Ok((certificate, signed))
     }
@@ -252,7 +259,7 @@ impl SvidIssuer {
             csr,
         };
         let outcomes = self
-            .issue(1, None, |_| self.prepare_x509(&ask), sign_x509)
+            .issue(1, None, None, |_| self.prepare_x509(&ask), sign_x509)
             .await;
         outcomes
             .into_iter()
@@ -273,7 +280,7 @@ impl SvidIssuer {
         let subject = SvidSubject::Pod { pod, ttl_max };
         let ask = X509Request { subject, csr };
         let prepare = |_| self.prepare_x509(&ask);
-        let mut outcomes = self.issue(1, None, prepare, sign_x509).await;
+        let mut outcomes = self.issue(1, None, None, prepare, sign_x509).await;
         outcomes.pop().unwrap_or(Err(IssueError::NotReady))
     }
 
@@ -282,6 +289,7 @@ impl SvidIssuer {
         &self,
         count: usize,
         actor: Option<Actor>,
+        mut slot: Option<WorkSlot>,
         prepare: impl Fn(usize) -> Result<P, IssueError>,
         sign: impl Fn(Committed<P>, &mut X509SvidVerifier<'_>, Timestamp) -> Result<S, ReleaseError>,
     ) -> Vec<Result<S, IssueError>> {
@@ -299,7 +307,10 @@ impl SvidIssuer {
                 yield_between_svids(index).await;
             }
             let (indices, prepared): (Vec<usize>, Vec<P>) = ready.into_iter().unzip();
-            let committed = self.batcher.commit(actor.clone(), prepared).await;
+            let committed = self
+                .batcher
+                .commit(actor.clone(), prepared, slot.take())
+                .await;
             for (index, outcome) in indices.into_iter().zip(committed) {
                 match outcome {
                     Err(error) if !last && is_stale(&error) => open.push(index),

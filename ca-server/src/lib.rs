@@ -24,6 +24,7 @@ pub mod health;
 pub mod issuance;
 pub mod job_failures;
 pub mod kubernetes;
+pub mod limit_monitor;
 pub mod metrics;
 pub mod openid;
 pub mod own_svid;

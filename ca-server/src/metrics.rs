@@ -26,6 +26,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 
 use self::links::LinkMetrics;
+use crate::issuance::limits::RequestLimit;
 use crate::policy::Action;
 
 /// Prefix of every name.
@@ -49,6 +50,12 @@ struct AttestationLabels {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RefusalLabels {
     action: &'static str,
+}
+
+/// The configuration key of a limit.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct LimitLabels {
+    limit: &'static str,
 }
 
 /// An authority's end; `authority` is its kind, `state` the field's word.
@@ -80,6 +87,7 @@ pub struct Metrics {
     signing_requests: Family<SigningLabels, Counter>,
     issued_svids: Family<SigningLabels, Counter>,
     rejected_requests: Family<RefusalLabels, Counter>,
+    limit_hits: Family<LimitLabels, Counter>,
     agent_attestations: Family<AttestationLabels, Counter>,
     entries: Gauge,
     attested_agents: Gauge,
@@ -248,6 +256,7 @@ impl Metrics {
             signing_requests: Family::default(),
             issued_svids: Family::default(),
             rejected_requests: Family::default(),
+            limit_hits: Family::default(),
             agent_attestations: Family::default(),
             entries: Gauge::default(),
             attested_agents: Gauge::default(),
@@ -325,6 +334,8 @@ impl Metrics {
             registry.register("issued_svids", help, self.issued_svids.clone());
             let help = "Requests that policy refused";
             registry.register("rejected_requests", help, self.rejected_requests.clone());
+            let help = "Requests that were rate-limited or shed, by the setting of the limit";
+            registry.register("limit_hits", help, self.limit_hits.clone());
             let help = "Attestations and resumes";
             registry.register("agent_attestations", help, self.agent_attestations.clone());
             registry.register("entries", "Registration entries", self.entries.clone());
@@ -477,6 +488,19 @@ impl Metrics {
                 action: action.name(),
             })
             .inc();
+    }
+
+    /// Counts a request that was rate-limited or shed.
+    pub fn count_limit_hit(&self, limit: RequestLimit) {
+        let limit = limit.setting();
+        self.limit_hits.get_or_create(&LimitLabels { limit }).inc();
+    }
+
+    /// Requests that this limit has rejected so far.
+    #[must_use]
+    pub fn limit_hits(&self, limit: RequestLimit) -> u64 {
+        let limit = limit.setting();
+        self.limit_hits.get_or_create(&LimitLabels { limit }).get()
     }
 
     /// Notes whether a quorum answers.

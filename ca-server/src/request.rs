@@ -15,14 +15,14 @@ pub mod error;
 mod issuance_outcome;
 mod lost_authorities;
 pub mod query_limiter;
+pub mod rate_limits;
 mod site_policy;
 pub mod stream_caller;
 pub mod unrecorded_agent_svid;
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_consensus::{AppliedProposal, Consensus};
+use mintmark_consensus::{AppliedProposal, Consensus, ProposeError};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -30,14 +30,15 @@ use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, Refusal, command};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::host::Host;
-use mintmark_runtime::rate::RateLimiter;
 use tonic::Request;
 
 use self::error::ApiError;
 use self::query_limiter::{CallerQueryLimiter, QuerySlot};
+use self::rate_limits::RateLimiters;
 use crate::fanout::acknowledgements::AcknowledgementQueue;
 use crate::issuance::IssueError;
-use crate::issuance::limits::{ATTEST_RATE, REPORTS_PER_AGENT_RATE};
+use crate::issuance::admission::Admission;
+use crate::issuance::limits::RequestLimits;
 use crate::metrics::Metrics;
 use crate::policy::{self, AccessDenied, Action, AgentCaller, Caller, CallerIdentity, Permit};
 use crate::request::denials::DenialRecorder;
@@ -65,16 +66,19 @@ pub struct RequestGuard {
     /// Evaluates the site's policy.
     policy_evaluator: PolicyEvaluator,
     denials: DenialRecorder,
-    /// Attestations, resumes and joins, by address (of IPv6 by /64), and there by token or agent.
-    attempts: Arc<RateLimiter>,
-    /// Reports of agents, and questions that cost a round among the servers or grow with the state.
-    reports: Arc<RateLimiter>,
+    /// Queues and sheds requests that cost cryptography.
+    pub admission: Admission,
+    limiters: RateLimiters,
     query_limiter: CallerQueryLimiter,
 }
 
 impl RequestGuard {
     /// The gate of a server.
     #[must_use]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "called once, with the parts of the server"
+    )]
     pub fn new(
         host: Host,
         consensus: Consensus,
@@ -82,6 +86,8 @@ impl RequestGuard {
         denials: DenialRecorder,
         metrics: Metrics,
         policy_evaluator: PolicyEvaluator,
+        admission: Admission,
+        limits: &RequestLimits,
     ) -> Self {
         Self {
             host,
@@ -90,8 +96,8 @@ impl RequestGuard {
             metrics,
             policy_evaluator,
             denials,
-            attempts: Arc::new(RateLimiter::new(ATTEST_RATE)),
-            reports: Arc::new(RateLimiter::new(REPORTS_PER_AGENT_RATE)),
+            admission,
+            limiters: RateLimiters::new(limits),
             query_limiter: CallerQueryLimiter::default(),
         }
     }
@@ -205,40 +211,6 @@ impl RequestGuard {
         if is_local && is_reading && self.consensus.read(has_roles) {
             self.denials.admin_socket_uses.record(action);
         }
-    }
-
-    /// Counts an attempt to get in without an SVID. Who names something that only the one concerned knows has a
-    /// limit of its own there: neighbours behind one address do not keep each other out.
-    ///
-    /// # Errors
-    /// When there were too many.
-    pub fn rate_limit_anonymous_attempt(
-        &self,
-        caller: &Caller,
-        known_subject: Option<&str>,
-    ) -> Result<(), ApiError> {
-        let source = caller.rate_limit_address();
-        let key = known_subject.map_or_else(
-            || source.clone(),
-            |known_subject| format!("{source} {known_subject}"),
-        );
-        take(&self.attempts, &key)
-    }
-
-    /// Counts a question of anybody's that costs as much as an attempt.
-    ///
-    /// # Errors
-    /// When there were too many.
-    pub fn rate_limit_expensive_query(&self, caller: &Caller) -> Result<(), ApiError> {
-        take(&self.attempts, &caller.rate_limit_key())
-    }
-
-    /// Counts a report, or a question that is asked as often.
-    ///
-    /// # Errors
-    /// When there were too many.
-    pub fn rate_limit_report(&self, caller: &Caller) -> Result<(), ApiError> {
-        take(&self.reports, &caller.rate_limit_key())
     }
 
     /// Waits until the caller may ask what grows with the state: one question at a time.
@@ -409,7 +381,10 @@ impl RequestGuard {
             .consensus
             .propose(body, actor, idempotency_key)
             .await
-            .map_err(ApiError::Propose)?;
+            .map_err(|error| match error {
+                ProposeError::Overloaded => self.admission.shed(1).into(),
+                error => ApiError::Propose(error),
+            })?;
         check_accepted(&proposed.result)?;
         Ok(proposed)
     }
@@ -450,11 +425,6 @@ impl RequestGuard {
         let problem = format!("is {id}, which is no agent of this trust domain");
         Err(ApiError::invalid(field, problem))
     }
-}
-
-fn take(limiter: &RateLimiter, key: &str) -> Result<(), ApiError> {
-    let taken = limiter.try_acquire(key, 1);
-    taken.map_err(|wait| ApiError::RateLimited { wait })
 }
 
 /// The agent that a refusal is about, if there is one of this name. Otherwise its path is what the caller

@@ -29,7 +29,9 @@ use crate::federation::fetch::BundleFetcher;
 use crate::federation::refresh::BundleRefresher;
 use crate::federation::settings::FetchSettings;
 use crate::issuance::SvidIssuer;
+use crate::issuance::admission::Admission;
 use crate::issuance::batch::IntentBatcher;
+use crate::issuance::limits::RequestLimits;
 use crate::issuance::svid_requests::SvidRequestHandler;
 use crate::job_failures::JobFailures;
 use crate::metrics::Metrics;
@@ -88,6 +90,7 @@ pub struct ServerResources<'a> {
     pub server_pods: Option<ServerPodVerifier>,
     /// How people sign in.
     pub sign_in: SignInSettings,
+    pub limits: RequestLimits,
     /// Evaluates the site's policy.
     pub policy_evaluator: PolicyEvaluator,
     /// How the bundles of other trust domains are fetched.
@@ -108,17 +111,20 @@ impl ServerContext {
             attestation,
             server_pods,
             sign_in,
+            limits,
             policy_evaluator,
             bundle_fetching,
             bundle_endpoint,
         } = resources;
         let node_id = consensus.node_id();
         let keyring = Arc::new(Keyring::new(vault, node_id));
+        let metrics = Metrics::default();
+        let admission = Admission::new(limits.queue_wait, host.entropy.clone(), metrics.clone());
         let issuer = Arc::new(SvidIssuer::new(
             host.clone(),
             consensus.clone(),
             Arc::clone(&keyring),
-            IntentBatcher::start(consensus.clone(), node_id, tasks),
+            IntentBatcher::start(consensus.clone(), admission.clone(), tasks),
         ));
         let rotation = AuthorityRotation::start(
             host.clone(),
@@ -127,7 +133,6 @@ impl ServerContext {
             upstream,
             tasks,
         );
-        let metrics = Metrics::default();
         let fetcher = BundleFetcher {
             host: host.clone(),
             settings: bundle_fetching,
@@ -140,6 +145,8 @@ impl ServerContext {
                 DenialRecorder::start(consensus.clone(), node_id, tasks),
                 metrics.clone(),
                 policy_evaluator,
+                admission.clone(),
+                &limits,
             ),
             attestors: Attestors::new(
                 &host,
@@ -147,7 +154,12 @@ impl ServerContext {
                 Arc::new(ReplicatedTrust(consensus.clone())),
             ),
             server_pods,
-            svid_requests: SvidRequestHandler::new(Arc::clone(&issuer), metrics.clone()),
+            svid_requests: SvidRequestHandler::new(
+                issuer.clone(),
+                metrics.clone(),
+                admission,
+                limits,
+            ),
             issuer,
             push_streams: PushStreams::start(consensus.clone(), Arc::clone(&host.clock), tasks),
             metrics,

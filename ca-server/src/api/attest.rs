@@ -1,6 +1,6 @@
 //! `AttestAgent`: how an agent gets its first SVID.
 //!
-//! Always: limits by address come first, then the CSR's proof of possession, then the evidence; the token
+//! Always: limits by address and admission come first, then the CSR's proof of possession, then the evidence; the token
 //! is consumed for that very key by one command, so that a lost reply can be asked for again by the same
 //! key and by no other. The command contains the token, in the agent's path, so it is proposed only if it will
 //! consume the token.
@@ -18,6 +18,7 @@ use mintmark_proto::mintmark::raft::v1::{AttestNode, command};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::types::AttestationData;
 use mintmark_runtime::metrics::svids::SvidKind;
+use mintmark_runtime::work_queue::WorkSlot;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
@@ -30,6 +31,7 @@ use crate::issuance::release::SignedX509;
 use crate::policy::{Action, Caller, Permit};
 use crate::request::audit_subject_if_agent_known;
 use crate::request::error::ApiError;
+use crate::request::rate_limits::PendingAttempt;
 
 /// Evidence is small; a larger message is refused before it is looked at.
 const PAYLOAD_MAX: usize = 64 * 1024;
@@ -80,14 +82,7 @@ impl AgentService {
         params: wire::attest_agent_request::Params,
         node: &mut dyn AttestingNode,
     ) -> Result<(SignedX509, bool), ApiError> {
-        let payload = params.data.as_ref().map(|data| data.payload.as_slice());
-        let token = payload.and_then(join_token::hash_if_join_token);
-        let token = token.filter(|token| {
-            let consensus = &self.guard.consensus;
-            consensus.read(|state| state.join_token_by_hash(token).is_some())
-        });
-        self.guard
-            .rate_limit_anonymous_attempt(caller, token.map(hex::encode).as_deref())?;
+        let (slot, attempt) = self.admit_attestation(caller, params.data.as_ref()).await?;
         let data = params
             .data
             .ok_or_else(|| ApiError::invalid("params.data", "is missing"))?;
@@ -102,10 +97,17 @@ impl AgentService {
             });
         }
         let csr = VerifiedCsr::verify(&csr).map_err(ApiError::Csr)?;
-        let evidence = self.verify_evidence(caller, &data, node).await?;
+        // Not held while the node answers a challenge: a slow node would look like load.
+        slot.release_after_yield().await;
+        let evidence = self.verify_evidence(caller, &data, node, attempt).await?;
+        if evidence.join_token_sha256.is_none() {
+            self.guard.rate_limit_attested_node(&evidence.agent_id)?;
+        }
         let outcome = self.admit(caller, &evidence, &csr.spki_sha256()).await;
-        let metrics = &self.guard.metrics;
-        metrics.count_attestation(evidence.method, outcome.is_ok());
+        if !matches!(outcome, Err(ApiError::Overloaded(_))) {
+            let metrics = &self.guard.metrics;
+            metrics.count_attestation(evidence.method, outcome.is_ok());
+        }
         outcome?;
         let asked =
             self.svid_requests
@@ -113,6 +115,27 @@ impl AgentService {
         let signed = self.guard.record_issuance(SvidKind::X509, asked).await?;
         self.tell_namesakes(&evidence.agent_id);
         Ok((signed, evidence.can_reattest))
+    }
+
+    /// Applies the attempt limit and admission control. A join token is looked up, so an unknown one counts as a failure
+    /// at once, and a known one has a limit of its own. Other evidence counts only if its verification fails.
+    async fn admit_attestation(
+        &self,
+        caller: &Caller,
+        data: Option<&AttestationData>,
+    ) -> Result<(WorkSlot, Option<PendingAttempt<'_>>), ApiError> {
+        let guard = &self.guard;
+        if data.is_some_and(|data| data.r#type != join_token::METHOD) {
+            let (slot, attempt) = guard.admit_attempt(caller).await?;
+            return Ok((slot, Some(attempt)));
+        }
+        let token = data.and_then(|data| join_token::hash_if_join_token(&data.payload));
+        let token = token.filter(|token| {
+            let consensus = &guard.consensus;
+            consensus.read(|state| state.join_token_by_hash(token).is_some())
+        });
+        guard.rate_limit_anonymous_attempt(caller, token.map(hex::encode).as_deref())?;
+        Ok((guard.admission.admit_enrolment(caller).await?, None))
     }
 
     /// Says that the machine has the name of another one: somebody may have used a line for the wrong machine.
@@ -135,6 +158,7 @@ impl AgentService {
         caller: &Caller,
         data: &AttestationData,
         node: &mut dyn AttestingNode,
+        attempt: Option<PendingAttempt<'_>>,
     ) -> Result<Verified<NodeEvidence>, ApiError> {
         let consensus = &self.guard.consensus;
         let domain = consensus.read(|state| state.trust_domain().cloned());
@@ -142,6 +166,12 @@ impl AgentService {
         let attestor = self.attestors.get(&data.r#type)?;
         let verifying = attestor.attest(&domain, &data.payload, node);
         let verified = tokio::time::timeout(EXCHANGE_MAX, verifying).await;
+        // A verifier that is down is not the node's fault; leaving a challenge unanswered is.
+        if let Ok(Ok(_) | Err(AttestationError::VerifierUnavailable(_))) = &verified
+            && let Some(attempt) = attempt
+        {
+            attempt.excuse();
+        }
         let verified = verified.unwrap_or_else(|_| {
             let limit = EXCHANGE_MAX.as_secs();
             let problem = format!("the attestation took more than {limit} s: try again");

@@ -182,7 +182,9 @@ impl ExchangeService {
             return Err(ApiError::TooLarge { item_name, limit });
         }
         self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+        let slot = self.guard.admission.admit_enrolment(caller).await?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
+        slot.release_after_yield().await;
         let evidence = self.verify(caller, &request.token).await?;
         let (entry_id, entry_revision) = self.find_entry(&evidence, &request.spiffe_id).await?;
         let body = command::Body::ExchangeToken(ExchangeToken {

@@ -160,6 +160,7 @@ impl TestServer {
             attestation: &AttestationSettings::default(),
             server_pods: None,
             sign_in: SignInSettings::default(),
+            limits: Default::default(),
             // A test binary cannot evaluate policies, so every evaluation fails.
             policy_evaluator: PolicyEvaluator::new(Path::new("/no/such/program")),
             bundle_fetching: FetchSettings::default(),

@@ -17,6 +17,7 @@ use mintmark_identity::entry::EntryId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_runtime::task::Tasks;
@@ -85,8 +86,6 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         request: Request<wire::GetStatementRequest>,
     ) -> Result<Response<wire::GetStatementResponse>, Status> {
         let (caller, _) = self.guard.authorize(&request, Action::GetStatement).await?;
-        // Two signatures by the most valuable key are worth the limit of an attestation.
-        self.guard.rate_limit_expensive_query(&caller)?;
         let wire::GetStatementRequest { nonce, known } = request.into_inner();
         if nonce.len() > NONCE_MAX {
             Err(ApiError::TooLarge {
@@ -94,6 +93,11 @@ impl wire::agent_server::Agent for MintmarkAgentService {
                 limit: NONCE_MAX,
             })?;
         }
+        // The cached statement costs no cryptography, so it needs no more of a limit than the bundle.
+        let slot = match nonce.is_empty() && known.is_none() {
+            true => None,
+            false => self.guard.admit_statement(&caller).await?,
+        };
         // First, so that the answer has what was lost.
         self.begin_next_epoch_on_conflict(known.as_ref()).await;
         self.guard.readmit_authorities(known.as_ref()).await;
@@ -108,6 +112,9 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             true => self.statement_cache.sign(draft, &self.keyring),
             false => draft.sign(&self.keyring),
         };
+        if let Some(slot) = slot {
+            slot.release_after_yield().await;
+        }
         Ok(Response::new(signed.map_err(ApiError::from)?))
     }
 
@@ -138,9 +145,10 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let exporter = exporter(&request);
         let outcome = self.resume_agent(&caller, permit, exporter, request.get_ref());
         let outcome = outcome.await;
-        self.guard
-            .metrics
-            .count_attestation("resume", outcome.is_ok());
+        if !matches!(outcome, Err(ApiError::Overloaded(_))) {
+            let metrics = &self.guard.metrics;
+            metrics.count_attestation("resume", outcome.is_ok());
+        }
         Ok(Response::new(wire::ResumeResponse {
             svid: Some(issued(outcome?)),
         }))
@@ -168,6 +176,8 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         request: Request<wire::IssueX509Request>,
     ) -> Result<Response<wire::IssueX509Response>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::IssueX509).await?;
+        let urgency = request.metadata().get(URGENCY_HEADER);
+        let urgency = Urgency::from_header(urgency.map(|value| value.as_bytes()));
         let request = request.get_ref();
         if !request.agent_csr.is_empty() {
             if !request.items.is_empty() {
@@ -189,7 +199,9 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             let wanted = wanted(&one.entry_id, one.entry_revision);
             (wanted, one.csr.as_slice())
         });
-        let asked = self.svid_requests.issue_x509_by_entry(permit, items);
+        let asked = self
+            .svid_requests
+            .issue_x509_by_entry(permit, urgency, items);
         let outcomes = self.guard.record_batch_issuance(asked).await?;
         let about =
             |index: usize| self.about(request.items.get(index).map(|one| one.entry_id.as_str()));
@@ -359,7 +371,9 @@ fn answered(
             )
         })
     };
-    if outcomes.iter().all(is_of_server)
+    // Only the status of a whole call can carry a retry hint.
+    let is_shed = matches!(outcomes.as_slice(), [Err(ApiError::Overloaded(_))]);
+    if (is_shed || outcomes.iter().all(is_of_server))
         && let Some(Err(error)) = outcomes.pop()
     {
         return Err(error);

@@ -131,6 +131,7 @@ impl MintmarkAgentService {
         ))?;
         let agent = self.parse_agent_id(&request.agent_id)?;
         self.check_may_renew_without_attesting(&agent)?;
+        let slot = self.guard.admission.admit_enrolment(caller).await?;
         let now = BootInstant::now(&*self.guard.host.clock);
         self.nonces
             .take(&request.nonce, &agent, &tls_exporter, now)?;
@@ -144,6 +145,7 @@ impl MintmarkAgentService {
         let message = resume_proof_message(&tls_exporter, &request.nonce, &request.csr);
         verify_signature(&request.public_key_spki, &message, &request.signature)
             .map_err(|_| ApiError::InvalidResumeProof("the signature does not verify".into()))?;
+        slot.release_after_yield().await;
         let proven: [u8; 32] = Sha256::digest(&request.public_key_spki).into();
         let next = csr.spki_sha256();
         let body = command::Body::RecordResume(RecordResume {

@@ -16,6 +16,7 @@ use mintmark_proto::mintmark::approval::v1::MintSvid;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::types;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::metrics::svids::SvidKind;
 use tonic::{Request, Response, Status};
 
@@ -134,7 +135,9 @@ impl wire::svid_server::Svid for SvidService {
             .await?;
         let items = request.get_ref().params.iter();
         let items = items.map(|one| (wanted(&one.entry_id), one.csr.as_slice()));
-        let asked = self.svid_requests.issue_x509_by_entry(permit, items);
+        let asked = self
+            .svid_requests
+            .issue_x509_by_entry(permit, Urgency::Normal, items);
         let outcomes = self.guard.record_batch_issuance(asked).await?;
         let results = outcomes
             .into_iter()

@@ -88,6 +88,7 @@ impl ServerStartup {
             upstream: upstream.clone(),
             attestation: &config.attestation,
             sign_in: config.sign_in.clone(),
+            limits: config.limits.requests,
             policy_evaluator: PolicyEvaluator::new(Path::new(CURRENT_EXECUTABLE_PATH)),
             bundle_fetching: config.federation.fetch_settings.clone(),
             bundle_endpoint: describe_endpoint(&config, bundle_endpoint_address.as_deref()),

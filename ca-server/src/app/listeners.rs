@@ -15,7 +15,7 @@ use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
 use mintmark_runtime::drain::DrainWatch;
 use mintmark_runtime::grpc::{ConnectionLimits, GrpcLimits, GrpcServer};
-use mintmark_runtime::hardening::cap_connections_to_fd_limit;
+use mintmark_runtime::hardening::{open_files_max, tcp_connections_within};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::{HttpServer, probe_router};
 use mintmark_runtime::network::{Address, Listener, SocketPermissions};
@@ -28,6 +28,7 @@ use super::error::StartError;
 use super::own_svid_renewal::CurrentBundle;
 use crate::api::routes::API_REQUEST_BYTES_MAX;
 use crate::config::Config;
+use crate::config::limits::{CONNECTIONS, ListenerLimits};
 use crate::metrics::Metrics;
 use crate::own_svid::OwnSvid;
 
@@ -49,6 +50,7 @@ pub struct Listeners {
     openid: Option<Box<dyn Listener>>,
     /// Of the bundle endpoint.
     federation: Option<Box<dyn Listener>>,
+    limits: ListenerLimits,
 }
 
 impl Listeners {
@@ -80,6 +82,7 @@ impl Listeners {
             http,
             openid,
             federation,
+            limits: config.limits.listener,
         })
     }
 
@@ -123,6 +126,7 @@ impl Listeners {
                 admin: self.admin,
                 http: self.http,
                 federation: self.federation,
+                limits: self.limits,
             },
         )
     }
@@ -159,6 +163,7 @@ pub struct ClientListeners {
     admin: Box<dyn Listener>,
     http: Option<Box<dyn Listener>>,
     federation: Option<Box<dyn Listener>>,
+    limits: ListenerLimits,
 }
 
 /// What the front serves.
@@ -190,20 +195,13 @@ impl ClientListeners {
             bundle_endpoint,
             drain,
         } = serve_options;
-        let defaults = ConnectionLimits::default();
-        let places = cap_connections_to_fd_limit(defaults.max_connections);
         let limits = GrpcLimits {
             max_concurrent_streams: STREAMS_MAX,
             flow_control_window_bytes: HTTP2_WINDOW_BYTES,
             connections: ConnectionLimits {
-                max_connections: places,
-                max_anonymous_connections: defaults
-                    .max_anonymous_connections
-                    .min(places / 4)
-                    .max(1),
                 max_connection_age: Some(CONNECTION_AGE),
                 max_request_bytes_per_connection: REQUEST_BYTES_MAX,
-                ..defaults
+                ..connection_limits(&self.limits)
             },
             ..GrpcLimits::default()
         };
@@ -246,6 +244,24 @@ impl ClientListeners {
             });
         }
     }
+}
+
+/// The configured connection limits, as far as the open-file limit allows.
+fn connection_limits(configured: &ListenerLimits) -> ConnectionLimits {
+    let open_files = open_files_max();
+    let room = match open_files {
+        0 => usize::MAX,
+        known => tcp_connections_within(known),
+    };
+    let expected = ConnectionLimits::default().max_connections;
+    if room < configured.connections.unwrap_or(expected) {
+        tracing::warn!(
+            limit = open_files,
+            connections = room,
+            "the open-file limit allows fewer connections than `{CONNECTIONS}`: raise it (LimitNOFILE= in systemd)"
+        );
+    }
+    configured.resolve(room)
 }
 
 /// TLS of the API: the server's own SVID; a client may show one, which then must verify.

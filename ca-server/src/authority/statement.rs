@@ -100,19 +100,18 @@ impl StatementCache {
     /// When the vault is sealed.
     pub fn sign(
         &self,
-        draft: StatementDraft,
+        mut draft: StatementDraft,
         keyring: &Keyring,
     ) -> Result<GetStatementResponse, MakeStatementError> {
         // Held while it is signed: whoever asks meanwhile gets the same.
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((said, signed)) = &*last {
-            let as_then = Statement {
-                time_ms: said.time_ms,
-                ..draft.statement.clone()
-            };
-            if as_then == *said && draft.certificate == signed.trust_domain_key_certificate {
+            let now_ms = std::mem::replace(&mut draft.statement.time_ms, said.time_ms);
+            if draft.statement == *said && draft.certificate == signed.trust_domain_key_certificate
+            {
                 return Ok(signed.clone());
             }
+            draft.statement.time_ms = now_ms;
         }
         let says = draft.statement.clone();
         let signed = draft.sign(keyring)?;

@@ -25,6 +25,7 @@ use mintmark_vault::kek::{KekSource, PassphraseCost, PassphraseSource};
 
 use super::audience::StatusPageAudience;
 use super::faults::{ConfigErrors, ConfigFaultCollector};
+use super::limits::Limits;
 use super::openid::OpenIdListener;
 use super::sinks::SinkConfig;
 use super::{RawBackup, RawConfig, RawJoin, RawKek, RawSignIn, RawUpstream};
@@ -72,6 +73,7 @@ pub struct Config {
     /// Where detection rules of the site are.
     pub detections_dir: Option<PathBuf>,
     pub listen: ListenConfig,
+    pub limits: Limits,
     /// Where services outside read how to verify tokens.
     pub openid: Option<OpenIdListener>,
     /// Where the key-encryption key comes from.
@@ -228,6 +230,7 @@ impl RawConfig {
         }
         let keys_dir = self.check_keys_dir(&mut faults);
         let listen = self.check_listen(&mut faults);
+        let limits = self.limits.check(&mut faults);
         let openid = self.openid.check(&mut faults);
         let kek = check_kek(&self.kek, &keys_dir, environment, &mut faults);
         let ttl = self.check_ttl(&mut faults);
@@ -267,6 +270,7 @@ impl RawConfig {
                     keys_dir,
                     detections_dir: self.detections_dir.clone(),
                     listen,
+                    limits,
                     openid,
                     kek,
                     ttl,

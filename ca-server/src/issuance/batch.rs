@@ -1,42 +1,48 @@
 //! Commits intents to the replicated log in batches.
 //!
 //! Always: a [`Committed`] is made here and nowhere else, after this server applied the command that
-//! accepted the intent; it is not `Clone` and is never written down. On a busy server, intents wait at most
-//! [`BATCH_WAIT_MAX`] for others to share their command. On an idle one they do not wait.
+//! accepted the intent; it is not `Clone` and is never written down. Intents wait for others to share
+//! their command only while an earlier command is being committed.
 //!
 //! Not here: the decision (`state::issuance`), the signature (`release`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use mintmark_consensus::{AppliedProposal, Consensus, ProposeError};
+use mintmark_consensus::{Consensus, ProposeError};
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, Intent, IssueBatch, ItemResult, Refusal, command,
 };
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::task::Tasks;
+use mintmark_runtime::work_queue::WorkSlot;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::admission::{Admission, Overloaded};
 use super::prepared::PreparedSvid;
 
 /// Most intents in one command: a command is one log record, and 256 are about 80 KiB.
 pub const BATCH_INTENTS_MAX: usize = 256;
-/// Longest wait for more intents.
-pub const BATCH_WAIT_MAX: Duration = Duration::from_millis(3);
+/// Commands per commit latency under load. Over a WAN, an intent waits this fraction of the latency for others.
+const PIPELINE_DEPTH: u32 = 16;
+/// Shortest time between two commands that are not full, unless the first is committed sooner.
+const COMMAND_SPACING_MIN: Duration = Duration::from_millis(2);
+/// Longest wait for room in the pipeline. `apply()` denies an intent that is 4 to 5 s old when the leader stamps it.
+const INTENT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often other tasks have their turn before a command is made: a connection reads a request, and the request
 /// is prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
 const YIELDS_BEFORE_BATCH: usize = 3;
-/// With fewer callers at once, a server is not busy, and a command is made as soon as the last one has ended.
-const BUSY_CALLERS_MIN: usize = 4;
-/// Commands under way at once; more would only queue in front of the disk.
-const IN_FLIGHT_MAX: usize = 8;
-/// Requests that may wait to be put into a command; beyond, callers are refused.
-const QUEUE_MAX: usize = 1024;
+/// Intents being committed at once: 13,000 a second at a commit latency of 300 ms.
+const IN_FLIGHT_INTENTS_MAX: usize = 4096;
+/// Commands being committed at once. Only callers that cannot share a command reach this.
+const IN_FLIGHT_COMMANDS_MAX: usize = 128;
+/// Requests that may wait to be put into a command. More than admission lets through, so operators find room.
+const QUEUE_MAX: usize = 4096;
 
 /// Where a leaf stands in the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,9 +111,9 @@ pub enum CommitError {
     /// The command was not accepted by the log, or its fate is unknown.
     #[error("the cluster did not take the request")]
     Propose(#[source] ProposeError),
-    /// Too much is waiting.
-    #[error("too many requests are waiting")]
-    Overloaded,
+    /// Too much is waiting, or the intent has waited too long. It is in no log.
+    #[error(transparent)]
+    Overloaded(Overloaded),
     /// The server is shutting down.
     #[error("the server is shutting down")]
     ShuttingDown,
@@ -125,6 +131,9 @@ pub enum CommitError {
 struct IntentGroup {
     actor: Option<Actor>,
     intents: Vec<Intent>,
+    queued_at: Instant,
+    /// Released when the group is proposed, so that a full pipeline stops admission.
+    slot: Option<WorkSlot>,
     reply: oneshot::Sender<Result<IntentGroupResult, CommitError>>,
 }
 
@@ -137,22 +146,50 @@ struct IntentGroupResult {
 #[derive(Debug, Clone)]
 pub struct IntentBatcher {
     consensus: Consensus,
+    admission: Admission,
     queue: mpsc::Sender<IntentGroup>,
 }
+
+/// The result of a command, once this server has applied it.
+type Proposal = BoxFuture<'static, Result<CommandResult, ProposeError>>;
 
 impl IntentBatcher {
     /// Starts the task that makes commands of intents.
     #[must_use]
-    pub fn start(consensus: Consensus, node_id: u64, tasks: &Tasks) -> Self {
+    pub fn start(consensus: Consensus, admission: Admission, tasks: &Tasks) -> Self {
+        let log = consensus.clone();
+        let propose = move |batch, actor: Option<Actor>| -> Proposal {
+            let log = log.clone();
+            Box::pin(async move {
+                let actor = actor.unwrap_or_else(|| Actor::server(log.node_id()));
+                let applied = log.propose(command::Body::IssueBatch(batch), actor, None);
+                Ok(applied.await?.result)
+            })
+        };
+        Self::start_with(Box::new(propose), consensus, admission, tasks)
+    }
+
+    fn start_with(
+        propose: Proposer,
+        consensus: Consensus,
+        admission: Admission,
+        tasks: &Tasks,
+    ) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         let worker = BatchWorker {
-            consensus: consensus.clone(),
-            node_id,
+            propose,
+            admission: admission.clone(),
             jobs,
+            pending: VecDeque::new(),
+            pipeline: Pipeline::default(),
             token: tasks.cancellation_token(),
         };
         tasks.spawn("issuance batches", worker.run());
-        Self { consensus, queue }
+        Self {
+            consensus,
+            admission,
+            queue,
+        }
     }
 
     /// Commits what was prepared, in order. `actor` is set when the leaves must name somebody else
@@ -161,6 +198,7 @@ impl IntentBatcher {
         &self,
         actor: Option<Actor>,
         prepared: Vec<P>,
+        mut slot: Option<WorkSlot>,
     ) -> Vec<Result<Committed<P>, CommitError>> {
         let mut prepared = VecDeque::from(prepared);
         let mut waiting = Vec::new();
@@ -173,10 +211,14 @@ impl IntentBatcher {
             let job = IntentGroup {
                 actor: actor.clone(),
                 intents,
+                queued_at: Instant::now(),
+                slot: slot.take_if(|_| prepared.is_empty()),
                 reply,
             };
             let sent = self.queue.try_send(job).map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => CommitError::Overloaded,
+                mpsc::error::TrySendError::Full(_) => {
+                    CommitError::Overloaded(self.admission.shed(part.len()))
+                }
                 mpsc::error::TrySendError::Closed(_) => CommitError::ShuttingDown,
             });
             waiting.push((part, sent.map(|()| result)));
@@ -225,113 +267,154 @@ fn pair<P: PreparedSvid>(
     }
 }
 
+type Proposer = Box<dyn Fn(IssueBatch, Option<Actor>) -> Proposal + Send>;
+
 struct BatchWorker {
-    consensus: Consensus,
-    node_id: u64,
+    propose: Proposer,
+    admission: Admission,
     jobs: mpsc::Receiver<IntentGroup>,
+    /// Taken from `jobs` for the next command, oldest first.
+    pending: VecDeque<IntentGroup>,
+    pipeline: Pipeline,
     token: tokio_util::sync::CancellationToken,
 }
 
-/// Each command ends with the number of callers that it had.
-type InFlight = FuturesUnordered<BoxFuture<'static, usize>>;
-
-/// How many callers there were when the last command ended: those that it answered, and those that waited for the next.
-#[derive(Debug, Clone, Copy)]
-struct RecentLoad {
-    callers: usize,
-    at: Instant,
+/// The commands that are being committed.
+#[derive(Default)]
+struct Pipeline {
+    /// Each ends with its key in `commands`.
+    running: FuturesUnordered<BoxFuture<'static, u64>>,
+    /// When each was proposed, and its number of intents; oldest first.
+    commands: BTreeMap<u64, (Instant, usize)>,
+    next_key: u64,
 }
 
-impl RecentLoad {
-    /// Whether more callers are likely to come soon after the one that has waited `since`. Each command costs a sync of
-    /// every server's disk, and more processor time than an SVID, so it pays to wait for them.
-    fn expects_more(self, waiting: usize, since: Instant) -> bool {
-        self.callers >= BUSY_CALLERS_MIN
-            && waiting < self.callers
-            && since < self.at + BATCH_WAIT_MAX
+impl Pipeline {
+    fn has_room(&self) -> bool {
+        let intents: usize = self.commands.values().map(|(_, intents)| intents).sum();
+        self.commands.len() < IN_FLIGHT_COMMANDS_MAX && intents < IN_FLIGHT_INTENTS_MAX
+    }
+
+    /// When a command that is not full is due; `None` if at once. Each command costs a sync on every server, so intents
+    /// gather while one is being committed. Under load the commands in flight span one commit latency.
+    fn next_due(&self) -> Option<Instant> {
+        let (_, (oldest, _)) = self.commands.first_key_value()?;
+        let (_, (newest, _)) = self.commands.last_key_value()?;
+        let spacing = (*newest - *oldest) / PIPELINE_DEPTH;
+        Some(*newest + spacing.max(COMMAND_SPACING_MIN))
+    }
+
+    fn push(&mut self, intents: usize, commit: impl Future<Output = ()> + Send + 'static) {
+        let key = self.next_key;
+        self.next_key = key.wrapping_add(1);
+        self.commands.insert(key, (Instant::now(), intents));
+        self.running.push(Box::pin(async move {
+            commit.await;
+            key
+        }));
     }
 }
 
 impl BatchWorker {
     async fn run(mut self) {
-        let mut in_flight = InFlight::new();
-        let mut pending: VecDeque<IntentGroup> = VecDeque::new();
-        let mut since: Option<Instant> = None;
-        let mut load: Option<RecentLoad> = None;
         loop {
-            let idle = in_flight.is_empty();
-            let more_expected = load
-                .zip(since)
-                .is_some_and(|(load, since)| load.expects_more(pending.len(), since));
-            let waited = since.is_some_and(|since| since.elapsed() >= BATCH_WAIT_MAX);
-            let full =
-                pending.iter().map(|job| job.intents.len()).sum::<usize>() >= BATCH_INTENTS_MAX;
-            // If nothing is under way and nobody is expected, waiting would only add latency. Otherwise it makes fewer
-            // and larger commands.
-            let is_due = (idle && !more_expected) || waited || full;
-            if !pending.is_empty() && in_flight.len() < IN_FLIGHT_MAX && is_due {
-                for _ in 0..YIELDS_BEFORE_BATCH {
-                    tokio::task::yield_now().await;
-                    self.take_waiting(&mut pending);
+            let is_full = self.pending_intents() >= BATCH_INTENTS_MAX;
+            let wake_at = match self.pending.front() {
+                None => None,
+                Some(oldest) if !self.pipeline.has_room() => {
+                    Some(oldest.queued_at + INTENT_WAIT_MAX)
                 }
-                in_flight.push(self.propose(next_batch(&mut pending)));
-                // Those that did not fit have waited already.
-                since = since.filter(|_| !pending.is_empty());
+                Some(_) => match self.pipeline.next_due() {
+                    Some(due) if !is_full && due > Instant::now() => Some(due),
+                    _ => {
+                        self.propose_pending().await;
+                        None
+                    }
+                },
+            };
+            // What did not fit into the pipeline needs its deadline.
+            if wake_at.is_none() && !self.pending.is_empty() {
                 continue;
             }
-            let deadline = since.map(|since| since + BATCH_WAIT_MAX);
+            // A full batch takes nothing more in, so that the queue is bounded.
+            let has_room = self.pending_intents() < BATCH_INTENTS_MAX;
             tokio::select! {
                 biased;
                 () = self.token.cancelled() => break,
-                // A full batch takes nothing more in, so that the queue fills up and callers are told to slow down.
-                job = self.jobs.recv(), if !full => match job {
+                Some(key) = self.pipeline.running.next() => {
+                    self.pipeline.commands.remove(&key);
+                }
+                job = self.jobs.recv(), if has_room => match job {
                     Some(job) => {
-                        pending.push_back(job);
-                        self.take_waiting(&mut pending);
-                        since = since.or_else(|| Some(Instant::now()));
+                        self.pending.push_back(job);
+                        self.take_waiting();
                     }
                     None => break,
                 },
-                Some(answered) = in_flight.next(), if !idle => {
-                    let callers = answered.saturating_add(pending.len());
-                    load = Some(RecentLoad { callers, at: Instant::now() });
-                }
-                () = sleep_until(deadline), if in_flight.len() < IN_FLIGHT_MAX => {}
+                () = sleep_until(wake_at) => self.drop_useless(),
             }
         }
         // What was proposed may be applied; its callers still want to know.
-        while in_flight.next().await.is_some() {}
+        while self.pipeline.running.next().await.is_some() {}
+    }
+
+    fn pending_intents(&self) -> usize {
+        self.pending.iter().map(|job| job.intents.len()).sum()
     }
 
     /// Takes what else is there already, so that a burst becomes one command.
-    fn take_waiting(&mut self, pending: &mut VecDeque<IntentGroup>) {
-        let mut intents: usize = pending.iter().map(|job| job.intents.len()).sum();
+    fn take_waiting(&mut self) {
+        let mut intents = self.pending_intents();
         while intents < BATCH_INTENTS_MAX {
             let Ok(job) = self.jobs.try_recv() else { break };
             intents = intents.saturating_add(job.intents.len());
-            pending.push_back(job);
+            self.pending.push_back(job);
         }
     }
 
-    fn propose(&self, batch: Vec<IntentGroup>) -> BoxFuture<'static, usize> {
-        let consensus = self.consensus.clone();
-        let server = Actor::server(self.node_id);
-        let actor = batch
-            .first()
-            .and_then(|job| job.actor.clone())
-            .unwrap_or(server);
-        Box::pin(async move {
-            let intents: Vec<Intent> = batch
-                .iter()
-                .flat_map(|job| job.intents.iter().cloned())
-                .collect();
+    /// Drops the intents of callers that have gone, and sheds those that have waited too long.
+    fn drop_useless(&mut self) {
+        let now = Instant::now();
+        for job in std::mem::take(&mut self.pending) {
+            if job.reply.is_closed() {
+                continue;
+            }
+            if now < job.queued_at + INTENT_WAIT_MAX {
+                self.pending.push_back(job);
+            } else {
+                job.shed(&self.admission);
+            }
+        }
+    }
+
+    async fn propose_pending(&mut self) {
+        for _ in 0..YIELDS_BEFORE_BATCH {
+            tokio::task::yield_now().await;
+            self.take_waiting();
+        }
+        self.drop_useless();
+        while !self.pending.is_empty() && self.pipeline.has_room() {
+            let mut batch = next_batch(&mut self.pending);
+            let actor = batch.first().and_then(|job| job.actor.clone());
+            let mut intents = Vec::new();
+            for job in &mut batch {
+                intents.extend_from_slice(&job.intents);
+                job.slot = None;
+            }
             let sent = intents.len();
-            let body = command::Body::IssueBatch(IssueBatch { intents });
-            let result = consensus.propose(body, actor, None).await;
-            let callers = batch.len();
-            distribute(batch, sent, result);
-            callers
-        })
+            let proposal = (self.propose)(IssueBatch { intents }, actor);
+            let admission = self.admission.clone();
+            self.pipeline.push(sent, async move {
+                distribute(batch, sent, proposal.await, &admission);
+            });
+        }
+    }
+}
+
+impl IntentGroup {
+    fn shed(self, admission: &Admission) {
+        let shed = admission.shed(self.intents.len());
+        let _ = self.reply.send(Err(CommitError::Overloaded(shed)));
     }
 }
 
@@ -342,26 +425,35 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-/// Takes jobs off the front that fit into one command and have the same actor.
+/// Takes the oldest job, and the others with the same actor that fit into its command.
 fn next_batch(pending: &mut VecDeque<IntentGroup>) -> Vec<IntentGroup> {
     let mut batch: Vec<IntentGroup> = Vec::new();
     let mut intents = 0_usize;
-    while let Some(job) = pending.front() {
+    for job in std::mem::take(pending) {
         let total = intents.saturating_add(job.intents.len());
-        let same_actor = batch.first().is_none_or(|first| first.actor == job.actor);
-        if !batch.is_empty() && (total > BATCH_INTENTS_MAX || !same_actor) {
-            break;
+        let fits = |first: &IntentGroup| first.actor == job.actor && total <= BATCH_INTENTS_MAX;
+        if batch.first().is_none_or(fits) {
+            intents = total;
+            batch.push(job);
+        } else {
+            pending.push_back(job);
         }
-        intents = total;
-        batch.extend(pending.pop_front());
     }
     batch
 }
 
 /// Gives each job its part of the result. A caller that has gone is not an error.
-fn distribute(batch: Vec<IntentGroup>, sent: usize, result: Result<AppliedProposal, ProposeError>) {
+fn distribute(
+    batch: Vec<IntentGroup>,
+    sent: usize,
+    result: Result<CommandResult, ProposeError>,
+    admission: &Admission,
+) {
     let result = match result {
-        Ok(proposed) => check(proposed.result, sent),
+        Ok(result) => check(result, sent),
+        Err(ProposeError::Overloaded) => {
+            return batch.into_iter().for_each(|job| job.shed(admission));
+        }
         Err(error) => Err(CommitError::Propose(error)),
     };
     match result {

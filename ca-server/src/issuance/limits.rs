@@ -1,55 +1,135 @@
-//! How much one caller may ask for.
-//!
-//! Always: limits are checked before any cryptography.
-//!
-//! Not here: counting (`mintmark_runtime::rate`), limits of connections and messages (the listeners').
+//! Request rate limits and their defaults. They are checked before any cryptography.
+
+use std::time::Duration;
 
 use mintmark_runtime::rate::Rate;
 
 /// Most SVIDs in one request; SPIRE's agents send no more.
 pub const SVID_BATCH_MAX: usize = 500;
-/// Attestations, joins and resumes from one address. SPIRE allows one a second; a rack that boots
-/// behind one address needs more at once.
-pub const ATTEST_RATE: Rate = Rate {
-    burst: 100,
-    per_second: 10,
-};
-/// Certificates for one agent: far above what a node's workloads need at once, far below what a server can do. What it
-/// may have for ever follows from its entries ([`sustained_rate`]).
-pub const X509_PER_AGENT_RATE: Rate = Rate {
+/// SVIDs of one kind for one agent: far above what a node's workloads need at once, far below what a server can do. The
+/// sustained rate follows from its entries ([`sustained_rate`]).
+const PER_AGENT_RATE: Rate = Rate {
     burst: 10_000,
     per_second: 2_000,
 };
-/// Tokens for one agent, of whichever entries.
-pub const JWT_PER_AGENT_RATE: Rate = X509_PER_AGENT_RATE;
-/// What an agent may have signed in each second for ever, besides what its entries add.
-pub const SUSTAINED_CERTIFICATE_RATE: u32 = 10;
-/// The same of tokens: as many as one entry may have.
-pub const SUSTAINED_TOKEN_RATE: u32 = JWT_PER_ENTRY_RATE.per_second;
 /// The shortest certificates live for a second, and are renewed before half of it is over.
 const SUSTAINED_RATE_PER_ENTRY: u32 = 3;
-/// Reports of one agent.
-pub const REPORTS_PER_AGENT_RATE: Rate = Rate {
-    burst: 50,
-    per_second: 10,
-};
-/// Tokens for one entry on one agent. Each is a leaf in a log that is never cut, and an agent asks for a new one
-/// only when it holds none for these verifiers. Above what an agent allows one user, so that users who share an
-/// entry do not keep each other out.
-pub const JWT_PER_ENTRY_RATE: Rate = Rate {
-    burst: 2_000,
-    per_second: 50,
-};
 
-/// How many leaves an agent with this many entries may cause per second in the long run; `base_rate` if it has none.
-/// Each stays in a log that is never cut.
+/// A limit on requests that has a setting in `[limits]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestLimit {
+    Attempts,
+    Statements,
+    X509Svids,
+    JwtSvids,
+    Queries,
+    /// The request was shed because the server is overloaded.
+    QueueWait,
+}
+
+impl RequestLimit {
+    pub const ALL: [Self; 6] = [
+        Self::Attempts,
+        Self::Statements,
+        Self::X509Svids,
+        Self::JwtSvids,
+        Self::Queries,
+        Self::QueueWait,
+    ];
+
+    /// The configuration key, which also labels the metric.
+    #[must_use]
+    pub const fn setting(self) -> &'static str {
+        match self {
+            Self::Attempts => "limits.attempts_per_second",
+            Self::Statements => "limits.statements_per_second",
+            Self::X509Svids => "limits.x509_svids_per_second",
+            Self::JwtSvids => "limits.jwt_svids_per_second",
+            Self::Queries => "limits.queries_per_second",
+            Self::QueueWait => "limits.queue_wait",
+        }
+    }
+}
+
+/// The values of the [`RequestLimit`]s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestLimits {
+    pub attempts_per_second: u32,
+    pub statements_per_second: u32,
+    /// For one agent, in addition to what its entries add.
+    pub x509_svids_per_second: u32,
+    /// For one entry on one agent; and for the agent, in addition to what its entries add.
+    pub jwt_svids_per_second: u32,
+    pub queries_per_second: u32,
+    pub queue_wait: Duration,
+}
+
+impl Default for RequestLimits {
+    fn default() -> Self {
+        Self {
+            attempts_per_second: 10,
+            statements_per_second: 100,
+            x509_svids_per_second: 10,
+            // Above what an agent allows one user, so that users who share an entry do not keep each other out.
+            jwt_svids_per_second: 50,
+            queries_per_second: 10,
+            // An agent tries a second server after one second.
+            queue_wait: Duration::from_millis(800),
+        }
+    }
+}
+
+const fn with_burst(per_second: u32, seconds: u32) -> Rate {
+    Rate {
+        burst: per_second.saturating_mul(seconds),
+        per_second,
+    }
+}
+
+impl RequestLimits {
+    /// Failed attestations, and all joins, sign-ins and token exchanges, from one address.
+    #[must_use]
+    pub const fn attempts(&self) -> Rate {
+        with_burst(self.attempts_per_second, 10)
+    }
+
+    /// Signed statements for one address. The burst lets a whole fleet enrol from behind one NAT.
+    #[must_use]
+    pub const fn statements(&self) -> Rate {
+        with_burst(self.statements_per_second, 100)
+    }
+
+    /// JWT-SVIDs for one entry on one agent.
+    #[must_use]
+    pub const fn jwt_svids_per_entry(&self) -> Rate {
+        with_burst(self.jwt_svids_per_second, 40)
+    }
+
+    /// Reports and expensive queries of one caller.
+    #[must_use]
+    pub const fn queries(&self) -> Rate {
+        with_burst(self.queries_per_second, 5)
+    }
+}
+
+/// The highest rate of one agent whose configured rate is `base_rate`.
+#[must_use]
+pub fn per_agent_rate(base_rate: u32) -> Rate {
+    Rate {
+        burst: PER_AGENT_RATE.burst.max(base_rate),
+        per_second: PER_AGENT_RATE.per_second.max(base_rate),
+    }
+}
+
+/// How many audit events an agent with this many entries may cause per second in the long run; `base_rate` if it has
+/// none.
 #[must_use]
 pub fn sustained_rate(entry_count: usize, base_rate: u32) -> u32 {
     let entry_count = u32::try_from(entry_count).unwrap_or(u32::MAX);
     let lasting = entry_count
         .saturating_mul(SUSTAINED_RATE_PER_ENTRY)
         .saturating_add(base_rate);
-    lasting.min(X509_PER_AGENT_RATE.per_second)
+    lasting.min(per_agent_rate(base_rate).per_second)
 }
 
 #[cfg(test)]
@@ -57,9 +137,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_agent_may_have_for_ever_follows_from_its_entries() {
-        let rates =
-            [0, 1, 100, 100_000].map(|entries| sustained_rate(entries, SUSTAINED_CERTIFICATE_RATE));
+    fn the_sustained_rate_of_an_agent_follows_from_its_entries_and_the_setting() {
+        let base = RequestLimits::default().x509_svids_per_second;
+        let rates = [0, 1, 100, 100_000].map(|entries| sustained_rate(entries, base));
         assert_eq!(rates, [10, 13, 310, 2_000]);
+        assert_eq!(sustained_rate(1, 50_000), 50_000);
     }
 }

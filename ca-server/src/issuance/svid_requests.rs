@@ -1,4 +1,4 @@
-//! Entry point for SVID requests; applies rate limits.
+//! Entry point for SVID requests; applies admission control and rate limits.
 //!
 //! Always: limits come before cryptography, and an agent that asks too often for tokens can still renew its
 //! certificates; what cannot even be asked for fails by itself, and does not spoil the rest of a batch.
@@ -13,14 +13,15 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
 use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_identity::svid::x509::csr::CsrError;
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::rate::RateLimiter;
+use mintmark_runtime::work_queue::WorkSlot;
 use thiserror::Error;
 
+use super::admission::{Admission, Overloaded};
+use super::batch::CommitError;
 use super::entry_counts::EntryCounts;
-use super::limits::{
-    JWT_PER_AGENT_RATE, JWT_PER_ENTRY_RATE, SUSTAINED_CERTIFICATE_RATE, SUSTAINED_TOKEN_RATE,
-    SVID_BATCH_MAX, X509_PER_AGENT_RATE, sustained_rate,
-};
+use super::limits::{RequestLimit, RequestLimits, SVID_BATCH_MAX, per_agent_rate, sustained_rate};
 use super::release::{SignedJwt, SignedX509};
 use super::subject::SvidSubject;
 use super::{IssueError, JwtRequest, SvidIssuer, X509Request};
@@ -33,6 +34,8 @@ pub enum SvidRequestError {
     /// The caller asks too often.
     #[error("too many requests; wait {} ms", .0.as_millis())]
     RateLimited(Duration),
+    #[error(transparent)]
+    Overloaded(#[from] Overloaded),
     /// More at once than [`SVID_BATCH_MAX`].
     #[error("the batch is larger than {SVID_BATCH_MAX}")]
     BatchTooLarge,
@@ -93,6 +96,8 @@ impl RequestedEntry<'_> {
 pub struct SvidRequestHandler {
     issuer: Arc<SvidIssuer>,
     metrics: Metrics,
+    admission: Admission,
+    limits: RequestLimits,
     /// Certificates, by agent.
     certificates: Arc<RateLimiter>,
     /// Tokens, by agent and entry.
@@ -104,13 +109,21 @@ pub struct SvidRequestHandler {
 impl SvidRequestHandler {
     /// Passes requests on to this issuer. No caller has used up anything of its limits.
     #[must_use]
-    pub fn new(issuer: Arc<SvidIssuer>, metrics: Metrics) -> Self {
+    pub fn new(
+        issuer: Arc<SvidIssuer>,
+        metrics: Metrics,
+        admission: Admission,
+        limits: RequestLimits,
+    ) -> Self {
+        let per_agent = |base_rate| Arc::new(RateLimiter::new(per_agent_rate(base_rate)));
         Self {
             issuer,
             metrics,
-            certificates: Arc::new(RateLimiter::new(X509_PER_AGENT_RATE)),
-            tokens: Arc::new(RateLimiter::new(JWT_PER_ENTRY_RATE)),
-            tokens_of_agent: Arc::new(RateLimiter::new(JWT_PER_AGENT_RATE)),
+            admission,
+            limits,
+            certificates: per_agent(limits.x509_svids_per_second),
+            tokens: Arc::new(RateLimiter::new(limits.jwt_svids_per_entry())),
+            tokens_of_agent: per_agent(limits.jwt_svids_per_second),
             entries: Arc::default(),
         }
     }
@@ -118,10 +131,11 @@ impl SvidRequestHandler {
     /// Issues X.509-SVIDs by entry for an agent, one outcome for each item, in order.
     ///
     /// # Errors
-    /// When the batch is too large, the agent asks too often, or the permit is not an agent's.
+    /// When the batch is too large, the request is shed, the agent asks too often, or the permit is not an agent's.
     pub async fn issue_x509_by_entry(
         &self,
         permit: Permit,
+        urgency: Urgency,
         items: impl ExactSizeIterator<Item = (RequestedEntry<'_>, &[u8])>,
     ) -> Result<Vec<Result<SignedX509, SvidRequestError>>, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
@@ -129,6 +143,11 @@ impl SvidRequestHandler {
         if count > SVID_BATCH_MAX {
             return Err(SvidRequestError::BatchTooLarge);
         }
+        // Before the rate limit, which a shed request must not use up.
+        let slot = self
+            .admission
+            .admit_workload_svids(&agent.id, urgency, count);
+        let slot = slot.await?;
         self.take_certificates(&agent, count)?;
         let mut failed: Vec<Option<SvidRequestError>> = Vec::with_capacity(count);
         let mut asks = Vec::with_capacity(count);
@@ -146,7 +165,12 @@ impl SvidRequestHandler {
             }
             tokio::task::consume_budget().await;
         }
-        let mut outcomes = self.issuer.issue_x509(permit, &asks).await.into_iter();
+        let outcomes = self.issuer.issue_x509(permit, &asks, Some(slot)).await;
+        // Only the status of a whole call can carry a retry hint.
+        if let Some(shed) = all_shed(&outcomes) {
+            return Err(shed.into());
+        }
+        let mut outcomes = outcomes.into_iter();
         let outcome = |failed: Option<SvidRequestError>| match failed {
             Some(error) => Err(error),
             None => {
@@ -170,13 +194,18 @@ impl SvidRequestHandler {
     ) -> Result<SignedJwt, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
         let subject = requested_entry.subject(&agent)?;
+        let slot = self
+            .admission
+            .admit_workload_svids(&agent.id, Urgency::Normal, 1);
+        let slot = slot.await?;
         // Not from what certificates are taken from: tokens never hold up a renewal.
         let key = format!("{} {}", agent.id, requested_entry.entry_id);
+        let base_rate = self.limits.jwt_svids_per_second;
         self.tokens
             .try_acquire(&key, 1)
-            .map_err(SvidRequestError::RateLimited)?;
-        self.take_lasting(&self.tokens_of_agent, SUSTAINED_TOKEN_RATE, &agent, 1)?;
-        self.mint_jwt(permit, subject, audience).await
+            .and_then(|()| self.take_lasting(&self.tokens_of_agent, base_rate, &agent, 1))
+            .map_err(|wait| self.rate_limited(RequestLimit::JwtSvids, wait))?;
+        self.issue_jwt(permit, subject, audience, Some(slot)).await
     }
 
     /// Issues an agent its next SVID.
@@ -189,13 +218,14 @@ impl SvidRequestHandler {
         csr: &[u8],
     ) -> Result<SignedX509, SvidRequestError> {
         let agent = permit.agent().cloned().ok_or(SvidRequestError::NoAgent)?;
+        let slot = self.admission.admit_agent_svid(&agent.id).await?;
         self.take_certificates(&agent, 1)?;
         let csr = VerifiedCsr::verify(csr)?;
         let subject = SvidSubject::Agent {
             id: agent.id,
             presented_serial: Some(agent.serial),
         };
-        self.mint_x509(permit, subject, csr).await
+        self.issue_x509(permit, subject, csr, Some(slot)).await
     }
 
     /// Issues an SVID to an agent that has just proven who it is.
@@ -213,11 +243,11 @@ impl SvidRequestHandler {
             presented_serial: None,
         };
         self.issuer
-            .issue_one_x509(permit, X509Request { subject, csr })
+            .issue_one_x509(permit, X509Request { subject, csr }, None)
             .await
     }
 
-    /// Issues an X.509-SVID for this subject.
+    /// Issues an X.509-SVID for an operator, without admission control.
     ///
     /// # Errors
     /// When it is refused.
@@ -227,13 +257,23 @@ impl SvidRequestHandler {
         subject: SvidSubject,
         csr: VerifiedCsr,
     ) -> Result<SignedX509, SvidRequestError> {
+        self.issue_x509(permit, subject, csr, None).await
+    }
+
+    async fn issue_x509(
+        &self,
+        permit: Permit,
+        subject: SvidSubject,
+        csr: VerifiedCsr,
+        slot: Option<WorkSlot>,
+    ) -> Result<SignedX509, SvidRequestError> {
         let ask = X509Request { subject, csr };
-        let signed = self.issuer.issue_one_x509(permit, ask).await;
+        let signed = self.issuer.issue_one_x509(permit, ask, slot).await;
         self.metrics.count_issued("x509", signed.is_ok());
         Ok(signed?)
     }
 
-    /// Issues a JWT-SVID for this subject.
+    /// Issues a JWT-SVID for an operator, without admission control.
     ///
     /// # Errors
     /// When the audience is malformed, or it is refused.
@@ -243,13 +283,23 @@ impl SvidRequestHandler {
         subject: SvidSubject,
         audience: &[String],
     ) -> Result<SignedJwt, SvidRequestError> {
+        self.issue_jwt(permit, subject, audience, None).await
+    }
+
+    async fn issue_jwt(
+        &self,
+        permit: Permit,
+        subject: SvidSubject,
+        audience: &[String],
+        slot: Option<WorkSlot>,
+    ) -> Result<SignedJwt, SvidRequestError> {
         let audience =
             Audience::new(audience.to_vec()).map_err(|error| SvidRequestError::Invalid {
                 field: "audience",
                 problem: error.to_string(),
             })?;
         let ask = JwtRequest { subject, audience };
-        let mut outcomes = self.issuer.issue_jwt(permit, &[ask]).await;
+        let mut outcomes = self.issuer.issue_jwt(permit, &[ask], slot).await;
         let signed = outcomes.pop().unwrap_or(Err(IssueError::NotReady));
         self.metrics.count_issued("jwt", signed.is_ok());
         Ok(signed?)
@@ -292,7 +342,14 @@ impl SvidRequestHandler {
     }
 
     fn take_certificates(&self, agent: &AgentCaller, count: usize) -> Result<(), SvidRequestError> {
-        self.take_lasting(&self.certificates, SUSTAINED_CERTIFICATE_RATE, agent, count)
+        let base_rate = self.limits.x509_svids_per_second;
+        self.take_lasting(&self.certificates, base_rate, agent, count)
+            .map_err(|wait| self.rate_limited(RequestLimit::X509Svids, wait))
+    }
+
+    fn rate_limited(&self, limit: RequestLimit, wait: Duration) -> SvidRequestError {
+        self.metrics.count_limit_hit(limit);
+        SvidRequestError::RateLimited(wait)
     }
 
     fn take_lasting(
@@ -301,10 +358,19 @@ impl SvidRequestHandler {
         least: u32,
         agent: &AgentCaller,
         count: usize,
-    ) -> Result<(), SvidRequestError> {
+    ) -> Result<(), Duration> {
         let count_entries = || self.issuer.count_entries(&agent.id);
         let lasting = sustained_rate(self.entries.get_or_count(&agent.id, count_entries), least);
-        let taken = limiter.try_acquire_at_rate(agent.id.as_str(), count, lasting);
-        taken.map_err(SvidRequestError::RateLimited)
+        limiter.try_acquire_at_rate(agent.id.as_str(), count, lasting)
     }
+}
+
+/// The error of a batch whose intents were all shed.
+fn all_shed(outcomes: &[Result<SignedX509, IssueError>]) -> Option<Overloaded> {
+    let mut shed = outcomes.iter().map(|outcome| match outcome {
+        Err(IssueError::Commit(CommitError::Overloaded(shed))) => Some(*shed),
+        _ => None,
+    });
+    let first = shed.next()??;
+    shed.all(|other| other.is_some()).then_some(first)
 }

@@ -36,6 +36,7 @@ use crate::authority::statement::MakeStatementError;
 use crate::code::{self, Code};
 use crate::federation::refresh::RefreshError;
 use crate::issuance::IssueError;
+use crate::issuance::admission::Overloaded;
 use crate::issuance::batch::CommitError;
 use crate::issuance::limits::SVID_BATCH_MAX;
 use crate::issuance::release::ReleaseError;
@@ -57,6 +58,9 @@ pub enum ApiError {
         /// How long to wait.
         wait: Duration,
     },
+    /// The request was shed.
+    #[error(transparent)]
+    Overloaded(#[from] Overloaded),
     /// A field does not hold what it must.
     #[error("{field} {problem}")]
     Invalid {
@@ -99,7 +103,7 @@ pub enum ApiError {
     Csr(#[source] CsrError),
     /// The SVID was not issued.
     #[error(transparent)]
-    Issue(#[from] IssueError),
+    Issue(IssueError),
     /// The log did not take the command.
     #[error("the cluster did not take the request: {0}")]
     Propose(#[source] ProposeError),
@@ -243,6 +247,8 @@ impl ApiError {
         match self {
             Self::Denied(denied) => denied_codes(denied),
             Self::RateLimited { .. } => (code::RATE_LIMITED, GrpcCode::ResourceExhausted),
+            // Not `Unavailable`, to which agents respond with a connection to the next server.
+            Self::Overloaded(_) => (code::OVERLOADED, GrpcCode::ResourceExhausted),
             Self::Invalid { .. } | Self::Convert(_) => {
                 (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
             }
@@ -379,7 +385,9 @@ impl ApiError {
                 reason: reason.into(),
             }));
         }
-        if let Self::RateLimited { wait } = self {
+        if let Self::RateLimited { wait } | Self::Overloaded(Overloaded { retry_after: wait }) =
+            self
+        {
             let retry_delay = prost_types::Duration::try_from(*wait).ok();
             details.push(to_any(&RetryInfo { retry_delay }));
         }
@@ -401,10 +409,20 @@ impl From<ApiError> for Status {
     }
 }
 
+impl From<IssueError> for ApiError {
+    fn from(error: IssueError) -> Self {
+        match error {
+            IssueError::Commit(CommitError::Overloaded(shed)) => Self::Overloaded(shed),
+            error => Self::Issue(error),
+        }
+    }
+}
+
 impl From<SvidRequestError> for ApiError {
     fn from(error: SvidRequestError) -> Self {
         match error {
             SvidRequestError::RateLimited(wait) => Self::RateLimited { wait },
+            SvidRequestError::Overloaded(shed) => Self::Overloaded(shed),
             SvidRequestError::BatchTooLarge => Self::TooLarge {
                 item_name: "the batch",
                 limit: SVID_BATCH_MAX,
@@ -412,7 +430,7 @@ impl From<SvidRequestError> for ApiError {
             SvidRequestError::Csr(error) => Self::Csr(error),
             SvidRequestError::Invalid { field, problem } => Self::Invalid { field, problem },
             SvidRequestError::NoAgent => missing_agent_error(),
-            SvidRequestError::Issue(error) => Self::Issue(error),
+            SvidRequestError::Issue(error) => error.into(),
         }
     }
 }
@@ -511,7 +529,7 @@ fn issue_codes(error: &IssueError) -> (Code, GrpcCode) {
         IssueError::Commit(error) => match error {
             CommitError::Refused { kind: refusal, .. } => refusal_codes(*refusal),
             CommitError::Propose(error) => propose_codes(error),
-            CommitError::Overloaded => (code::OVERLOADED, GrpcCode::ResourceExhausted),
+            CommitError::Overloaded(_) => (code::OVERLOADED, GrpcCode::ResourceExhausted),
             CommitError::ShuttingDown => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
             CommitError::ResultCountMismatch { .. } => (code::INTERNAL, GrpcCode::Internal),
         },

@@ -27,6 +27,7 @@ use crate::api::svid::SvidService;
 use crate::server_context::ServerContext;
 
 mod exchange;
+mod overload;
 mod returning;
 
 fn csr(key: &KeyPair) -> Vec<u8> {

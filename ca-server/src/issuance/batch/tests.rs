@@ -1,13 +1,20 @@
-#![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::join_all;
+use mintmark_identity::validity::Validity;
+use tokio::time::sleep;
 
 use super::*;
 use crate::api::fixture::TestServer;
 use crate::code;
 use crate::issuance::IssueError;
 use crate::request::error::ApiError;
+use crate::state::State;
+
+const MS: Duration = Duration::from_millis(1);
+const WAN: Duration = Duration::from_millis(300);
 
 struct Asked(Intent);
 
@@ -17,83 +24,157 @@ impl PreparedSvid for Asked {
     }
 }
 
+/// A batcher in front of a log that accepts everything after a fixed latency.
+struct Bed {
+    batcher: IntentBatcher,
+    /// The number of intents in each command.
+    commands: Arc<Mutex<Vec<usize>>>,
+    _tasks: Tasks,
+}
+
+impl Bed {
+    async fn new(latency: Duration) -> Self {
+        let context = TestServer::new().await.context;
+        let commands = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&commands);
+        let propose = move |batch: IssueBatch, _| -> Proposal {
+            recorded.lock().unwrap().push(batch.intents.len());
+            Box::pin(async move {
+                sleep(latency).await;
+                Ok(CommandResult {
+                    items: vec![ItemResult::default(); batch.intents.len()],
+                    ..CommandResult::default()
+                })
+            })
+        };
+        let (admission, tasks) = (context.guard.admission, Tasks::new());
+        let batcher =
+            IntentBatcher::start_with(Box::new(propose), context.consensus, admission, &tasks);
+        Self {
+            batcher,
+            commands,
+            _tasks: tasks,
+        }
+    }
+
+    /// Commits `count` intents, and returns how long that took.
+    async fn commit(&self, actor: Option<Actor>, count: usize) -> Result<Duration, CommitError> {
+        let started = Instant::now();
+        let intents = (0..count).map(|_| Asked(Intent::default())).collect();
+        for outcome in self.batcher.commit(actor, intents, None).await {
+            drop(outcome?);
+        }
+        Ok(started.elapsed())
+    }
+
+    fn commands(&self) -> Vec<usize> {
+        self.commands.lock().unwrap().clone()
+    }
+}
+
+fn assert_overloaded(error: CommitError) {
+    let error = ApiError::from(IssueError::from(error));
+    assert!(matches!(error, ApiError::Overloaded(_)), "{error}");
+    let expected = (code::OVERLOADED, tonic::Code::ResourceExhausted);
+    assert_eq!(error.error_and_grpc_codes(), expected);
+}
+
 #[tokio::test(start_paused = true)]
 async fn beyond_the_queue_a_server_says_at_once_that_it_is_overloaded() {
     const BEYOND: usize = 100;
-    let fixture = TestServer::new().await;
-    let tasks = Tasks::new();
-    let batcher = IntentBatcher::start(fixture.context.consensus.clone(), 1, &tasks);
+    let bed = Bed::new(MS).await;
     // The worker runs only when this task waits, so that everything is asked for before it looks.
-    let calls: Vec<_> = (0..QUEUE_MAX + BEYOND)
-        .map(|_| Box::pin(batcher.commit(None, vec![Asked(Intent::default())])))
-        .collect();
-    let mut overloaded = 0;
-    let mut waiting = FuturesUnordered::new();
-    for mut call in calls {
+    let (mut overloaded, mut waiting) = (0, Vec::new());
+    for _ in 0..QUEUE_MAX + BEYOND {
+        let mut call = Box::pin(bed.commit(None, 1));
         match futures_util::poll!(&mut call) {
             std::task::Poll::Pending => waiting.push(call),
             std::task::Poll::Ready(outcome) => {
-                let error = outcome.into_iter().next().unwrap().err().unwrap();
-                let error = ApiError::from(IssueError::from(error));
-                let told = (code::OVERLOADED, tonic::Code::ResourceExhausted);
-                assert_eq!(error.error_and_grpc_codes(), told, "{error}");
+                assert_overloaded(outcome.unwrap_err());
                 overloaded += 1;
             }
         }
     }
     assert_eq!(overloaded, BEYOND);
-    // Whoever got a place is answered.
-    let mut answered = 0;
-    while let Some(outcome) = waiting.next().await {
-        let error = outcome.into_iter().next().unwrap().err().unwrap();
-        assert!(matches!(error, CommitError::Refused { .. }), "{error:?}");
-        answered += 1;
+    for call in waiting {
+        call.await.unwrap();
     }
-    assert_eq!(answered, QUEUE_MAX);
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_callers_of_a_busy_server_wait_for_each_other() {
-    let fixture = TestServer::new().await;
-    let tasks = Tasks::new();
-    let batcher = IntentBatcher::start(fixture.context.consensus.clone(), 1, &tasks);
-    // The clock is paused, so it moves only while everybody waits for a timer.
-    let time_of_calls = async |callers: usize| {
+async fn nobody_waits_for_a_timer_while_nothing_is_being_committed() {
+    let bed = Bed::new(MS).await;
+    for callers in [1, 1, 8, 1, 64, 8, 1] {
+        for took in join_all((0..callers).map(|_| bed.commit(None, 1))).await {
+            assert_eq!(took.unwrap(), MS, "{callers} callers");
+        }
+    }
+    assert_eq!(bed.commands(), [1, 1, 8, 1, 64, 8, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn over_a_wan_commands_are_pipelined_and_grow_with_the_load() {
+    let mut commands = Vec::new();
+    // One request every millisecond, for 3 s: 1,000 and 10,000 SVIDs a second.
+    for size in [1, 10] {
+        let bed = Bed::new(WAN).await;
+        let request = async |number: u32| {
+            sleep(MS * number).await;
+            bed.commit(None, size).await.unwrap()
+        };
+        let slowest = join_all((0..3_000).map(request)).await.into_iter().max();
+        assert!(slowest.unwrap() < WAN + WAN / 10, "{slowest:?}");
+        commands.push(bed.commands().len());
+    }
+    assert!(commands.iter().all(|count| *count < 250), "{commands:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_cannot_share_a_command_do_not_split_the_batches_of_others() {
+    let bed = Bed::new(WAN).await;
+    let calls = (0..100).map(|caller| bed.commit(Some(Actor::server(caller % 2 + 1)), 1));
+    for took in join_all(calls).await {
+        assert_eq!(took.unwrap(), WAN);
+    }
+    assert_eq!(bed.commands(), [50, 50]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn intents_behind_a_stalled_pipeline_are_shed_and_never_proposed() {
+    let bed = Bed::new(Duration::from_secs(4)).await;
+    let late = async {
+        sleep(MS).await;
         let started = Instant::now();
-        let calls = (0..callers).map(|_| batcher.commit(None, vec![Asked(Intent::default())]));
-        drop(futures_util::future::join_all(calls).await);
-        started.elapsed()
+        assert_overloaded(bed.commit(None, 1).await.unwrap_err());
+        assert_eq!(started.elapsed(), INTENT_WAIT_MAX);
     };
-    let alone = time_of_calls(1).await;
-    assert_eq!(time_of_calls(1).await, alone);
-
-    time_of_calls(BUSY_CALLERS_MIN).await;
-    let all_came_again = time_of_calls(BUSY_CALLERS_MIN).await;
-    assert_eq!(all_came_again, alone);
-    let others_stayed_away = time_of_calls(1).await;
-    assert_eq!(others_stayed_away, alone + BATCH_WAIT_MAX);
-    assert_eq!(time_of_calls(1).await, alone);
-
-    time_of_calls(BUSY_CALLERS_MIN).await;
-    tokio::time::sleep(BATCH_WAIT_MAX).await;
-    let after_a_pause = time_of_calls(1).await;
-    assert_eq!(after_a_pause, alone);
+    let (admitted, ()) = tokio::join!(bed.commit(None, IN_FLIGHT_INTENTS_MAX), late);
+    admitted.unwrap();
+    assert_eq!(bed.commands().iter().sum::<usize>(), IN_FLIGHT_INTENTS_MAX);
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_that_cannot_share_a_command_wait_only_once() {
-    let fixture = TestServer::new().await;
-    let tasks = Tasks::new();
-    let batcher = IntentBatcher::start(fixture.context.consensus.clone(), 1, &tasks);
-    let started = Instant::now();
-    let calls = (0..100).map(|caller| {
-        let actor = Actor::server(caller % 2 + 1);
-        batcher.commit(Some(actor), vec![Asked(Intent::default())])
-    });
-    drop(futures_util::future::join_all(calls).await);
-    assert!(
-        started.elapsed() <= BATCH_WAIT_MAX,
-        "{:?}",
-        started.elapsed()
-    );
+async fn intents_of_a_caller_that_has_gone_are_not_proposed() {
+    let bed = Bed::new(MS).await;
+    assert!(futures_util::poll!(Box::pin(bed.commit(None, 7))).is_pending());
+    bed.commit(None, 1).await.unwrap();
+    assert_eq!(bed.commands(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_intent_that_reaches_the_leader_too_late_is_overload_without_an_audit_event() {
+    let (context, tasks) = (TestServer::new().await.context, Tasks::new());
+    let admission = context.guard.admission.clone();
+    let batcher = IntentBatcher::start(context.consensus.clone(), admission, &tasks);
+    let validity = Validity::issued_at(context.host.clock.now(), Duration::from_secs(3_600));
+    let intent = Intent {
+        not_before_ms: validity.not_before.unix_millis(),
+        not_after_ms: validity.not_after.unix_millis(),
+        ..Intent::default()
+    };
+    sleep(Duration::from_secs(6)).await;
+    let events = context.consensus.read(State::audit_size);
+    let mut outcomes = batcher.commit(None, vec![Asked(intent)], None).await;
+    assert_overloaded(outcomes.remove(0).err().unwrap());
+    assert_eq!(context.consensus.read(State::audit_size), events);
 }

@@ -209,3 +209,27 @@ async fn an_agent_that_can_attest_again_has_to() {
             .is_err()
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_failed_attestations_count_against_an_address() {
+    let bed = Bed::new().await;
+    let method = known_key_attestor().0.method();
+    let code = |outcome: Result<Attested, Status>| outcome.err().map(|status| status.code());
+    // One node cannot fill the audit log with valid evidence.
+    let mut successes = 0;
+    while bed.attest(method, "web-1").await.is_ok() {
+        successes += 1;
+        assert!(successes < 150);
+    }
+    assert!(successes >= 100, "{successes}");
+    // Its address still has the whole limit.
+    let (_, wrong_key) = known_key_attestor();
+    let mut failures = 0;
+    while code(bed.attest_by(&wrong_key, method, "web-1").await) == Some(Code::PermissionDenied) {
+        failures += 1;
+        assert!(failures < 150);
+    }
+    assert!(failures >= 100, "{failures}");
+    let limited = bed.attest(method, "other").await.unwrap_err();
+    assert!(limited.message().starts_with("MM-1107"), "{limited:?}");
+}

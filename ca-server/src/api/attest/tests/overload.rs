@@ -1,0 +1,195 @@
+//! A server whose admission slots are all taken.
+
+use mintmark_proto::google::rpc::{RetryInfo, Status as RpcStatus};
+use mintmark_proto::mintmark::agent::v1 as own;
+use mintmark_proto::mintmark::agent::v1::agent_server::Agent as _;
+use mintmark_proto::mintmark::exchange::v1::ExchangeTokenRequest;
+use mintmark_proto::mintmark::exchange::v1::exchange_server::Exchange as _;
+use mintmark_proto::mintmark::raft::v1::RaiseFormat;
+use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
+use prost::{Message as _, Name as _};
+
+use super::*;
+use crate::api::exchange::ExchangeService;
+use crate::api::mintmark_agent::MintmarkAgentService;
+use crate::issuance::limits::RequestLimit;
+use crate::state::{FORMAT_WITHDRAWALS, State};
+
+async fn saturate(context: &ServerContext) -> Vec<WorkSlot> {
+    let other = SpiffeId::parse("spiffe://example.org/spire/agent/other").unwrap();
+    let admission = &context.guard.admission;
+    let slot = || admission.admit_workload_svids(&other, Urgency::Normal, 500);
+    vec![slot().await.unwrap(), slot().await.unwrap()]
+}
+
+/// The retry hint of a shed request.
+fn hint<T>(outcome: Result<T, Status>) -> Duration {
+    let status = outcome.err().unwrap();
+    assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
+    assert!(status.message().starts_with("MM-1311"), "{status:?}");
+    let details = RpcStatus::decode(status.details()).unwrap().details;
+    let mut details = details.iter();
+    let info = details.find(|any| any.type_url == RetryInfo::type_url());
+    let info = RetryInfo::decode(info.unwrap().value.as_slice()).unwrap();
+    info.retry_delay.unwrap().try_into().unwrap()
+}
+
+fn x509_request(csr: Vec<u8>) -> own::IssueX509Request {
+    let item = own::issue_x509_request::Item {
+        entry_id: "web".into(),
+        csr,
+        ..Default::default()
+    };
+    own::IssueX509Request {
+        items: vec![item],
+        ..Default::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_issuing_path_sheds_before_it_parses_a_csr_and_logs_nothing() {
+    let fixture = TestServer::issuing(false).await;
+    let (parts, key) = (&fixture.context, KeyPair::generate().unwrap());
+    let (joined_by, chain) = agent_with_an_entry(&fixture, &key).await;
+    let unused = token(parts).await;
+    let format = FORMAT_WITHDRAWALS;
+    let raise = command::Body::RaiseFormat(RaiseFormat { format });
+    fixture.apply(raise).await;
+    let agent_id = format!("spiffe://example.org/spire/agent/join_token/{joined_by}");
+    let (ours, spire) = (MintmarkAgentService::from(parts), AgentService::from(parts));
+    let (svids, exchange) = (SvidService::from(parts), ExchangeService::from(parts));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let events = parts.consensus.read(State::audit_size);
+    let slots = saturate(parts).await;
+
+    // The CSRs are malformed, so parsing one would return another error.
+    let own_svid = own::IssueX509Request {
+        agent_csr: vec![1],
+        ..Default::default()
+    };
+    let renewal = wire::RenewAgentRequest {
+        params: Some(wire::AgentX509svidParams { csr: vec![1] }),
+    };
+    let jwt = own::IssueJwtRequest {
+        entry_id: "web".into(),
+        ..Default::default()
+    };
+    let spire_jwt = svid_wire::NewJwtsvidRequest {
+        entry_id: "web".into(),
+        audience: Vec::new(),
+    };
+    let mut resume = anonymous_request(own::ResumeRequest {
+        agent_id,
+        ..Default::default()
+    });
+    let connection = resume.extensions_mut().get_mut::<ConnectionInfo>();
+    connection.unwrap().tls_exporter = Some([1; 32]);
+    let statement = |nonce| anonymous_request(own::GetStatementRequest { nonce, known: None });
+    let token_exchange = anonymous_request(ExchangeTokenRequest::default());
+    let x509 = request_with_chain(x509_request(vec![1]), &chain);
+    let mut hints = vec![
+        hint(ours.issue_x509(x509).await),
+        hint(ours.issue_x509(request_with_chain(own_svid, &chain)).await),
+        hint(ours.issue_jwt(request_with_chain(jwt, &chain)).await),
+        hint(ours.resume(resume).await),
+        hint(ours.get_statement(statement(vec![1])).await),
+        hint(ask(parts, &chain, vec![("web", vec![1])]).await),
+        hint(
+            svids
+                .new_jwtsvid(request_with_chain(spire_jwt, &chain))
+                .await,
+        ),
+        hint(spire.renew_agent(request_with_chain(renewal, &chain)).await),
+        hint(
+            attest_with(parts, &unused, &key)
+                .await
+                .map_err(Status::from),
+        ),
+        hint(exchange.exchange_token(token_exchange).await),
+    ];
+    hints.sort();
+    hints.dedup();
+    assert_eq!(hints.len(), 10, "hints have jitter");
+    assert_eq!(parts.metrics.limit_hits(RequestLimit::QueueWait), 10);
+    ours.get_statement(statement(Vec::new())).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(parts.consensus.read(State::audit_size), events);
+
+    drop(slots);
+    attest_with(parts, &unused, &key).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn operators_are_not_shed() {
+    let fixture = TestServer::issuing(false).await;
+    let parts = &fixture.context;
+    let (token, _) = agent_with_an_entry(&fixture, &KeyPair::generate().unwrap()).await;
+    let _slots = saturate(parts).await;
+    let id = |path: String| {
+        let trust_domain = "example.org".to_owned();
+        Some(types::Spiffeid { trust_domain, path })
+    };
+    let mint = local_request(svid_wire::MintJwtsvidRequest {
+        id: id("/rescue".to_owned()),
+        audience: vec!["db".to_owned()],
+        ttl: 0,
+    });
+    SvidService::from(parts).mint_jwtsvid(mint).await.unwrap();
+    let id = id(format!("/spire/agent/join_token/{token}"));
+    let ban = local_request(wire::BanAgentRequest { id });
+    AgentService::from(parts).ban_agent(ban).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expiring_renewal_overtakes_earlier_requests() {
+    let fixture = TestServer::issuing(false).await;
+    let (parts, key) = (&fixture.context, KeyPair::generate().unwrap());
+    let (_, chain) = agent_with_an_entry(&fixture, &key).await;
+    let (service, mut slots) = (MintmarkAgentService::from(parts), saturate(parts).await);
+    let leaf_index = async |urgency: Option<Urgency>| {
+        let mut request = request_with_chain(x509_request(csr(&key)), &chain);
+        if let Some(urgency) = urgency {
+            let value = urgency.as_str().parse().unwrap();
+            request.metadata_mut().insert(URGENCY_HEADER, value);
+        }
+        let mut items = service
+            .issue_x509(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .items;
+        items.remove(0).svid.unwrap().leaf.unwrap().leaf_index
+    };
+    // Frees room for one request at a time.
+    let other = SpiffeId::parse("spiffe://example.org/spire/agent/other").unwrap();
+    let admission = &parts.guard.admission;
+    slots.pop();
+    let all_but_one = admission.admit_workload_svids(&other, Urgency::Normal, 127);
+    slots.push(all_but_one.await.unwrap());
+    let last = admission.admit_workload_svids(&other, Urgency::Normal, 1);
+    let last = last.await.unwrap();
+    let (routine, of_older_agent, expiring, ()) = tokio::join!(
+        leaf_index(Some(Urgency::Deferrable)),
+        leaf_index(None),
+        leaf_index(Some(Urgency::Expiring)),
+        async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            drop(last);
+        }
+    );
+    assert!(expiring < of_older_agent && of_older_agent < routine);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_address_gets_statements_for_a_whole_fleet() {
+    let fixture = TestServer::issuing(false).await;
+    let guard = &fixture.context.guard;
+    let caller = Caller::anonymous("192.0.2.1".to_owned());
+    let mut admitted = 0;
+    while guard.admit_statement(&caller).await.is_ok() {
+        admitted += 1;
+    }
+    assert_eq!(admitted, 10_000);
+    assert_eq!(guard.metrics.limit_hits(RequestLimit::Statements), 1);
+    guard.rate_limit_anonymous_attempt(&caller, None).unwrap();
+}

@@ -1,0 +1,177 @@
+//! Decides which issuing requests start, wait or are shed.
+//!
+//! A request is admitted before its CSRs are parsed, and keeps its slot until its intents are proposed. Commit latency
+//! therefore does not count as load, and signing never waits: admitted work is finished. Operators' commands and the
+//! server's own SVID bypass admission.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mintmark_identity::entropy::{Entropy, draw_u64};
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::urgency::Urgency;
+use mintmark_runtime::rate::{Rate, RateLimiter};
+use mintmark_runtime::work_queue::{
+    Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads,
+};
+use thiserror::Error;
+
+use super::batch::BATCH_INTENTS_MAX;
+use super::limits::RequestLimit;
+use crate::metrics::Metrics;
+use crate::policy::{Caller, CallerIdentity};
+
+/// SVIDs that each worker thread may be preparing: a few milliseconds of work.
+const SVIDS_PER_THREAD: usize = 128;
+/// The same for all threads together.
+const SVIDS_MAX: usize = 2048;
+/// Cost of an attestation, a resume, a token exchange or a signed statement, in SVIDs.
+const ENROLMENT_COST: usize = 8;
+/// SVIDs for which one agent may claim urgency. Beyond that its requests have normal priority.
+const URGENT_RATE: Rate = Rate {
+    burst: 1_000,
+    per_second: 10,
+};
+
+/// The request was shed. Nothing was issued or logged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("the server is overloaded; retry in {} ms", .retry_after.as_millis())]
+pub struct Overloaded {
+    pub retry_after: Duration,
+}
+
+/// Admission control of one server. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Admission {
+    queue: WorkQueue,
+    urgent_claims: Arc<RateLimiter>,
+    entropy: Arc<dyn Entropy>,
+    metrics: Metrics,
+}
+
+impl Admission {
+    /// `queue_wait` is how long a request may wait under sustained overload.
+    #[must_use]
+    pub fn new(queue_wait: Duration, entropy: Arc<dyn Entropy>, metrics: Metrics) -> Self {
+        let capacity = SVIDS_PER_THREAD.saturating_mul(worker_threads());
+        let queue = WorkQueue::new(WorkQueueLimits {
+            // Less than a command's worth would keep batches small.
+            capacity: capacity.clamp(BATCH_INTENTS_MAX, SVIDS_MAX),
+            slot_max: SVIDS_PER_THREAD,
+            wait: queue_wait,
+        });
+        Self {
+            queue,
+            urgent_claims: Arc::new(RateLimiter::new(URGENT_RATE)),
+            entropy,
+            metrics,
+        }
+    }
+
+    /// Admits an agent's request for `count` workload SVIDs.
+    ///
+    /// # Errors
+    /// When it is shed.
+    pub async fn admit_workload_svids(
+        &self,
+        agent: &SpiffeId,
+        urgency: Urgency,
+        count: usize,
+    ) -> Result<WorkSlot, Overloaded> {
+        let priority = match urgency {
+            Urgency::Expiring => self.claim_urgency(agent.as_str(), count),
+            Urgency::Normal => Priority::Normal,
+            Urgency::Deferrable => Priority::Deferrable,
+        };
+        self.admit(priority, agent.as_str(), count).await
+    }
+
+    /// Admits the renewal of an agent's own SVID, on which all of its workloads depend.
+    ///
+    /// # Errors
+    /// When it is shed.
+    pub async fn admit_agent_svid(&self, agent: &SpiffeId) -> Result<WorkSlot, Overloaded> {
+        // A key of its own, so that the agent's workloads cannot use up its turn or its claim to urgency.
+        let key = format!("own {agent}");
+        let priority = self.claim_urgency(&key, ENROLMENT_COST);
+        self.admit(priority, &key, ENROLMENT_COST).await
+    }
+
+    /// Admits an attestation, a resume, a token exchange or a request for a signed statement.
+    ///
+    /// # Errors
+    /// When it is shed.
+    pub async fn admit_enrolment(&self, caller: &Caller) -> Result<WorkSlot, Overloaded> {
+        // Agents that can attest again renew their SVID that way.
+        if let CallerIdentity::Svid {
+            agent: Some(Ok(agent)),
+            ..
+        } = caller.identity()
+        {
+            return self.admit_agent_svid(&agent.id).await;
+        }
+        let key = caller.rate_limit_key();
+        self.admit(Priority::Unauthenticated, &key, ENROLMENT_COST)
+            .await
+    }
+
+    /// Records that `count` SVIDs were shed, and returns the error for their caller.
+    #[must_use]
+    pub fn shed(&self, count: usize) -> Overloaded {
+        self.metrics.count_limit_hit(RequestLimit::QueueWait);
+        let retry_after = self.queue.retry_hint(count, draw_u64(&*self.entropy));
+        Overloaded { retry_after }
+    }
+
+    fn claim_urgency(&self, key: &str, cost: usize) -> Priority {
+        match self.urgent_claims.try_acquire(key, cost) {
+            Ok(()) => Priority::Urgent,
+            Err(_) => Priority::Normal,
+        }
+    }
+
+    async fn admit(
+        &self,
+        priority: Priority,
+        key: &str,
+        cost: usize,
+    ) -> Result<WorkSlot, Overloaded> {
+        let admitted = self.queue.admit(priority, key, cost).await;
+        admitted.map_err(|_| self.shed(cost))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use std::cell::RefCell;
+
+    use mintmark_identity::entropy::SeededEntropy;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_that_always_claims_urgency_does_not_starve_the_others() {
+        let entropy = Arc::new(SeededEntropy::new(1));
+        let admission = Admission::new(Duration::from_secs(1), entropy, Metrics::default());
+        let started = RefCell::new(Vec::new());
+        let request = async |name: &'static str, urgency| {
+            let agent = SpiffeId::parse(&format!("spiffe://example.org/{name}")).unwrap();
+            let slot = admission.admit_workload_svids(&agent, urgency, 250).await;
+            started.borrow_mut().push(name);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            drop(slot.unwrap());
+        };
+        let mut requests = vec![("greedy", Urgency::Expiring); 20];
+        requests.extend([("new", Urgency::Normal), ("expiring", Urgency::Expiring)]);
+        let requests = requests.into_iter();
+        futures_util::future::join_all(requests.map(|(name, urgency)| request(name, urgency)))
+            .await;
+        let position = |name| started.borrow().iter().position(|one| *one == name);
+        // Two started at once, and four fit into its claim.
+        assert!(position("expiring").unwrap() <= 3, "{started:?}");
+        assert!(position("expiring") < position("new"), "{started:?}");
+        assert!(position("new").unwrap() <= 7, "{started:?}");
+    }
+}

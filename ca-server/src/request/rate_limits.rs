@@ -1,0 +1,152 @@
+//! Per-caller rate limits of the API, other than those of SVIDs by entry (`issuance::svid_requests`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_runtime::rate::RateLimiter;
+use mintmark_runtime::work_queue::WorkSlot;
+
+use super::RequestGuard;
+use super::error::ApiError;
+use crate::issuance::limits::{RequestLimit, RequestLimits};
+use crate::policy::{Caller, CallerIdentity};
+
+/// The token buckets of one server. Clones share them.
+#[derive(Debug, Clone)]
+pub(super) struct RateLimiters {
+    /// Attestations, resumes and joins, by address (of IPv6 by /64), and there by token or agent.
+    attempts: Arc<RateLimiter>,
+    statements: Arc<RateLimiter>,
+    /// Reports of agents, and queries that cost a round among the servers or grow with the state.
+    reports: Arc<RateLimiter>,
+}
+
+impl RateLimiters {
+    pub(super) fn new(limits: &RequestLimits) -> Self {
+        Self {
+            attempts: Arc::new(RateLimiter::new(limits.attempts())),
+            statements: Arc::new(RateLimiter::new(limits.statements())),
+            reports: Arc::new(RateLimiter::new(limits.queries())),
+        }
+    }
+}
+
+/// An attempt that counts against its caller's limit when it is dropped, unless it is excused. Abandoning an attempt is
+/// therefore a failure too.
+#[must_use = "dropping the attempt records a failure"]
+pub struct PendingAttempt<'a> {
+    limiter: &'a RateLimiter,
+    key: Option<String>,
+}
+
+impl PendingAttempt<'_> {
+    /// Ends an attempt that succeeded, or failed through no fault of the caller.
+    pub fn excuse(mut self) {
+        self.key = None;
+    }
+}
+
+impl Drop for PendingAttempt<'_> {
+    fn drop(&mut self) {
+        if let Some(key) = &self.key {
+            self.limiter.charge(key);
+        }
+    }
+}
+
+impl RequestGuard {
+    fn limited(&self, limit: RequestLimit, outcome: Result<(), Duration>) -> Result<(), ApiError> {
+        outcome.map_err(|wait| {
+            self.metrics.count_limit_hit(limit);
+            ApiError::RateLimited { wait }
+        })
+    }
+
+    fn take_attempt(&self, key: &str) -> Result<(), ApiError> {
+        let taken = self.limiters.attempts.try_acquire(key, 1);
+        self.limited(RequestLimit::Attempts, taken)
+    }
+
+    /// Counts an attempt to authenticate without an SVID. A caller that names an existing token or agent has a separate
+    /// limit, so nodes behind one address do not lock each other out.
+    ///
+    /// # Errors
+    /// When there were too many.
+    pub fn rate_limit_anonymous_attempt(
+        &self,
+        caller: &Caller,
+        known_subject: Option<&str>,
+    ) -> Result<(), ApiError> {
+        let source = caller.rate_limit_address();
+        match known_subject {
+            Some(subject) => self.take_attempt(&format!("{source} {subject}")),
+            None => self.take_attempt(&source),
+        }
+    }
+
+    /// Admits an attempt whose subject is known only after its evidence is verified. Only failures count, so any number of
+    /// nodes can attest from one address.
+    ///
+    /// # Errors
+    /// When too many attempts of this caller failed, or it is shed.
+    pub async fn admit_attempt(
+        &self,
+        caller: &Caller,
+    ) -> Result<(WorkSlot, PendingAttempt<'_>), ApiError> {
+        let key = match caller.identity() {
+            CallerIdentity::Svid { id, .. } => id.to_string(),
+            _ => caller.rate_limit_address(),
+        };
+        let limiter = &*self.limiters.attempts;
+        self.limited(RequestLimit::Attempts, limiter.check(&key))?;
+        let slot = self.admission.admit_enrolment(caller).await?;
+        // Attempts that were ahead in the queue may have failed meanwhile.
+        self.limited(RequestLimit::Attempts, limiter.check(&key))?;
+        let key = Some(key);
+        Ok((slot, PendingAttempt { limiter, key }))
+    }
+
+    /// Counts an attestation with valid evidence, so that one node cannot fill the audit log.
+    ///
+    /// # Errors
+    /// When there were too many.
+    pub fn rate_limit_attested_node(&self, agent: &SpiffeId) -> Result<(), ApiError> {
+        self.take_attempt(&format!("attested {agent}"))
+    }
+
+    /// Admits a request for a statement that has to be signed or verified. Authenticated callers are not queued: agents
+    /// need statements promptly to confirm a denial.
+    ///
+    /// # Errors
+    /// When there were too many, or it is shed.
+    pub async fn admit_statement(&self, caller: &Caller) -> Result<Option<WorkSlot>, ApiError> {
+        if let CallerIdentity::Svid { .. } | CallerIdentity::Local = caller.identity() {
+            return self.rate_limit_expensive_query(caller).map(|()| None);
+        }
+        let (key, limiter) = (caller.rate_limit_address(), &self.limiters.statements);
+        self.limited(RequestLimit::Statements, limiter.check(&key))?;
+        let slot = self.admission.admit_enrolment(caller).await?;
+        // Taken only now, so that shed requests do not use up the limit.
+        self.limited(RequestLimit::Statements, limiter.try_acquire(&key, 1))?;
+        Ok(Some(slot))
+    }
+
+    /// Counts a query that costs as much as an attempt.
+    ///
+    /// # Errors
+    /// When there were too many.
+    pub fn rate_limit_expensive_query(&self, caller: &Caller) -> Result<(), ApiError> {
+        self.take_attempt(&caller.rate_limit_key())
+    }
+
+    /// Counts a report, or a query that is as frequent.
+    ///
+    /// # Errors
+    /// When there were too many.
+    pub fn rate_limit_report(&self, caller: &Caller) -> Result<(), ApiError> {
+        let key = caller.rate_limit_key();
+        let taken = self.limiters.reports.try_acquire(&key, 1);
+        self.limited(RequestLimit::Queries, taken)
+    }
+}
