@@ -14,6 +14,7 @@ mod denied_agent;
 pub mod development;
 mod federation;
 mod issuer;
+mod limits;
 mod machine;
 mod members;
 mod notices;

@@ -30,12 +30,41 @@ groups:
           description: "The metric mintmark_svids_refused_total has the code of the error as `reason`; `mintmark help CODE` explains it."
 
       - alert: MintmarkSvidsRefused
-        expr: sum by (job, kind, reason) (increase(mintmark_svids_refused_total[10m])) > 0
+        expr: sum by (job, kind, reason) (increase(mintmark_svids_refused_total{reason!="MM-1311"}[10m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Some {{ $labels.kind }} SVIDs are refused: {{ $labels.reason }}"
           description: "`mintmark help {{ $labels.reason }}` explains the code. `mintmark audit tail` shows who asked."
+
+      # A mass enrolment or a CA rotation sheds load for a few minutes, which needs no action.
+      - alert: MintmarkOverloaded
+        expr: |
+          sum by (job, instance) (
+            increase(mintmark_limit_hits_total{limit="limits.queue_wait"}[5m])
+              or increase(mintmark_api_connections_refused_total{reason="overload"}[5m])
+          ) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded and sheds requests"
+          description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
+
+      - alert: MintmarkConnectionsRefused
+        expr: increase(mintmark_api_connections_refused_total{reason!="overload"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections: the limit `{{ $labels.reason }}` is reached"
+          description: "`mintmark doctor` names the setting. If the clients are legitimate, raise it and restart one server at a time."
+
+      - alert: MintmarkRateLimited
+        expr: increase(mintmark_limit_hits_total{limit!="limits.queue_wait"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects requests because of `{{ $labels.limit }}`"
+          description: "If the callers are legitimate, raise that setting and restart one server at a time."
 
       # The server that knows of the newest authority is right.
       - alert: MintmarkAuthorityNotRotated

@@ -48,6 +48,45 @@ tests:
               summary: "Some jwt SVIDs are refused: MM-1303"
               description: "`mintmark help MM-1303` explains the code. `mintmark audit tail` shows who asked."
 
+  - name: lasting overload and limits are reported, and a burst is not
+    interval: 1m
+    input_series:
+      - {series: 'mintmark_limit_hits_total{job="a", instance="ca1", limit="limits.queue_wait"}', values: '0+50x30'}
+      - {series: 'mintmark_svids_refused_total{job="a", instance="ca1", kind="x509", reason="MM-1311"}', values: '0+50x30'}
+      - {series: 'mintmark_api_connections_refused_total{job="a", instance="ca2", reason="overload"}', values: '0+9x30'}
+      - {series: 'mintmark_api_connections_refused_total{job="a", instance="ca3", reason="listener"}', values: '0+1x30'}
+      - {series: 'mintmark_limit_hits_total{job="a", instance="ca3", limit="limits.attempts_per_second"}', values: '0+1x30'}
+      - {series: 'mintmark_limit_hits_total{job="a", instance="ca4", limit="limits.queue_wait"}', values: '0x13 900+900x2 2700x14'}
+      - {series: 'mintmark_api_connections_refused_total{job="a", instance="ca4", reason="address"}', values: '0x13 40x17'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: MintmarkOverloaded}
+      - {eval_time: 19m, alertname: MintmarkSvidsRefused}
+      - eval_time: 19m
+        alertname: MintmarkOverloaded
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: ca1}
+            exp_annotations:
+              summary: ca1 is overloaded and sheds requests
+              description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
+          - exp_labels: {severity: warning, job: a, instance: ca2}
+            exp_annotations:
+              summary: ca2 is overloaded and sheds requests
+              description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
+      - eval_time: 17m
+        alertname: MintmarkConnectionsRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: ca3, reason: listener}
+            exp_annotations:
+              summary: "ca3 refuses connections: the limit `listener` is reached"
+              description: "`mintmark doctor` names the setting. If the clients are legitimate, raise it and restart one server at a time."
+      - eval_time: 19m
+        alertname: MintmarkRateLimited
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: ca3, limit: limits.attempts_per_second}
+            exp_annotations:
+              summary: ca3 rejects requests because of `limits.attempts_per_second`
+              description: If the callers are legitimate, raise that setting and restart one server at a time.
+
   - name: an authority that is overdue is reported once, by the server that knows best
     interval: 1m
     input_series:

@@ -15,6 +15,7 @@ mod agents;
 mod authorities;
 mod codes;
 mod compromise;
+mod limits;
 mod operators;
 mod returning;
 mod servers;

@@ -61,6 +61,7 @@ pub async fn findings(
     });
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
     let connected = finding(all, there, &missing, config_path);
+    let connected = super::limits::qualify_agents_finding(status, connected);
     [connected].into_iter().chain(shared_names).collect()
 }
 

@@ -122,6 +122,9 @@ pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
 
 /// What a job of a server could not do.
 pub fn failed_job_finding(trouble: &Trouble) -> Finding {
+    if let Some(finding) = super::limits::finding(trouble) {
+        return finding;
+    }
     let what = trouble.what.as_str();
     let (id, severity, why, fix) = match trouble.id.as_str() {
         "audit-sink" => (

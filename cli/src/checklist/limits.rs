@@ -1,0 +1,88 @@
+//! Limits that a server has hit within the last minute, and overload.
+
+use mintmark_proto::mintmark::cluster::v1::{Member, Status, Trouble};
+
+use super::{Finding, Severity};
+
+const CONNECTION_LIMIT: &str = "connection-limit";
+const CONNECTION_OVERLOAD: &str = "connection-overload";
+
+const RAISE_LIMIT: &str = "if the clients are legitimate, raise the setting that the message names in the server's \
+    configuration (and the open-file limit, LimitNOFILE= in systemd, if it names that too), then restart one server at a time";
+
+/// The finding for a trouble that is about a limit.
+pub fn finding(trouble: &Trouble) -> Option<Finding> {
+    let what = trouble.what.as_str();
+    let limit = || Finding::new("limits", Severity::Warning, what).fix(RAISE_LIMIT);
+    match trouble.id.as_str() {
+        CONNECTION_LIMIT => Some(limit().with_reason("agents that are refused get no SVIDs from this server")),
+        "rate-limit" => Some(limit().with_reason("the callers get MM-1107 and have to wait")),
+        "overload" | CONNECTION_OVERLOAD => Some(
+            Finding::new("overload", Severity::Warning, what)
+                .with_reason("agents retry, and expiring SVIDs are renewed first; a mass enrolment or a CA rotation ends by itself")
+                .fix("wait, and do not restart the server: its agents would all reconnect. If it lasts, add a server or CPU"),
+        ),
+        _ => None,
+    }
+}
+
+/// Replaces a healthy finding about the agents while a server refuses connections: an agent that could never connect is
+/// not counted as missing.
+pub fn qualify_agents_finding(status: &Status, agents: Finding) -> Finding {
+    let is_refusing = |member: &&Member| {
+        let mut troubles = member.health.iter().flat_map(|health| &health.troubles);
+        !member.silent
+            && troubles
+                .any(|one| [CONNECTION_LIMIT, CONNECTION_OVERLOAD].contains(&one.id.as_str()))
+    };
+    match status.members.iter().find(is_refusing) {
+        Some(member) if agents.severity == Severity::Ok => {
+            let what = format!(
+                "agents may be unable to connect: {} refuses connections",
+                member.name
+            );
+            Finding::new("agents", Severity::Warning, what)
+                .with_reason("agents that have never connected are not counted")
+                .fix("follow the finding `limits` or `overload`")
+        }
+        _ => agents,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_proto::mintmark::cluster::v1::Health;
+
+    use super::*;
+
+    #[test]
+    fn agents_are_not_called_connected_while_a_listener_refuses_connections() {
+        for (id, found, agents) in [
+            (CONNECTION_LIMIT, Some("limits"), Severity::Warning),
+            (CONNECTION_OVERLOAD, Some("overload"), Severity::Warning),
+            ("rate-limit", Some("limits"), Severity::Ok),
+            ("overload", Some("overload"), Severity::Ok),
+            ("backup", None, Severity::Ok),
+        ] {
+            let trouble = Trouble {
+                id: id.to_owned(),
+                what: String::new(),
+            };
+            assert_eq!(finding(&trouble).map(|finding| finding.id), found);
+            let health = Some(Health {
+                troubles: vec![trouble],
+                ..Health::default()
+            });
+            let status = Status {
+                members: vec![Member {
+                    health,
+                    ..Member::default()
+                }],
+                ..Status::default()
+            };
+            let connected = Finding::ok("agents", "all agents are connected (1)");
+            let qualified = qualify_agents_finding(&status, connected);
+            assert_eq!(qualified.severity, agents, "{id}");
+        }
+    }
+}
