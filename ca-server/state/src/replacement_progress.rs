@@ -130,11 +130,15 @@ impl State {
                     .collect()
             }
             (ReplacementPhase::Taint, _) if scene.kind == AuthorityKind::X509 => {
-                let last = scene.older.iter().max_by_key(|one| one.tainted_sequence);
                 let party = |node: &AttestedNode| AwaitedParty {
                     name: node.agent_id.clone(),
                     until: Some(svid_ends(node)),
                 };
+                // Agents start replacing SVIDs only once the taint is committed.
+                if scene.older.iter().any(|one| !one.tainted) {
+                    return self.agents_to_wait_for(now).map(party).collect();
+                }
+                let last = scene.older.iter().max_by_key(|one| one.tainted_sequence);
                 last.map(|last| {
                     self.agents_with_svids_signed_by(last, now)
                         .map(party)

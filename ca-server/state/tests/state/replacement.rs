@@ -110,6 +110,12 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
     };
     assert_eq!(due(&cluster), std::slice::from_ref(&activate));
     take(&mut cluster, &activate, 0);
+    let parts = cluster.state.replacement_progress(cluster.timestamp());
+    assert_eq!(
+        (parts[0].agents_total, parts[0].agents_done),
+        (1, 0),
+        "no agent has replaced anything before the taint"
+    );
 
     let taint = RotationStep::Taint {
         id: "x0".into(),
