@@ -11,6 +11,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -295,8 +296,9 @@ impl ListenerContext {
         slot: ConnectionSlot,
     ) {
         let name = peer.to_string();
+        // Short and rare phases are boxed: a task keeps the memory of its largest state for as long as it lives.
         let established = tokio::select! {
-            established = self.establish_connection(stream, peer, slot) => established,
+            established = Box::pin(self.establish_connection(stream, peer, slot)) => established,
             () = self.drain.wait_for_start() => return,
         };
         match established {
@@ -307,7 +309,7 @@ impl ListenerContext {
                     request_timeout: REQUEST_TIMEOUT,
                     header_read_timeout: self.limits.connections.handshake_timeout,
                 };
-                service.serve(established, self.lifetime(), &name).await;
+                Box::pin(service.serve(established, self.lifetime(), &name)).await;
             }
             Err(error) => error.count_and_log(&self.metrics, &name),
         }
@@ -342,7 +344,12 @@ impl ListenerContext {
         Ok((established, None))
     }
 
-    async fn serve(self: Arc<Self>, established: EstablishedConnection, name: &str) {
+    /// Not an `async fn`, so that the future does not keep the builder and the arguments.
+    fn serve<'a>(
+        self: &'a Arc<Self>,
+        established: EstablishedConnection,
+        name: &'a str,
+    ) -> impl Future<Output = ()> + use<'a> {
         let EstablishedConnection {
             stream,
             info,
@@ -369,17 +376,25 @@ impl ListenerContext {
             messages: terms.messages,
             calls: calls.clone(),
         });
-        let shared = Arc::clone(&self);
+        let shared = Arc::clone(self);
         let service = hyper::service::service_fn(move |request| {
-            Arc::clone(&shared).call(Arc::clone(&connection), request)
+            // Boxed, so that it is freed when the response begins. A stream's task lives on.
+            Box::pin(Arc::clone(&shared).call(Arc::clone(&connection), request))
         });
-        let connection = builder.serve_connection(TokioIo::new(stream), service);
-        let shutdown = http2::Connection::graceful_shutdown;
-        let ceased = self.ceased(calls);
-        match serve_connection(connection, shutdown, ceased, self.lifetime()).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) => tracing::debug!(%error, peer = name, "connection failed"),
-            None => tracing::debug!(peer = name, "connection closed with calls in progress"),
+        // Boxed, because every future that it passes through would reserve room for a copy.
+        let connection = Box::new(builder.serve_connection(TokioIo::new(stream), service));
+        async move {
+            let served = serve_connection(
+                connection,
+                |connection| Pin::new(&mut **connection.get_mut()).graceful_shutdown(),
+                self.ceased(calls),
+                self.lifetime(),
+            );
+            match served.await {
+                Some(Ok(())) => {}
+                Some(Err(error)) => tracing::debug!(%error, peer = name, "connection failed"),
+                None => tracing::debug!(peer = name, "connection closed with calls in progress"),
+            }
         }
     }
 
