@@ -1,16 +1,16 @@
 //! Pushes committed changes to the agents that they affect.
 //!
-//! Always: work for a change is proportional to the agents that it concerns; an idle agent costs nothing.
-//! A wake-up carries no data: a woken stream looks at the state and sends what is different from what it
-//! sent before, so a lost or doubled wake-up does no harm. Of an agent that has no stream any more, the time of the last
-//! one is kept here, for operators, until the agent is forgotten.
-//!
-//! Not here: what an agent may serve (`state::authorization`), the wire (`api::mintmark_agent`).
+//! A stream has no timer and does nothing until the hub wakes it. A wake-up carries no data: the stream reads the
+//! state and sends the difference from its last update, so repeated wake-ups are harmless.
 
 pub mod acknowledgements;
+mod hub;
+pub mod shared_update;
 pub mod update;
+mod wake_queue;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -21,47 +21,65 @@ use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::LoopWaker;
 
-use crate::state::{Event, State, StatePosition};
+use self::hub::Hub;
+use self::shared_update::{SharedUpdate, SharedUpdateCache};
+use self::wake_queue::{StreamId, WakeQueue};
+use crate::metrics::FanoutMetrics;
+use crate::request::LEADER_SILENCE_MAX;
+use crate::state::{EVENTS_MAX, State, Urgency};
 
-/// After this many events everybody is woken, to learn a position that is still remembered when its stream breaks.
-/// A quarter of what the state remembers.
-const EVENTS_PER_ROUND: usize = 4096;
+/// How often the hub checks whether this server has lost contact with a quorum.
+pub const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After this many events every stream is woken, so that each agent has a position from which it can still resume.
+const EVENTS_PER_ROUND: usize = EVENTS_MAX / 4;
 /// Streams of one agent, which needs one: those whose connection was lost may linger for half a minute.
 const STREAMS_MAX: usize = 16;
-/// More entries than this may federate with a trust domain only if its new bundle concerns about everybody.
-const FEDERATING_ENTRIES_MAX: usize = 1_000;
-/// The state is looked at this often even when nothing says that it changed.
-const RECHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The streams that are open on this server.
 #[derive(Debug, Clone)]
-pub struct PushStreams {
+pub struct PushStreams(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
     clock: Arc<dyn Clock>,
-    stream_count: Arc<Mutex<OpenStreams>>,
+    metrics: FanoutMetrics,
+    open: Mutex<OpenStreams>,
+    shared_update: SharedUpdateCache,
+    /// The result of the hub's last staleness check.
+    stale: AtomicBool,
+    hub_waker: LoopWaker,
 }
 
 #[derive(Debug, Default)]
 struct OpenStreams {
     by_agent: BTreeMap<SpiffeId, ConnectedAgent>,
-    next: u64,
+    wakes: WakeQueue,
     /// When agents without a stream had their last one.
     left: BTreeMap<SpiffeId, Timestamp>,
 }
 
-#[derive(Debug, Default)]
-struct ConnectedAgent {
-    /// What it says its machine is called.
-    host: String,
-    /// Its streams by number.
-    wakes: BTreeMap<u64, LoopWaker>,
+impl OpenStreams {
+    fn queue_agent(&mut self, agent: &SpiffeId, urgency: Urgency) {
+        let connected = self.by_agent.get(agent).into_iter();
+        for id in connected.flat_map(|agent| &agent.streams) {
+            self.wakes.push(*id, urgency);
+        }
+    }
 }
 
-/// One open stream; dropping it forgets it.
+#[derive(Debug, Default)]
+struct ConnectedAgent {
+    /// The host name that it reported.
+    host: String,
+    streams: Vec<StreamId>,
+}
+
+/// The registration of one open stream, until it is dropped.
 #[derive(Debug)]
 pub struct StreamSubscription {
     push_streams: PushStreams,
     agent: SpiffeId,
-    number: u64,
+    id: StreamId,
     loop_waker: LoopWaker,
 }
 
@@ -70,15 +88,28 @@ impl StreamSubscription {
     pub async fn wait_for_change(&self) {
         self.loop_waker.wait().await;
     }
+
+    /// Asks for a wake-up at this time, instead of the time requested before.
+    pub fn wake_at(&self, deadline: Timestamp) {
+        let is_earliest = self
+            .push_streams
+            .lock()
+            .wakes
+            .set_deadline(self.id, deadline);
+        if is_earliest {
+            self.push_streams.0.hub_waker.wake();
+        }
+    }
 }
 
 impl Drop for StreamSubscription {
     fn drop(&mut self) {
-        let now = self.push_streams.clock.now();
+        let now = self.push_streams.0.clock.now();
         let mut streams = self.push_streams.lock();
+        streams.wakes.remove(self.id);
         if let Some(of_agent) = streams.by_agent.get_mut(&self.agent) {
-            of_agent.wakes.remove(&self.number);
-            if of_agent.wakes.is_empty() {
+            of_agent.streams.retain(|id| *id != self.id);
+            if of_agent.streams.is_empty() {
                 streams.by_agent.remove(&self.agent);
                 streams.left.insert(self.agent.clone(), now);
             }
@@ -86,53 +117,60 @@ impl Drop for StreamSubscription {
     }
 }
 
+/// Whether a server whose last contact with a quorum is this old may be missing changes.
+#[must_use]
+pub fn is_stale(quorum_age: Option<Duration>) -> bool {
+    quorum_age.is_none_or(|age| age > LEADER_SILENCE_MAX)
+}
+
 impl PushStreams {
     /// Starts the task that wakes streams. There are none yet.
     #[must_use]
-    pub fn start(consensus: Consensus, clock: Arc<dyn Clock>, tasks: &Tasks) -> Self {
-        let hub = Self {
+    pub fn start(
+        consensus: Consensus,
+        clock: Arc<dyn Clock>,
+        metrics: FanoutMetrics,
+        tasks: &Tasks,
+    ) -> Self {
+        let streams = Self(Arc::new(Shared {
             clock,
-            stream_count: Arc::default(),
-        };
-        consensus.set_agent_presence_source(Arc::new(hub.clone()));
-        tasks.spawn(
-            "push hub",
-            hub.clone().run(consensus, tasks.cancellation_token()),
-        );
-        hub
+            metrics,
+            open: Mutex::default(),
+            shared_update: SharedUpdateCache::default(),
+            stale: AtomicBool::new(true),
+            hub_waker: LoopWaker::new(),
+        }));
+        consensus.set_agent_presence_source(Arc::new(streams.clone()));
+        let hub = Hub::new(streams.clone(), consensus);
+        tasks.spawn("push hub", hub.run(tasks.cancellation_token()));
+        streams
     }
 
     /// Registers a stream of `agent` on the machine `host_name`, unless it has too many.
     #[must_use]
     pub fn subscribe(&self, agent: &SpiffeId, host_name: String) -> Option<StreamSubscription> {
-        let mut streams = self.lock();
-        let number = streams.next;
-        streams.next = streams.next.wrapping_add(1);
-        let wake = LoopWaker::new();
+        let streams = &mut *self.lock();
         streams.left.remove(agent);
         let of_agent = streams.by_agent.entry(agent.clone()).or_default();
-        if of_agent.wakes.len() >= STREAMS_MAX {
+        if of_agent.streams.len() >= STREAMS_MAX {
             return None;
         }
+        let loop_waker = LoopWaker::new();
+        let id = streams.wakes.add(loop_waker.clone());
         of_agent.host = host_name;
-        of_agent.wakes.insert(number, wake.clone());
+        of_agent.streams.push(id);
         Some(StreamSubscription {
             push_streams: self.clone(),
             agent: agent.clone(),
-            number,
-            loop_waker: wake,
+            id,
+            loop_waker,
         })
     }
 
     /// How many streams are open.
     #[must_use]
     pub fn open_stream_count(&self) -> usize {
-        let streams = self.lock();
-        streams
-            .by_agent
-            .values()
-            .map(|agent| agent.wakes.len())
-            .sum()
+        self.lock().wakes.stream_count()
     }
 
     /// How many agents have one.
@@ -141,73 +179,42 @@ impl PushStreams {
         self.lock().by_agent.len()
     }
 
-    async fn run(self, consensus: Consensus, token: tokio_util::sync::CancellationToken) {
-        let mut applied = consensus.watch_position();
-        let mut seen = *applied.borrow_and_update();
-        let mut since_round = 0_usize;
-        loop {
-            let concerned = consensus.read(|state| {
-                let position = state.position();
-                let concerned = AffectedAgents::since(state, seen, &mut since_round);
-                seen = position;
-                if matches!(concerned, AffectedAgents::Everybody) {
-                    // Everybody is woken rarely, which is often enough to tidy up.
-                    self.forget_strangers(state);
-                }
-                concerned
-            });
-            self.wake(&concerned);
-            tokio::select! {
-                biased;
-                () = token.cancelled() => return,
-                changed = applied.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    applied.borrow_and_update();
-                }
-                () = tokio::time::sleep(RECHECK_PERIOD) => {}
-            }
-        }
+    /// The part of an update that all agents get at this state.
+    #[must_use]
+    pub fn shared_update(&self, state: &State) -> Arc<SharedUpdate> {
+        self.0.shared_update.get(state)
     }
 
-    /// Agents that the state has forgotten are nobody's business any more.
-    fn forget_strangers(&self, state: &State) {
+    /// Whether the hub last found this server stale. Every stream is woken when that changes.
+    #[must_use]
+    pub fn was_stale(&self) -> bool {
+        self.0.stale.load(Ordering::SeqCst)
+    }
+
+    /// Counts entries that were examined to route changes or to build an update.
+    pub fn count_visited(&self, count: usize) {
+        self.0.metrics.entries_visited.inc_by(count as u64);
+    }
+
+    /// Wakes up to `count` queued streams. Returns true if more are waiting.
+    fn wake_next(&self, count: usize) -> bool {
         let mut streams = self.lock();
-        let is_known = |agent: &SpiffeId| state.agent_record(agent).is_some();
-        streams.left.retain(|agent, _| is_known(agent));
-    }
-
-    fn wake(&self, concerned: &AffectedAgents) {
-        let streams = self.lock();
-        match concerned {
-            AffectedAgents::Everybody => {
-                let all = streams.by_agent.values();
-                all.flat_map(|agent| agent.wakes.values())
-                    .for_each(LoopWaker::wake);
-            }
-            AffectedAgents::Agents(agents) => {
-                let of_agents = agents
-                    .iter()
-                    .filter_map(|agent| streams.by_agent.get(agent));
-                of_agents
-                    .flat_map(|agent| agent.wakes.values())
-                    .for_each(LoopWaker::wake);
-            }
+        for waker in std::iter::from_fn(|| streams.wakes.pop()).take(count) {
+            self.0.metrics.wakeups.inc();
+            waker.wake();
         }
+        streams.wakes.has_queued()
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenStreams> {
-        // Every critical section leaves the map whole.
-        self.stream_count
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        // Every critical section leaves the maps consistent.
+        self.0.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl AgentPresenceSource for PushStreams {
     fn agent_presence(&self, agents: &[String]) -> Vec<AgentSight> {
-        let (now, streams) = (self.clock.now(), self.lock());
+        let (now, streams) = (self.0.clock.now(), self.lock());
         let seen = agents.iter().filter_map(|name| {
             let agent = SpiffeId::parse(name).ok()?;
             let connected = streams.by_agent.get(&agent);
@@ -227,57 +234,14 @@ impl AgentPresenceSource for PushStreams {
     }
 }
 
-/// Whom the latest events concern.
-enum AffectedAgents {
-    Everybody,
-    Agents(BTreeSet<SpiffeId>),
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl AffectedAgents {
-    fn since(state: &State, seen: StatePosition, since_round: &mut usize) -> Self {
-        // Some events are no longer remembered, and they may have concerned anybody.
-        let Ok(events) = state.events_since(seen) else {
-            return Self::Everybody;
-        };
-        let mut agents = BTreeSet::new();
-        let mut everybody = false;
-        for (_, event) in events {
-            *since_round = since_round.saturating_add(1);
-            match event {
-                Event::EntryChanged(id) => {
-                    if let Some(entry) = state.entry(&id) {
-                        let parent = &entry.parent_id;
-                        agents.extend(state.agents_that_may_serve(parent, &entry.selectors));
-                    }
-                }
-                Event::EntryRemoved {
-                    parent, selectors, ..
-                } => {
-                    agents.extend(state.agents_that_may_serve(&parent, &selectors));
-                }
-                Event::FederatedBundleChanged(domain) => {
-                    let mut entries = state.entries_federating_with(&domain);
-                    for entry in entries.by_ref().take(FEDERATING_ENTRIES_MAX) {
-                        let parent = &entry.parent_id;
-                        agents.extend(state.agents_that_may_serve(parent, &entry.selectors));
-                    }
-                    everybody |= entries.next().is_some();
-                }
-                Event::AgentChanged(agent)
-                | Event::AgentBanned(agent)
-                | Event::AgentRemoved(agent) => {
-                    agents.insert(agent);
-                }
-                Event::AuthorityChanged { .. } | Event::VaultChanged | Event::CheckpointSigned => {}
-                // The bundle, the settings, the servers, a tainted authority; and whatever is
-                // new and not known here.
-                _ => everybody = true,
-            }
-        }
-        if everybody || *since_round >= EVENTS_PER_ROUND {
-            *since_round = 0;
-            return Self::Everybody;
-        }
-        Self::Agents(agents)
+    #[test]
+    fn a_server_is_stale_after_two_seconds_without_its_leader() {
+        assert!(!is_stale(Some(Duration::from_secs(2))));
+        assert!(is_stale(Some(Duration::from_millis(2_001))));
+        assert!(is_stale(None), "it has not heard of one yet");
     }
 }

@@ -172,7 +172,7 @@ impl SvidIssuer {
     pub fn count_entries(&self, agent: &SpiffeId) -> usize {
         let now = self.host.clock.now();
         let consensus = &self.consensus;
-        consensus.read(|state| state.authorized_entries(agent, now).len())
+        consensus.read(|state| state.entry_count_of_agent(agent, now))
     }
 
     /// Issues X.509-SVIDs, one outcome for each ask, in order. `slot` is released when they are proposed.

@@ -78,6 +78,28 @@ struct DutyLabels {
     duty: &'static str,
 }
 
+/// Work counters of the push streams.
+#[derive(Debug, Clone, Default)]
+pub struct FanoutMetrics {
+    /// Entries and agents examined.
+    pub entries_visited: Counter,
+    /// Bytes of gRPC messages.
+    pub bytes_sent: Counter,
+    /// Streams woken.
+    pub wakeups: Counter,
+}
+
+impl FanoutMetrics {
+    fn register(&self, registry: &mut prometheus_client::registry::Registry) {
+        let help = "Entries and agents examined to route changes and to build updates for agents";
+        registry.register("fanout_entries_visited", help, self.entries_visited.clone());
+        let help = "Bytes of messages sent on push streams";
+        registry.register("fanout_bytes_sent", help, self.bytes_sent.clone());
+        let help = "Times that a push stream was woken to check for changes";
+        registry.register("fanout_wakeups", help, self.wakeups.clone());
+    }
+}
+
 /// All of them; a clone counts into the same numbers.
 #[derive(Debug, Clone)]
 pub struct Metrics {
@@ -93,6 +115,8 @@ pub struct Metrics {
     attested_agents: Gauge,
     streaming_agents: Gauge,
     push_streams: Gauge,
+    /// Work done for push streams.
+    pub fanout: FanoutMetrics,
     ca_expiry: Family<ExpiryLabels, Gauge>,
     ca_rotation_due: Family<RotationLabels, Gauge>,
     svid_expiry: Gauge,
@@ -262,6 +286,7 @@ impl Metrics {
             attested_agents: Gauge::default(),
             streaming_agents: Gauge::default(),
             push_streams: Gauge::default(),
+            fanout: FanoutMetrics::default(),
             ca_expiry: Family::default(),
             ca_rotation_due: Family::default(),
             svid_expiry: Gauge::default(),
@@ -348,6 +373,7 @@ impl Metrics {
             registry.register("streaming_agents", help, self.streaming_agents.clone());
             let help = "Push streams open on this server";
             registry.register("agent_push_streams", help, self.push_streams.clone());
+            self.fanout.register(registry);
             let help = "End of each authority in the bundle, Unix seconds";
             registry.register("ca_expiry_timestamp_seconds", help, self.ca_expiry.clone());
             let help = "When each authority that signs is replaced at the latest, Unix seconds";

@@ -161,7 +161,12 @@ impl ServerContext {
                 limits,
             ),
             issuer,
-            push_streams: PushStreams::start(consensus.clone(), Arc::clone(&host.clock), tasks),
+            push_streams: PushStreams::start(
+                consensus.clone(),
+                Arc::clone(&host.clock),
+                metrics.fanout.clone(),
+                tasks,
+            ),
             metrics,
             own_svid: OwnSvid::default(),
             bundle_refresher: BundleRefresher {

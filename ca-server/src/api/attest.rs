@@ -147,7 +147,7 @@ impl AgentService {
             .read(|state| state.node_name_conflicts(agent, now));
         if let Some(first) = namesakes.first() {
             tracing::warn!(
-                code = %code::NAMESAKE, %agent, name = %first.name, other = %first.agent, others = namesakes.len(),
+                code = %code::NAMESAKE, %agent, name = %first.name, other = %first.agent,
                 "a machine joined with the name of another one, so both serve the entries below it"
             );
         }

@@ -7,6 +7,7 @@
 //! Not here: what an update holds (`fanout::update`), how SVIDs are made (`issuance`).
 
 mod epoch_conflict;
+pub mod framing;
 mod stream;
 
 use std::sync::Arc;

@@ -65,6 +65,7 @@ use super::governance::GovernanceService;
 use super::local_authority::LocalAuthorityService;
 use super::logger::LoggerService;
 use super::mintmark_agent::MintmarkAgentService;
+use super::mintmark_agent::framing::with_push_stream;
 use super::secrets::SecretsService;
 use super::sign_in::SignInService;
 use super::svid::SvidService;
@@ -132,8 +133,7 @@ pub fn build_routes(context: &ServerContext) -> Result<(Routes, ServiceHealth), 
     let sets = [descriptors::SPIRE_SERVER_API, descriptors::MINTMARK];
     let routes = with_reflection(routes, &sets, SERVICE_NAMES)?;
     let in_its_name = from_fn_with_state(RequestLog::default(), with_request_log);
-    let routes = routes
-        .into_axum_router()
+    let routes = with_push_stream(routes.into_axum_router(), context.into())
         .layer(from_fn(with_approval_headers));
     let named = routes.layer(in_its_name);
     Ok((Routes::from(named), health))

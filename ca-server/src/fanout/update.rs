@@ -1,63 +1,105 @@
 //! Computes the next update for an agent.
 //!
-//! Always: an update brings the agent from what it was sent to what the state says now, both at one
-//! position; after a break the agent resumes from its position when the state still remembers
-//! everything since, and gets everything otherwise. Ids of entries that never were this agent's do
-//! not reach it.
-//!
-//! Not here: when to look (`fanout`), the stream itself (`api::mintmark_agent`).
+//! An update takes the agent from what it was sent to the current state, at one position. It is incremental while the
+//! state remembers every change since the agent's position, and complete otherwise. An agent never learns the IDs of
+//! entries that it was not authorized for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1 as wire;
 
-use crate::state::{Event, RemovedParentLinks, State, StatePosition};
+use super::EVENTS_PER_ROUND;
+use super::shared_update::SharedUpdate;
+use crate::state::{EntryCursor, EntryDelta, Event, NAMESAKES_MAX, State, StatePosition};
 
-/// What an agent has been told so far.
+/// What an agent has been told so far. Its size does not depend on the number of the agent's entries.
 #[derive(Debug, Default)]
 pub struct AgentSyncState {
-    entries: BTreeMap<EntryId, u64>,
-    bundle_sequence: Option<u64>,
-    /// Of other trust domains that its entries federate with; `None`: there is none.
+    cursor: Option<EntryCursor>,
+    shared: Option<Arc<SharedUpdate>>,
+    /// Of the trust domains that its entries federate with; `None` if the cluster has no bundle for one.
     foreign_bundles: BTreeMap<TrustDomain, Option<Arc<Bundle>>>,
-    tainted: Vec<String>,
-    defaults: Option<wire::Defaults>,
     node: Option<wire::Node>,
+    namesake_expiry: Option<Timestamp>,
+    /// Of the last update that was sent.
     position: Option<StatePosition>,
+    entries_visited: usize,
 }
 
 /// The next message to an agent. Its entries are converted after the state is released, so that commands do not
 /// wait.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct AgentUpdate {
     update: wire::Update,
-    entries: Vec<Arc<RegistrationEntry>>,
+    own_bundle: Option<Arc<wire::Bundle>>,
+    delta: EntryDelta,
 }
 
 impl AgentUpdate {
-    /// As the agent gets it.
+    /// Converts the update to its protobuf message.
     #[must_use]
     pub fn into_wire(self) -> wire::Update {
-        let entries = self.entries.iter().map(|entry| entry.as_ref().into());
+        let Self {
+            mut update,
+            own_bundle,
+            delta,
+        } = self;
+        if let Some(bundle) = own_bundle {
+            update.bundles.insert(0, wire::Bundle::clone(&bundle));
+        }
+        let entries = delta.entries.iter();
+        let shared = entries.clone().filter(|one| one.is_shared);
         wire::Update {
-            entries: entries.collect(),
-            ..self.update
+            complete: delta.complete,
+            entries: entries.map(|one| one.entry.as_ref().into()).collect(),
+            shared_entry_ids: shared.map(|one| one.entry.id.to_string()).collect(),
+            marks_shared_entries: true,
+            removed_entry_ids: delta.removed.iter().map(ToString::to_string).collect(),
+            ..update
         }
     }
+
+    fn has_news(&self) -> bool {
+        !self.delta.entries.is_empty()
+            || !self.delta.removed.is_empty()
+            || self.own_bundle.is_some()
+            || !self.update.bundles.is_empty()
+            || !self.update.removed_bundles.is_empty()
+            || self.update.defaults.is_some()
+            || self.update.node.is_some()
+    }
+
+    /// Removes the bundles and defaults that an agent at position `seen` already has.
+    fn omit_unchanged(&mut self, state: &State, seen: StatePosition) {
+        let Ok(events) = state.events_after(seen) else {
+            return;
+        };
+        let (mut has_new_bundle, mut has_new_defaults) = (false, false);
+        let sent = self.delta.entries.iter();
+        let mut domains: BTreeSet<_> = sent.flat_map(|one| &one.entry.federates_with).collect();
+        for event in events {
+            match event {
+                Event::BundleChanged => has_new_bundle = true,
+                Event::SettingsChanged | Event::ServersChanged => has_new_defaults = true,
+                Event::FederatedBundleChanged(domain) => {
+                    domains.insert(domain);
+                }
+                _ => {}
+            }
+        }
+        let is_news = |name: &str| TrustDomain::parse(name).is_ok_and(|one| domains.contains(&one));
+        let update = &mut self.update;
+        update.bundles.retain(|one| is_news(&one.trust_domain));
+        update.removed_bundles.retain(|name| is_news(name));
+        update.defaults.take_if(|_| !has_new_defaults);
+        self.own_bundle.take_if(|_| !has_new_bundle);
+    }
 }
-
-/// After this many positions an agent is told the new one even if nothing else is new, so that it can resume from
-/// one that is still remembered.
-const POSITION_STEP: u64 = 4096;
-
-/// Namesakes that an agent is told of. One is a slip; hundreds are a habit.
-const NAMESAKES_MAX: usize = 10;
 
 /// The agent is ahead of this server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -71,132 +113,129 @@ impl AgentSyncState {
     /// [`AgentAheadError`] when this server has not applied that much.
     pub fn resume(
         state: &State,
+        shared: Arc<SharedUpdate>,
         agent: &SpiffeId,
         resume_from: Option<StatePosition>,
         now: Timestamp,
     ) -> Result<(Self, AgentUpdate), AgentAheadError> {
-        let applied = state.position();
-        if resume_from.is_some_and(|seen| seen > applied) {
+        if resume_from.is_some_and(|seen| seen > state.position()) {
             return Err(AgentAheadError);
         }
-        let changes = resume_from.and_then(|seen| AgentChanges::since(state, agent, seen, now));
-        let mut told = Self::default();
-        let mut news = told.next_update(state, agent, now).unwrap_or_default();
-        let update = &mut news.update;
-        let Some(changes) = changes else {
-            update.complete = true;
-            return Ok((told, news));
+        let mut told = Self {
+            cursor: resume_from.map(|seen| EntryCursor::resumed(seen, now)),
+            ..Self::default()
         };
-        news.entries
-            .retain(|entry| changes.entries.contains(entry.id.as_str()));
-        let gone = changes.entries.iter().filter(|id| {
-            EntryId::parse(id.as_str()).is_ok_and(|id| !told.entries.contains_key(&id))
-        });
-        update.removed_entry_ids = gone.cloned().collect();
-        let changed = news.entries.iter();
-        let joined: BTreeSet<_> = changed.flat_map(|entry| &entry.federates_with).collect();
-        let is_news = |name: &str| match TrustDomain::parse(name) {
-            Ok(domain) if state.trust_domain() == Some(&domain) => changes.bundle,
-            Ok(domain) => changes.foreign_bundles.contains(&domain) || joined.contains(&domain),
-            Err(_) => false,
-        };
-        update
-            .bundles
-            .retain(|bundle| is_news(&bundle.trust_domain));
-        update.removed_bundles.retain(|name| is_news(name));
-        if !changes.defaults {
-            update.defaults = None;
+        let mut news = told.advance(state, shared, agent, now);
+        told.position = Some(state.position());
+        if let Some(seen) = resume_from.filter(|_| !news.delta.complete) {
+            news.omit_unchanged(state, seen);
+            let delta = &news.delta;
+            let unused = delta.former_domains.difference(&delta.federated_domains);
+            let unused = unused.map(ToString::to_string);
+            news.update.removed_bundles.extend(unused);
         }
         Ok((told, news))
     }
 
-    /// The next update; `None` when there is nothing to say.
+    /// The next update; `None` when there is nothing to send.
     pub fn next_update(
+        &mut self,
+        state: &State,
+        shared: Arc<SharedUpdate>,
+        agent: &SpiffeId,
+        now: Timestamp,
+    ) -> Option<AgentUpdate> {
+        let told = self.shared.as_ref();
+        let has_new_taints = told.is_none_or(|told| !shared.has_taints_of(told));
+        let news = self.advance(state, shared, agent, now);
+        // An agent can resume only from a position that the state still remembers.
+        let events = self.position.and_then(|at| state.events_after(at).ok());
+        let needs_position = events.is_none_or(|events| events.len() >= EVENTS_PER_ROUND / 2);
+        (news.has_news() || has_new_taints || needs_position).then(|| {
+            self.position = Some(state.position());
+            news
+        })
+    }
+
+    /// When the first of the reported namesakes ceases to be one, unless it renews its SVID.
+    #[must_use]
+    pub fn namesake_expiry(&self) -> Option<Timestamp> {
+        self.namesake_expiry
+    }
+
+    /// How many entries were examined since the last call.
+    pub fn take_entries_visited(&mut self) -> usize {
+        std::mem::take(&mut self.entries_visited)
+    }
+
+    fn advance(
+        &mut self,
+        state: &State,
+        shared: Arc<SharedUpdate>,
+        agent: &SpiffeId,
+        now: Timestamp,
+    ) -> AgentUpdate {
+        let delta = state.entry_delta(agent, self.cursor, now);
+        if delta.complete {
+            // The agent will discard everything that this update omits.
+            *self = Self::default();
+        }
+        self.cursor = Some(EntryCursor::at(state.position(), now));
+        self.entries_visited = self.entries_visited.saturating_add(delta.visited);
+        let told = self.shared.replace(Arc::clone(&shared));
+        let told = told.as_deref();
+        let has_bundle =
+            told.is_some_and(|told| told.bundle_sequence() == shared.bundle_sequence());
+        let has_defaults = told.is_some_and(|told| told.defaults == shared.defaults);
+        let mut update = wire::Update {
+            position: Some(position_to_wire(state.position())),
+            tainted_authorities: shared.tainted.clone(),
+            taint_spreads: shared.taint_spreads.clone(),
+            defaults: shared.defaults.as_ref().filter(|_| !has_defaults).cloned(),
+            node: self.changed_node(state, agent, now),
+            ..Default::default()
+        };
+        self.add_foreign_bundles(state, &delta.federated_domains, &mut update);
+        AgentUpdate {
+            update,
+            own_bundle: shared.bundle.clone().filter(|_| !has_bundle),
+            delta,
+        }
+    }
+
+    fn changed_node(
         &mut self,
         state: &State,
         agent: &SpiffeId,
         now: Timestamp,
-    ) -> Option<AgentUpdate> {
-        let position = state.position();
-        let mut update = wire::Update {
-            position: Some(position_to_wire(position)),
-            ..Default::default()
-        };
-        let node = Some(node(state, agent, now));
-        if self.node != node {
-            update.node.clone_from(&node);
-            self.node = node;
-        }
-        let entries = state.authorized_entries(agent, now);
-        let now: BTreeMap<EntryId, u64> = entries
+    ) -> Option<wire::Node> {
+        let conflicts = state.node_name_conflicts(agent, now);
+        let namesakes: BTreeSet<&SpiffeId> = conflicts.iter().map(|one| &one.agent).collect();
+        let expiries = namesakes
             .iter()
-            .map(|entry| (entry.id.clone(), entry.revision))
-            .collect();
-        let changed = entries.iter().filter(|entry| {
-            self.entries
-                .get(&entry.id)
-                .is_none_or(|revision| *revision != entry.revision)
+            .filter_map(|id| state.agent_svid_expiry(id, now));
+        self.namesake_expiry = expiries.min();
+        let names = state.node_names_of_agent(agent);
+        let namesakes = namesakes.into_iter().take(NAMESAKES_MAX);
+        let node = Some(wire::Node {
+            names: names.map(ToString::to_string).collect(),
+            namesakes: namesakes.map(ToString::to_string).collect(),
         });
-        let changed = changed.filter_map(|entry| state.entry_arc(&entry.id));
-        let changed: Vec<_> = changed.collect();
-        let gone = self.entries.keys().filter(|id| !now.contains_key(*id));
-        update.removed_entry_ids = gone.map(ToString::to_string).collect();
-        self.entries = now;
-
-        let sequence = state.bundle_sequence();
-        if self.bundle_sequence != Some(sequence)
-            && let Some((domain, document)) = state.trust_domain().zip(state.bundle_document())
-        {
-            update.bundles = vec![wire::Bundle {
-                trust_domain: domain.to_string(),
-                document,
-                sequence,
-            }];
-            self.bundle_sequence = Some(sequence);
-        }
-        self.add_foreign_bundles(state, &entries, &mut update);
-        let tainted = tainted(state);
-        let newly_tainted = tainted != self.tainted;
-        update.tainted_authorities.clone_from(&tainted);
-        update.taint_spreads = taint_spreads(state);
-        self.tainted = tainted;
-        let defaults = defaults(state);
-        if self.defaults != defaults {
-            update.defaults.clone_from(&defaults);
-            self.defaults = defaults;
-        }
-        let step = self.position.is_none_or(|told| {
-            told.epoch != position.epoch
-                || position.index.saturating_sub(told.index) >= POSITION_STEP
-        });
-        let is_new = !changed.is_empty()
-            || !update.removed_entry_ids.is_empty()
-            || !update.bundles.is_empty()
-            || !update.removed_bundles.is_empty()
-            || update.defaults.is_some()
-            || update.node.is_some()
-            || newly_tainted;
-        if !is_new && !step {
+        if self.node == node {
             return None;
         }
-        self.position = Some(position);
-        Some(AgentUpdate {
-            update,
-            entries: changed,
-        })
+        self.node.clone_from(&node);
+        node
     }
-}
 
-impl AgentSyncState {
-    /// Adds the bundles of other trust domains that are new for the agent, and the names of those that it must forget.
+    /// Adds the federated bundles that are new for the agent, and the names of those that it must drop.
     fn add_foreign_bundles(
         &mut self,
         state: &State,
-        entries: &[&RegistrationEntry],
+        domains: &BTreeSet<TrustDomain>,
         update: &mut wire::Update,
     ) {
-        let domains: BTreeSet<_> = entries.iter().flat_map(|one| &one.federates_with).collect();
-        let bundles = domains.into_iter().map(|domain| {
+        let bundles = domains.iter().map(|domain| {
             let bundle = state.federated_bundle(domain).cloned();
             (domain.clone(), bundle)
         });
@@ -220,154 +259,6 @@ impl AgentSyncState {
         update.removed_bundles.extend(gone);
         self.foreign_bundles = bundles;
     }
-}
-
-/// What happened since an agent's position, as far as it concerns the agent.
-struct AgentChanges {
-    entries: BTreeSet<String>,
-    bundle: bool,
-    /// Trust domains with another bundle than before, or none.
-    foreign_bundles: BTreeSet<TrustDomain>,
-    defaults: bool,
-}
-
-impl AgentChanges {
-    /// `None` when the agent has to be told everything.
-    fn since(state: &State, agent: &SpiffeId, seen: StatePosition, now: Timestamp) -> Option<Self> {
-        // An expiry is no event before the entry is pruned, and may have taken others along.
-        if state.has_unpruned_expired_entries(agent, now) {
-            return None;
-        }
-        let mut changes = Self {
-            entries: BTreeSet::new(),
-            bundle: false,
-            foreign_bundles: BTreeSet::new(),
-            defaults: false,
-        };
-        let events: Vec<Event> = state
-            .events_since(seen)
-            .ok()?
-            .map(|(_, event)| event)
-            .collect();
-        let removed = removed_links(&events);
-        for event in events {
-            match event {
-                Event::EntryChanged(id) => {
-                    // It was removed since: a later event says so.
-                    let Some(entry) = state.entry(&id) else {
-                        continue;
-                    };
-                    if leads_to_others(state, &entry.parent_id, &entry.spiffe_id) {
-                        return None;
-                    }
-                    if state.is_authorized(agent, entry, now) {
-                        changes.entries.insert(id.to_string());
-                    }
-                }
-                Event::EntryRemoved {
-                    id,
-                    parent,
-                    spiffe_id,
-                    selectors,
-                } => {
-                    if leads_to_others(state, &parent, &spiffe_id) {
-                        return None;
-                    }
-                    if state
-                        .agents_that_may_serve(&parent, &selectors)
-                        .contains(agent)
-                    {
-                        changes.entries.insert(id.to_string());
-                    } else if state.may_have_served_under(agent, &parent, &removed) {
-                        // What it hung on is gone too, so nobody can say any more whose it was.
-                        return None;
-                    }
-                }
-                Event::BundleChanged => changes.bundle = true,
-                Event::FederatedBundleChanged(domain) => {
-                    changes.foreign_bundles.insert(domain);
-                }
-                Event::SettingsChanged | Event::ServersChanged => changes.defaults = true,
-                // Other selectors may match other entries, whether or not those changed.
-                Event::AgentChanged(changed) if changed == *agent => return None,
-                Event::Initialized => return None,
-                _ => {}
-            }
-        }
-        Some(changes)
-    }
-}
-
-/// How the entries that events took away hung together.
-fn removed_links(events: &[Event]) -> RemovedParentLinks {
-    let mut removed = RemovedParentLinks::new();
-    for event in events {
-        if let Event::EntryRemoved {
-            parent,
-            spiffe_id,
-            selectors,
-            ..
-        } = event
-        {
-            let link = (parent.clone(), selectors.clone());
-            removed.entry(spiffe_id.clone()).or_default().push(link);
-        }
-    }
-    removed
-}
-
-/// Whether entries hang on the entry with this identity, so that its change may concern more than
-/// itself: a node alias, or the parent of another entry.
-fn leads_to_others(state: &State, parent: &SpiffeId, spiffe_id: &SpiffeId) -> bool {
-    parent.is_server() || state.entries_by_parent(spiffe_id).next().is_some()
-}
-
-fn tainted(state: &State) -> Vec<String> {
-    let tainted = state
-        .all_authorities()
-        .filter(|authority| authority.tainted);
-    tainted.map(|authority| authority.id.clone()).collect()
-}
-
-/// Only where the agents would not choose the same by themselves.
-fn taint_spreads(state: &State) -> Vec<wire::TaintSpread> {
-    let tainted = state
-        .all_authorities()
-        .filter(|authority| authority.tainted && authority.taint_spread_seconds > 0);
-    tainted
-        .map(|authority| wire::TaintSpread {
-            authority_id: authority.id.clone(),
-            seconds: authority.taint_spread_seconds,
-        })
-        .collect()
-}
-
-fn node(state: &State, agent: &SpiffeId, now: Timestamp) -> wire::Node {
-    let namesakes = state.node_name_conflicts(agent, now);
-    let agents: BTreeSet<String> = namesakes.iter().map(|one| one.agent.to_string()).collect();
-    wire::Node {
-        names: state
-            .node_names_of_agent(agent)
-            .map(ToString::to_string)
-            .collect(),
-        namesakes: agents.into_iter().take(NAMESAKES_MAX).collect(),
-    }
-}
-
-fn defaults(state: &State) -> Option<wire::Defaults> {
-    let settings = state.settings()?;
-    let addresses = state.servers().map(|server| server.api_address.clone());
-    Some(wire::Defaults {
-        x509_svid_ttl_seconds: settings.x509_svid_ttl_seconds,
-        jwt_svid_ttl_seconds: settings.jwt_svid_ttl_seconds,
-        pq: settings.pq,
-        servers: addresses.filter(|address| !address.is_empty()).collect(),
-        trust_domain_key_pin: state
-            .trust_domain_key()
-            .map(|key| key.spki_sha256.clone())
-            .unwrap_or_default(),
-        jwt_issuer: Some(settings.jwt_issuer.clone()),
-    })
 }
 
 /// A position as messages have it.

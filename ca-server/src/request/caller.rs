@@ -100,6 +100,15 @@ impl ConnectionIdentity {
         }
     }
 
+    /// When the caller's SVID expires. `None` if it presented no valid one.
+    #[must_use]
+    pub fn svid_expiry(&self) -> Option<Timestamp> {
+        match &self.unresolved_caller {
+            UnresolvedCaller::Caller(_) => None,
+            UnresolvedCaller::Svid(svid, _) => Some(svid.validity.not_after),
+        }
+    }
+
     /// The caller, as the state knows it now.
     #[must_use]
     pub fn caller(&self, state: &State, now: Timestamp) -> Caller {

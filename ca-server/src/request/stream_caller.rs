@@ -111,6 +111,12 @@ impl StreamCaller {
         self.read(guard, |_, _| ()).await
     }
 
+    /// When the caller's SVID expires. `None` if it was not valid at the last read.
+    #[must_use]
+    pub fn svid_expiry(&self) -> Option<Timestamp> {
+        self.connection_identity.as_ref()?.svid_expiry()
+    }
+
     fn decide(&mut self, state: &State, now: Timestamp) -> Result<Permit, NoAnswer> {
         let shown = self
             .connection_identity

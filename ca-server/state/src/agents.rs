@@ -237,6 +237,7 @@ impl State {
             delivered_bundle_sequence: 0,
             ..old
         };
+        self.log_agent_change(&agent, Some(&selectors));
         self.nodes.put(
             agent.clone(),
             AttestedAgent {
@@ -333,6 +334,7 @@ impl State {
         body: &BanAgent,
     ) -> Decision<CommandResult> {
         let agent = self.parse_agent_id(&body.agent_id)?;
+        self.log_agent_change(&agent, None);
         let Some(record) = self.nodes.get_mut(&agent) else {
             return Err(CommandRefusal::no_agent(agent));
         };
@@ -365,6 +367,7 @@ impl State {
         self.append_leaf(context, leaf_with_subject(context, "agent.evict", subject));
         self.delete_token_aliases(context, &agent);
         self.tokens.expire_for_agent(&agent, context.now);
+        self.log_agent_change(&agent, None);
         let node = self.nodes.remove(&agent).map(|node| node.record);
         self.deny_agent_readmission(&agent, context.now);
         if self.format_version() >= FORMAT_PENDING_AGENTS {
@@ -412,6 +415,7 @@ impl State {
                 && record.pending_serial == item.presented_serial
             {
                 promote_pending_svid(record);
+                self.log_agent_svid_update(&agent);
             }
             return Ok(());
         }

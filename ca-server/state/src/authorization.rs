@@ -7,7 +7,7 @@
 //! and whose selectors the agent's node all has), or an entry that is itself
 //! under the agent; at most [`ENTRY_DEPTH_MAX`] steps. An entry that has expired leads
 //! nowhere from that instant, whether it was pruned yet or not. All three walks
-//! agree, but that the one for wake-ups counts expired entries too. Work is
+//! agree, but that the one up to the agents counts expired entries too. Work is
 //! proportional to what is found, never to all entries.
 //! Not here: selectors of workloads (the agent matches those).
 
@@ -24,8 +24,8 @@ use super::State;
 /// a bound keeps a cycle or a chain from costing more than it is worth.
 pub const ENTRY_DEPTH_MAX: usize = 16;
 
-/// Parents and selectors of entries that were removed or moved, by the identity they had.
-pub type RemovedParentLinks = BTreeMap<SpiffeId, Vec<(SpiffeId, Selectors)>>;
+/// Above this many entries with one SPIFFE ID, walking down from the agent is cheaper than walking up through them.
+const WALK_UP_WIDTH_MAX: usize = 16;
 
 impl State {
     /// The entries that this agent may serve at `now`, in order of their ids: empty for
@@ -68,18 +68,14 @@ impl State {
         entry: &RegistrationEntry,
         now: Timestamp,
     ) -> bool {
-        entry.is_live(now) && self.is_entry_under_agent(agent, entry, Some(now))
-    }
-
-    /// Whether something expired under this agent that is not pruned yet.
-    #[must_use]
-    pub fn has_unpruned_expired_entries(&self, agent: &SpiffeId, now: Timestamp) -> bool {
-        let expired = self.entries.expired(now, usize::MAX);
-        let mut expired = expired.iter().filter_map(|id| self.entries.get(id));
-        expired.any(|entry| match self.nodes.get(agent) {
-            Some(node) if entry.parent_id.is_server() => entry.matches(&node.selectors),
-            _ => self.is_entry_under_agent(agent, entry, None),
-        })
+        let parent = &entry.parent_id;
+        // Thousands of nodes may share one name, and this runs for every SVID.
+        let is_under_common_name = || {
+            self.entries.count_with_spiffe_id(parent) > WALK_UP_WIDTH_MAX
+                && self.entry_graph().parents_of(agent, now).contains(parent)
+        };
+        entry.is_live(now)
+            && (is_under_common_name() || self.is_entry_under_agent(agent, entry, Some(now)))
     }
 
     /// Whether an entry is under this agent by links that are live at this time, or by any.
@@ -108,55 +104,6 @@ impl State {
         self.walk_up(&entry.parent_id, live_at, |parent| {
             parent == agent || self.entries.with_spiffe_id(parent).any(covers)
         })
-    }
-
-    /// Whether this agent may have served something under `parent` before `removed_links` went. Of what is
-    /// gone only the links are left; they are followed beside those that are there now, so this errs
-    /// to the side of yes.
-    #[must_use]
-    pub fn may_have_served_under(
-        &self,
-        agent: &SpiffeId,
-        parent: &SpiffeId,
-        removed_links: &RemovedParentLinks,
-    ) -> bool {
-        let none = Selectors::new();
-        let have = self.nodes.get(agent).map_or(&none, |node| &node.selectors);
-        let covers = |(above, selectors): &(&SpiffeId, &Selectors)| {
-            above.is_server() && !selectors.is_empty() && selectors.is_subset(have)
-        };
-        let mut seen = BTreeSet::from([parent]);
-        let mut level = vec![parent];
-        for _ in 0..ENTRY_DEPTH_MAX {
-            if level.contains(&agent) {
-                return true;
-            }
-            let above = level
-                .iter()
-                .copied()
-                .flat_map(|id| self.links(id, removed_links));
-            let above: Vec<_> = above.collect();
-            if above.iter().any(covers) {
-                return true;
-            }
-            let above = above.into_iter().map(|(above, _)| above);
-            level = above
-                .filter(|above| !above.is_server() && seen.insert(*above))
-                .collect();
-        }
-        false
-    }
-
-    /// Parents and selectors of the entries with this identity, those that went included.
-    fn links<'a>(
-        &'a self,
-        id: &'a SpiffeId,
-        removed: &'a RemovedParentLinks,
-    ) -> impl Iterator<Item = (&'a SpiffeId, &'a Selectors)> {
-        let present = self.entries.with_spiffe_id(id);
-        let present = present.map(|entry| (&entry.parent_id, &entry.selectors));
-        let gone = removed.get(id).into_iter().flatten();
-        present.chain(gone.map(|(parent, selectors)| (parent, selectors)))
     }
 
     /// The agents that may serve what stands directly under this parent.

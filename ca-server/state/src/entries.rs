@@ -47,13 +47,31 @@ pub(super) struct RegistrationEntries {
     /// Entries that name nodes (their parent is the servers' ID), each under
     /// its first selector only: a node that has them all has that one.
     aliases: SortedMultimap<Selector, EntryId>,
-    by_expiry: BTreeSet<(Timestamp, EntryId)>,
+    by_expiry: SortedMultimap<Timestamp, EntryId>,
+    by_parent_and_expiry: SortedMultimap<(SpiffeId, Timestamp), EntryId>,
+    links: Links,
+    federation_by_parent: BTreeMap<SpiffeId, SortedMultimap<TrustDomain, EntryId>>,
     /// Entries marked `admin` or `downstream`.
     admin_or_downstream: BTreeSet<EntryId>,
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Highest revision that a deleted entry had.
     pub(super) deleted_revision_max: u64,
 }
+
+/// Entries whose SPIFFE ID is the parent of other entries, by their own parent.
+///
+/// An entry stays here after its last child is gone, because walks of an earlier graph still pass through it. The
+/// surplus depends on the history of the process, so this index is not compared.
+#[derive(Debug, Clone, Default)]
+struct Links(SortedMultimap<SpiffeId, EntryId>);
+
+impl PartialEq for Links {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Links {}
 
 #[derive(Debug, Clone)]
 struct EntryOrderedById(Arc<RegistrationEntry>);
@@ -114,6 +132,66 @@ impl RegistrationEntries {
         self.by_parent.get(parent).filter_map(|id| self.get(id))
     }
 
+    pub(super) fn child_ids(&self, parent: &SpiffeId) -> impl Iterator<Item = &EntryId> {
+        self.by_parent.get(parent)
+    }
+
+    pub(super) fn child_count(&self, parent: &SpiffeId) -> usize {
+        self.by_parent.count(parent)
+    }
+
+    /// The children of `parent` that have children themselves, or once had.
+    pub(super) fn links_under(
+        &self,
+        parent: &SpiffeId,
+    ) -> impl Iterator<Item = &RegistrationEntry> {
+        self.links.0.get(parent).filter_map(|id| self.get(id))
+    }
+
+    /// The children of `parent` that expire later than `after`, and not later than `until`.
+    pub(super) fn expiring_under<'a>(
+        &'a self,
+        parent: &'a SpiffeId,
+        after: Timestamp,
+        until: Timestamp,
+    ) -> impl Iterator<Item = &'a EntryId> {
+        let later = self
+            .by_parent_and_expiry
+            .iter_after((parent.clone(), after));
+        later
+            .take_while(move |((key, at), _)| key == parent && *at <= until)
+            .map(|(_, id)| id)
+    }
+
+    /// The entries that expire later than `after`, the nearest first.
+    pub(super) fn expiring_after(
+        &self,
+        after: Timestamp,
+    ) -> impl Iterator<Item = (Timestamp, &RegistrationEntry)> {
+        let later = self.by_expiry.iter_after(after);
+        later.filter_map(|(at, id)| Some((*at, self.get(id)?)))
+    }
+
+    /// The trust domains that unexpired children of `parent` federate with.
+    pub(super) fn federated_domains_under(
+        &self,
+        parent: &SpiffeId,
+        now: Timestamp,
+    ) -> impl Iterator<Item = TrustDomain> {
+        let is_live = move |id: &EntryId| self.get(id).is_some_and(|entry| entry.is_live(now));
+        let domains = self.federation_by_parent.get(parent).into_iter();
+        domains.flat_map(move |by_domain| {
+            let domains = by_domain.keys();
+            domains
+                .filter(move |domain| by_domain.get(domain).any(is_live))
+                .cloned()
+        })
+    }
+
+    pub(super) fn count_with_spiffe_id(&self, id: &SpiffeId) -> usize {
+        self.by_spiffe_id.count(id)
+    }
+
     pub(super) fn with_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
         self.by_spiffe_id.get(id).map(|entry| entry.0.as_ref())
     }
@@ -130,10 +208,10 @@ impl RegistrationEntries {
         })
     }
 
-    pub(super) fn with_selector(
-        &self,
+    pub(super) fn with_selector<'a>(
+        &'a self,
         selector: &Selector,
-    ) -> impl Iterator<Item = &RegistrationEntry> {
+    ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
         self.by_selector.get(selector).filter_map(|id| self.get(id))
     }
 
@@ -179,17 +257,27 @@ impl RegistrationEntries {
 
     /// Ids of at most `limit` entries that expired before `now`.
     pub(super) fn expired(&self, now: Timestamp, limit: usize) -> Vec<EntryId> {
-        let before = self.by_expiry.iter().take_while(|(at, _)| *at <= now);
+        let before = self
+            .by_expiry
+            .iter_from(None)
+            .take_while(|(at, _)| **at <= now);
         before.take(limit).map(|(_, id)| id.clone()).collect()
     }
 
     /// Entries that have an end, the nearest first.
     pub(super) fn iter_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
-        self.by_expiry.iter().filter_map(|(_, id)| self.get(id))
+        self.by_expiry
+            .iter_from(None)
+            .filter_map(|(_, id)| self.get(id))
     }
 
     /// Stores an entry in place of the one with its id, which is returned.
-    pub(super) fn put(&mut self, mut entry: RegistrationEntry) -> Option<RegistrationEntry> {
+    pub(super) fn put(&mut self, mut entry: RegistrationEntry) -> Option<Arc<RegistrationEntry>> {
+        if self.child_count(&entry.parent_id) == 0 {
+            for EntryOrderedById(link) in self.by_spiffe_id.get(&entry.parent_id) {
+                self.links.0.insert(&link.parent_id, &link.id);
+            }
+        }
         let old = self.unlink(&entry.id);
         if let Some(parent) = self.by_parent.interned_key(&entry.parent_id) {
             entry.parent_id = parent.clone();
@@ -200,6 +288,9 @@ impl RegistrationEntries {
         let entry = Arc::new(entry);
         let id = &entry.id;
         self.by_parent.insert(&entry.parent_id, id);
+        if self.child_count(&entry.spiffe_id) > 0 {
+            self.links.0.insert(&entry.parent_id, id);
+        }
         self.by_spiffe_id
             .insert(&entry.spiffe_id, &EntryOrderedById(Arc::clone(&entry)));
         for selector in &entry.selectors {
@@ -209,29 +300,34 @@ impl RegistrationEntries {
             self.aliases.insert(first, id);
         }
         if let Some(at) = entry.expires_at {
-            self.by_expiry.insert((at, id.clone()));
+            self.by_expiry.insert(&at, id);
+            self.by_parent_and_expiry
+                .insert(&(entry.parent_id.clone(), at), id);
         }
         if entry.admin || entry.downstream {
             self.admin_or_downstream.insert(id.clone());
         }
         for domain in &entry.federates_with {
             self.by_federated_domain.insert(domain, id);
+            let of_parent = self.federation_by_parent.entry(entry.parent_id.clone());
+            of_parent.or_default().insert(domain, id);
         }
         self.by_id.insert(id.clone(), entry);
         old
     }
 
     /// Removes an entry for good.
-    pub(super) fn remove(&mut self, id: &EntryId) -> Option<RegistrationEntry> {
+    pub(super) fn remove(&mut self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         let old = self.unlink(id)?;
         self.deleted_revision_max = self.deleted_revision_max.max(old.revision);
         Some(old)
     }
 
-    fn unlink(&mut self, id: &EntryId) -> Option<RegistrationEntry> {
+    fn unlink(&mut self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         let old = EntryOrderedById(self.by_id.remove(id)?);
         self.by_spiffe_id.remove(&old.0.spiffe_id, &old);
-        let old = Arc::unwrap_or_clone(old.0);
+        let old = old.0;
+        self.links.0.remove(&old.parent_id, id);
         self.by_parent.remove(&old.parent_id, id);
         for selector in &old.selectors {
             self.by_selector.remove(selector, id);
@@ -240,18 +336,26 @@ impl RegistrationEntries {
             self.aliases.remove(first, id);
         }
         if let Some(at) = old.expires_at {
-            self.by_expiry.remove(&(at, id.clone()));
+            self.by_expiry.remove(&at, id);
+            self.by_parent_and_expiry
+                .remove(&(old.parent_id.clone(), at), id);
         }
         self.admin_or_downstream.remove(id);
         for domain in &old.federates_with {
             self.by_federated_domain.remove(domain, id);
+            if let Some(by_domain) = self.federation_by_parent.get_mut(&old.parent_id) {
+                by_domain.remove(domain, id);
+                if by_domain.keys().next().is_none() {
+                    self.federation_by_parent.remove(&old.parent_id);
+                }
+            }
         }
         Some(old)
     }
 }
 
 /// The selector under which a node alias is indexed; `None` for other entries.
-fn alias_key(entry: &RegistrationEntry) -> Option<&Selector> {
+pub(super) fn alias_key(entry: &RegistrationEntry) -> Option<&Selector> {
     if entry.parent_id.is_server() {
         entry.selectors.first()
     } else {
@@ -347,14 +451,16 @@ impl State {
     ) -> ItemResult {
         let wire = Entry::from(&entry);
         let id = entry.id.clone();
-        if let Some(old) = self.entries.put(entry) {
+        let old = self.entries.put(entry);
+        self.log_entry_change(&id, old.clone());
+        if let Some(old) = old {
             let moved = self.entries.get(&id).is_some_and(|new| {
                 new.parent_id != old.parent_id
                     || new.spiffe_id != old.spiffe_id
                     || new.selectors != old.selectors
             });
             if moved {
-                context.emit(removal(old));
+                context.emit(removal(&old));
             }
         }
         context.emit(Event::EntryChanged(id));
@@ -504,13 +610,14 @@ impl State {
             return self.refuse_deletion(context, id, CommandRefusal::no_such_entry());
         };
         self.witnesses.remove_unwitnessed_entry(old.id.as_str());
-        let wire = Entry::from(&old);
+        self.log_entry_change(&old.id, Some(Arc::clone(&old)));
+        let wire = Entry::from(&*old);
         let leaf = Leaf {
             reason: reason.to_owned(),
             ..self.with_selectors(entry_leaf(context, "entry.delete", &wire), &wire)
         };
         let leaf_index = self.append_leaf(context, leaf);
-        context.emit(removal(old));
+        context.emit(removal(&old));
         ItemResult {
             leaf_index,
             entry: Some(wire),
@@ -543,12 +650,12 @@ impl State {
     }
 }
 
-fn removal(old: RegistrationEntry) -> Event {
+fn removal(old: &RegistrationEntry) -> Event {
     Event::EntryRemoved {
-        id: old.id,
-        parent: old.parent_id,
-        spiffe_id: old.spiffe_id,
-        selectors: old.selectors,
+        id: old.id.clone(),
+        parent: old.parent_id.clone(),
+        spiffe_id: old.spiffe_id.clone(),
+        selectors: old.selectors.clone(),
     }
 }
 

@@ -346,6 +346,8 @@ impl State {
             ..node.record
         };
         let record = node.record.clone();
+        self.log_agent_change(&agent, Some(&node.selectors));
+        self.log_agent_svid_update(&agent);
         self.nodes.put(agent.clone(), node);
         self.serials.insert(serial, body.not_after_ms);
         let leaf = Leaf {

@@ -93,42 +93,69 @@ pub enum Event {
 #[error("events since that position are no longer remembered")]
 pub struct EventsDropped;
 
-/// The remembered events.
-#[derive(Debug, Clone, Default)]
-pub(super) struct RecentEvents {
-    events: VecDeque<(StatePosition, Event)>,
+/// A bounded history. Items are numbered consecutively.
+#[derive(Debug, Clone)]
+pub(super) struct History<T> {
+    items: VecDeque<(StatePosition, T)>,
+    /// Number of the oldest item.
+    first_number: u64,
     /// Everything after this position is remembered.
     complete_after: StatePosition,
 }
 
-impl RecentEvents {
-    /// A memory that begins after `floor`.
+impl<T> Default for History<T> {
+    fn default() -> Self {
+        Self::starting_at(StatePosition::default())
+    }
+}
+
+impl<T> History<T> {
     pub(super) fn starting_at(complete_after: StatePosition) -> Self {
         Self {
-            events: VecDeque::new(),
+            items: VecDeque::new(),
+            first_number: 0,
             complete_after,
         }
     }
 
-    pub(super) fn push(&mut self, position: StatePosition, event: Event) {
-        if self.events.len() >= EVENTS_MAX
-            && let Some((gone, _)) = self.events.pop_front()
+    /// Appends an item. Returns the oldest one and its number, if it had to be dropped.
+    pub(super) fn push(&mut self, position: StatePosition, item: T) -> Option<(u64, T)> {
+        let mut dropped = None;
+        if self.items.len() >= EVENTS_MAX
+            && let Some((gone, item)) = self.items.pop_front()
         {
             self.complete_after = gone;
+            dropped = Some((self.first_number, item));
+            self.first_number = self.first_number.saturating_add(1);
         }
-        self.events.push_back((position, event));
+        self.items.push_back((position, item));
+        dropped
+    }
+
+    pub(super) fn get(&self, number: u64) -> Option<&T> {
+        let offset = usize::try_from(number.checked_sub(self.first_number)?).ok()?;
+        self.items.get(offset).map(|(_, item)| item)
+    }
+
+    pub(super) fn next_number(&self) -> u64 {
+        self.first_number.saturating_add(self.items.len() as u64)
+    }
+
+    pub(super) fn first_number_after(&self, after: StatePosition) -> Result<u64, EventsDropped> {
+        let later = self.since(after)?.len() as u64;
+        Ok(self.next_number().saturating_sub(later))
     }
 
     pub(super) fn since(
         &self,
         after: StatePosition,
-    ) -> Result<impl Iterator<Item = (StatePosition, Event)> + '_, EventsDropped> {
+    ) -> Result<impl ExactSizeIterator<Item = &(StatePosition, T)>, EventsDropped> {
         if after.epoch != self.complete_after.epoch || after < self.complete_after {
             return Err(EventsDropped);
         }
         let first = self
-            .events
+            .items
             .partition_point(|(position, _)| *position <= after);
-        Ok(self.events.range(first..).cloned())
+        Ok(self.items.range(first..))
     }
 }

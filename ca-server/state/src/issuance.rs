@@ -384,6 +384,7 @@ impl State {
             AgentSvidChange::First(agent) => (agent, true, false),
             AgentSvidChange::Next { agent, promote } => (agent, false, promote),
         };
+        self.log_agent_svid_update(&agent);
         let Some(record) = self.nodes.get_mut(&agent) else {
             return;
         };

@@ -9,6 +9,7 @@
 //! Not here: ordering and storing commands, and acting on events (`ca-server`).
 
 mod acknowledgements;
+mod affected_agents;
 mod agents;
 mod api_keys;
 mod apply_context;
@@ -18,12 +19,15 @@ mod authorities;
 mod authority_lifetime;
 mod authorization;
 mod bundles;
+mod change_log;
 mod checkpoint;
 mod command;
 mod data_key;
 mod delegations;
 mod detection;
 mod entries;
+mod entry_delta;
+mod entry_graph;
 mod epoch;
 mod event;
 mod evictions;
@@ -82,6 +86,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 pub use acknowledgements::missing_acknowledgements;
+pub use affected_agents::{AffectedAgents, Urgency};
 pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_OFFLINE_MAX};
 pub use api_keys::{API_KEYS_MAX, api_key_selector};
 pub use apply_context::ISSUANCE_CLOCK_SKEW_MAX;
@@ -94,12 +99,13 @@ pub use approvals::{
 pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
 pub use authorities::authority_kind_name;
 pub use authority_lifetime::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
-pub use authorization::{ENTRY_DEPTH_MAX, RemovedParentLinks};
+pub use authorization::ENTRY_DEPTH_MAX;
 pub use command::{COMMAND_VERSION, is_known_command};
 pub use data_key::{DataKeyStep, RESEALED_RECORDS_MAX};
 pub use delegations::{DELEGATED_TOKEN_TTL_MAX, DELEGATIONS_PER_PERSON_MAX};
 pub use detection::{FINDINGS_MAX, LOCKOUT_DURATION, LOCKOUTS_MAX};
 pub use entries::ENTRY_BATCH_MAX;
+pub use entry_delta::{AuthorizedEntry, EntryCursor, EntryDelta};
 pub use epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
 pub use event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
 pub use evictions::EVICTIONS_MAX;
@@ -117,7 +123,7 @@ pub use join_tokens::{
     AGENT_ID_SELECTOR, JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
 };
 pub use jwt_keys::JWT_KEY_LEAD_TIME;
-pub use node_names::NodeNameConflict;
+pub use node_names::{NAMESAKES_MAX, NodeNameConflict};
 pub use operators::OPERATORS_MAX;
 pub use pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use pods::ScheduledPod;
@@ -138,7 +144,8 @@ pub use witnesses::{
 };
 
 use apply_context::ApplyContext;
-use event::RecentEvents;
+use change_log::ChangeLog;
+use event::History;
 use refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
 /// What applying one command did.
@@ -189,7 +196,9 @@ pub struct State {
     federation: federation::FederatedDomains,
     /// Memory of this process, not part of the state: a server that starts from
     /// a snapshot has none, and its agents get everything again.
-    events: RecentEvents,
+    events: History<Event>,
+    /// Local to this process, like `events`.
+    change_log: ChangeLog,
 }
 
 impl PartialEq for State {
@@ -266,7 +275,7 @@ impl State {
         let position = self.position();
         for event in &events {
             if *event == Event::Initialized {
-                self.events = RecentEvents::starting_at(StatePosition {
+                self.restart_history(StatePosition {
                     index: 0,
                     ..position
                 });
@@ -279,6 +288,11 @@ impl State {
             first_leaf_index,
             events,
         }
+    }
+
+    fn restart_history(&mut self, position: StatePosition) {
+        self.events = History::starting_at(position);
+        self.change_log = ChangeLog::starting_at(position);
     }
 
     /// Takes note of a log entry that holds no command.
@@ -428,7 +442,18 @@ impl State {
         &self,
         after: StatePosition,
     ) -> Result<impl Iterator<Item = (StatePosition, Event)> + '_, EventsDropped> {
-        self.events.since(after)
+        Ok(self.events.since(after)?.cloned())
+    }
+
+    /// The same events, borrowed and without their positions.
+    ///
+    /// # Errors
+    /// [`EventsDropped`] when some of them are no longer remembered.
+    pub fn events_after(
+        &self,
+        after: StatePosition,
+    ) -> Result<impl ExactSizeIterator<Item = &Event>, EventsDropped> {
+        Ok(self.events.since(after)?.map(|(_, event)| event))
     }
 
     /// The entry with this id.

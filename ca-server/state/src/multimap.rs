@@ -74,7 +74,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         values.others.take_if(|others| others.is_empty());
     }
 
-    pub(super) fn get(&self, key: &K) -> impl Iterator<Item = &V> {
+    pub(super) fn get<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
         self.0.get(key).into_iter().flat_map(Values::iter)
     }
 
@@ -84,6 +84,17 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         let from = first.map_or(Unbounded, Included);
         let keys = self.0.range::<K, _>((from, Unbounded));
         keys.flat_map(|(key, values)| values.iter().map(move |value| (key, value)))
+    }
+
+    /// All pairs with a greater key, in order.
+    pub(super) fn iter_after(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let keys = self.0.range((Excluded(key), Unbounded));
+        keys.flat_map(|(key, values)| values.iter().map(move |value| (key, value)))
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.0.keys()
     }
 
     pub(super) fn count(&self, key: &K) -> usize {

@@ -26,7 +26,6 @@ use super::bundles::TrustDomainBundle;
 use super::delegations::Delegations;
 use super::detection::DetectionProgress;
 use super::epoch::EpochHistory;
-use super::event::RecentEvents;
 use super::evictions::Evictions;
 use super::federation::FederatedDomains;
 use super::format::{FORMAT_FIRST, FORMAT_NEWEST};
@@ -166,7 +165,7 @@ impl State {
         state.detection = DetectionProgress::decode(snapshot.detection.take())
             .ok_or(SnapshotError::InvalidRecord("detection"))?;
         state.cluster = state.restore_cluster(&snapshot)?;
-        state.events = RecentEvents::starting_at(state.position());
+        state.restart_history(state.position());
         Ok(state)
     }
 

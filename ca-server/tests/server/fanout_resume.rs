@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use ca_server::fanout::shared_update::SharedUpdateCache;
 use ca_server::fanout::update::{AgentSyncState, AgentUpdate};
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -53,6 +54,7 @@ fn authorized(cluster: &TestCluster, agent: &str) -> Held {
 fn begin(agent: &str, seen: Option<StatePosition>, cluster: &TestCluster) -> Update {
     let (_, news) = AgentSyncState::resume(
         &cluster.state,
+        SharedUpdateCache::default().get(&cluster.state),
         &test_spiffe_id(agent),
         seen,
         cluster.timestamp(),
@@ -195,9 +197,11 @@ fn fed_14_an_agent_has_the_bundles_that_its_entries_name() {
 
     let agent = test_spiffe_id(A);
     let now = cluster.timestamp();
-    let (mut stream, _) = AgentSyncState::resume(&cluster.state, &agent, None, now).unwrap();
+    let shared = SharedUpdateCache::default().get(&cluster.state);
+    let (mut stream, _) =
+        AgentSyncState::resume(&cluster.state, shared.clone(), &agent, None, now).unwrap();
     let mut next = |cluster: &TestCluster| {
-        let update = stream.next_update(&cluster.state, &agent, now);
+        let update = stream.next_update(&cluster.state, shared.clone(), &agent, now);
         update.map(AgentUpdate::into_wire)
     };
     assert_eq!(next(&cluster), None);

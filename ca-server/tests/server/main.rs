@@ -12,6 +12,7 @@ mod audit_web;
 mod bad_input;
 mod cluster;
 mod denials;
+mod fanout_model;
 mod fanout_resume;
 mod federation;
 mod fuzz_seeds;

@@ -13,6 +13,7 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::{BanAgentRequest, DeleteAgentRequest};
 use mintmark_proto::spire::entry::BatchDeleteEntryRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_proto::spire::types;
 use mintmark_tlog::offline::OfflineProof;
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -22,8 +23,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::harness::*;
 
-/// Well below the ten seconds after which a stream looks although nothing woke it, and far above what a
-/// push takes on a busy machine: this tells a push from a look, and not how fast it is.
+/// Far above what a push takes on a busy machine: this detects a missing push, and does not measure its speed.
 const PUSHED: Duration = Duration::from_secs(5);
 
 struct Stream {
@@ -233,6 +233,78 @@ async fn a_ban_and_an_eviction_are_pushed_to_the_agent_and_end_its_stream() {
     assert!(of_evicted.receive.next().await.is_none());
     let status = Stream::open(&banned, None).await.err().unwrap();
     assert!(status.message().starts_with("MM-1103"), "{status:?}");
+    stop(server).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn issuing_svids_and_changing_other_agents_entries_wakes_no_stream() {
+    let mut home = Home::new();
+    let server = home.ready().await;
+    let (idle, busy) = (Agent::new(&server).await, Agent::new(&server).await);
+    let mut stream = Stream::open(&idle, None).await.unwrap();
+    stream.next().await.unwrap();
+    // The hub works in order, so it has no earlier wake-up left once this entry arrives.
+    entry(&server, idle.id(), "/first").await;
+    stream.next().await.unwrap();
+    let counters = &server.context().metrics.fanout;
+    let (wakeups, bytes) = (counters.wakeups.get(), counters.bytes_sent.get());
+
+    let theirs = entry(&server, busy.id(), "/theirs").await;
+    for _ in 0..3 {
+        busy.issue(&theirs.id, &Key::new()).await.unwrap();
+    }
+    crate::streams::supersede(&server, &busy).await;
+    entry(&server, idle.id(), "/second").await;
+    let update = stream.next().await.unwrap();
+    assert_eq!(counters.wakeups.get() - wakeups, 1);
+    let sent = wire::ServerMessage {
+        body: Some(Body::Update(update)),
+    };
+    assert_eq!(
+        counters.bytes_sent.get() - bytes,
+        sent.encoded_len() as u64 + 5
+    );
+    stop(server).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expiry_of_an_entry_and_of_the_agents_svid_reaches_an_idle_stream() {
+    let mut home = Home::new();
+    let server = home.ready().await;
+    let agent = Agent::new(&server).await;
+    let template = entry(&server, agent.id(), "/short").await;
+    delete(&server, &template.id).await;
+    let expiring = types::Entry {
+        id: String::new(),
+        expires_at: now(&server).unix_secs() + 60,
+        ..template
+    };
+    let expiring = try_entry(&server, expiring).await.unwrap();
+    let mut stream = Stream::open(&agent, None).await.unwrap();
+    assert_eq!(ids(&stream.next().await.unwrap()), [&expiring.id]);
+    home.clock.advance(Duration::from_secs(61));
+    assert_eq!(
+        stream.next().await.unwrap().removed_entry_ids,
+        [expiring.id]
+    );
+    home.clock.advance(Duration::from_secs(3_600));
+    assert_eq!(
+        stream.next().await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    stop(server).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_stream_ends_when_its_svid_is_superseded() {
+    let mut home = Home::new();
+    let server = home.ready().await;
+    let agent = Agent::new(&server).await;
+    let mut stream = Stream::open(&agent, None).await.unwrap();
+    stream.next().await.unwrap();
+    crate::streams::supersede(&server, &agent).await;
+    let status = stream.next().await.unwrap_err();
+    assert!(status.message().starts_with("MM-1106"), "{status:?}");
     stop(server).await;
 }
 

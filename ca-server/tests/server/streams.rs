@@ -74,7 +74,7 @@ impl Pushing {
 }
 
 /// Renews an agent's SVID and uses the new one, so that the old one is worth nothing.
-async fn supersede(server: &RunningServer, agent: &Agent) -> Arc<X509Svid> {
+pub async fn supersede(server: &RunningServer, agent: &Agent) -> Arc<X509Svid> {
     let key = Key::new();
     let params = Some(AgentX509svidParams {
         csr: key.csr.clone(),

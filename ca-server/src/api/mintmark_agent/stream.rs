@@ -9,20 +9,22 @@
 use std::time::Duration;
 
 use async_stream::try_stream;
+use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
 use tokio_stream::{Stream, StreamExt};
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::epoch_conflict::has_conflicting_epoch;
 use super::{MintmarkAgentService, resume_position};
 use crate::fanout::acknowledgements::{ServedVersion, host_name};
-use crate::fanout::update::{AgentSyncState, position_from_wire, position_to_wire};
-use crate::fanout::{PushStreams, StreamSubscription};
+use crate::fanout::update::{AgentSyncState, AgentUpdate, position_from_wire, position_to_wire};
+use crate::fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription, is_stale};
 use crate::policy::{AccessDenied, AgentCaller, AgentDenial, Caller};
+use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
-use crate::request::{LEADER_SILENCE_MAX, RequestGuard};
 use crate::state::State;
 
 /// What the method returns.
@@ -31,92 +33,166 @@ pub type ServerStream =
 
 /// When an agent with too many streams may try again: those that were lost have ended by then.
 const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How often staleness and the agent's standing are looked at when nothing else happens.
-const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub fn serve_push_stream(
     service: MintmarkAgentService,
-    mut stream_caller: StreamCaller,
+    stream_caller: StreamCaller,
     caller: Caller,
     agent: AgentCaller,
-    mut messages: Streaming<wire::AgentMessage>,
+    messages: Streaming<wire::AgentMessage>,
 ) -> ServerStream {
+    // Every step but the idle wait is boxed, because the stream retains the memory of its largest state.
+    let opening = Box::pin(Session::open(
+        service,
+        stream_caller,
+        caller,
+        agent,
+        messages,
+    ));
     Box::pin(try_stream! {
-        let gate = &service.guard;
-        let begin = begin(&mut messages, gate).await?;
-        let resume_from = resume_position(&begin);
-        // Registered before the state is read, so that nothing falls between.
-        let subscription = subscribe(&service.push_streams, &agent, &begin)?;
-        let mut turn = gate.acquire_query_slot(&caller).await;
-        let begin_at = |state: &State, now| AgentSyncState::resume(state, &agent.id, resume_from, now);
-        let open = |state: &State, now| turn.run_timed(|| begin_at(state, now));
-        let opened = match stream_caller.read(gate, open).await {
-            Ok(opened) => opened.map_err(|_| ApiError::ServerBehind)?,
-            Err(error) => {
-                yield last_message(gate, error)?;
-                return;
-            }
-        };
-        drop(turn);
-        let (mut told, news) = opened;
-        // Before the first update, so that an agent that seeks a better server knows this one at once.
-        let age = gate.consensus.time_since_quorum();
-        let mut stale = is_stale(age);
-        if stale {
-            yield message(staleness(age, stale));
-        }
-        yield message(Body::Update(news.into_wire()));
-        let mut schedule = tokio::time::interval(STALENESS_CHECK_INTERVAL);
-        schedule.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let token = service.tasks.cancellation_token();
+        let (mut session, mut outgoing) = opening.await?;
         loop {
-            // `?` and `yield` are for outside of the macro.
-            let next = tokio::select! {
-                biased;
-                () = token.cancelled() => WakeReason::End,
-                () = subscription.wait_for_change() => WakeReason::Look,
-                // Checked before the agent's messages, which may never end.
-                _ = schedule.tick() => WakeReason::Tick,
-                incoming = messages.next() => WakeReason::Message(incoming.transpose()),
-            };
-            match next {
-                WakeReason::End => Err(ApiError::ShuttingDown)?,
-                WakeReason::Look => {}
-                WakeReason::Message(incoming) => match incoming? {
-                    Some(message) => {
-                        note(gate, &agent, &begin, message)?;
-                        continue;
-                    }
-                    None => break,
-                },
-                WakeReason::Tick => {
-                    let age = gate.consensus.time_since_quorum();
-                    let now_stale = is_stale(age);
-                    if now_stale != stale {
-                        stale = now_stale;
-                        yield message(staleness(age, stale));
-                    }
-                }
+            for body in outgoing {
+                yield message(body);
             }
-            let mut turn = gate.acquire_query_slot(&caller).await;
-            let look = |state: &State, now| turn.run_timed(|| told.next_update(state, &agent.id, now));
-            let looked = stream_caller.read(gate, look).await;
-            drop(turn);
-            match looked {
-                Ok(None) => {}
-                Ok(Some(news)) => yield message(Body::Update(news.into_wire())),
-                Err(error) => {
-                    yield last_message(gate, error)?;
-                    break;
-                }
+            if !session.wait_for_change().await? {
+                break;
             }
+            outgoing = Box::pin(session.next_messages()).await?;
         }
     })
 }
 
+type Outgoing = Vec<Body>;
+
+struct Session {
+    guard: RequestGuard,
+    push_streams: PushStreams,
+    shutdown: CancellationToken,
+    subscription: StreamSubscription,
+    stream_caller: StreamCaller,
+    agent: AgentCaller,
+    begin: wire::agent_message::Begin,
+    messages: Streaming<wire::AgentMessage>,
+    told: AgentSyncState,
+    told_stale: bool,
+    /// Whether the agent was sent its ban or eviction.
+    is_finished: bool,
+}
+
+impl Session {
+    async fn open(
+        service: MintmarkAgentService,
+        stream_caller: StreamCaller,
+        caller: Caller,
+        agent: AgentCaller,
+        mut messages: Streaming<wire::AgentMessage>,
+    ) -> Result<(Box<Self>, Outgoing), Status> {
+        let begin = begin(&mut messages, &service.guard).await?;
+        let resume_from = resume_position(&begin);
+        let mut session = Box::new(Self {
+            // Registered before the state is read, so that no change is missed.
+            subscription: subscribe(&service.push_streams, &agent, &begin)?,
+            shutdown: service.tasks.cancellation_token(),
+            guard: service.guard,
+            push_streams: service.push_streams,
+            stream_caller,
+            agent,
+            begin,
+            messages,
+            told: AgentSyncState::default(),
+            told_stale: false,
+            is_finished: false,
+        });
+        // Only here can an agent cause a walk of all its entries at will.
+        let mut turn = session.guard.acquire_query_slot(&caller).await;
+        let resume = |state: &State, now| {
+            let shared = session.push_streams.shared_update(state);
+            let agent = &session.agent.id;
+            turn.run_timed(|| AgentSyncState::resume(state, shared, agent, resume_from, now))
+        };
+        let opened = session.stream_caller.read(&session.guard, resume).await;
+        drop(turn);
+        let read = match opened {
+            Ok(opened) => {
+                let (told, news) = opened.map_err(|_| ApiError::ServerBehind)?;
+                session.told = told;
+                Ok(Some(news))
+            }
+            Err(error) => Err(error),
+        };
+        let outgoing = session.messages_for(read)?;
+        Ok((session, outgoing))
+    }
+
+    /// Records acknowledgements until the hub wakes this stream. Returns false if the stream is over.
+    async fn wait_for_change(&mut self) -> Result<bool, Status> {
+        while !self.is_finished {
+            let incoming = tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => return Err(ApiError::ShuttingDown.into()),
+                // Checked before the agent's messages, which may never end.
+                () = self.subscription.wait_for_change() => return Ok(true),
+                incoming = self.messages.next() => incoming.transpose()?,
+            };
+            let Some(message) = incoming else { break };
+            note(&self.guard, &self.agent, &self.begin, message)?;
+        }
+        Ok(false)
+    }
+
+    async fn next_messages(&mut self) -> Result<Outgoing, ApiError> {
+        let next = |state: &State, now| {
+            let shared = self.push_streams.shared_update(state);
+            self.told.next_update(state, shared, &self.agent.id, now)
+        };
+        let read = self.stream_caller.read(&self.guard, next).await;
+        self.messages_for(read)
+    }
+
+    fn messages_for(
+        &mut self,
+        read: Result<Option<AgentUpdate>, ApiError>,
+    ) -> Result<Outgoing, ApiError> {
+        let news = match read {
+            Ok(news) => news,
+            Err(error) => {
+                self.is_finished = true;
+                return Ok(vec![last_message(&self.guard, error)?]);
+            }
+        };
+        self.push_streams
+            .count_visited(self.told.take_entries_visited());
+        let age = self.guard.consensus.time_since_quorum();
+        let stale = is_stale(age);
+        // Before the update, so that an agent that is looking for a better server can judge this one at once.
+        let flipped = (stale != self.told_stale).then(|| staleness(age, stale));
+        self.told_stale = stale;
+        self.subscription.wake_at(self.next_deadline());
+        let update = news.map(|news| Body::Update(news.into_wire()));
+        Ok(flipped.into_iter().chain(update).collect())
+    }
+
+    /// When this stream must act even if the state does not change.
+    fn next_deadline(&self) -> Timestamp {
+        let soon = self
+            .guard
+            .host
+            .clock
+            .now()
+            .saturating_add(STALENESS_CHECK_INTERVAL);
+        // Without a valid SVID, the agent has just learned that its authority was revoked, and the stream must end.
+        let svid_expiry = self.stream_caller.svid_expiry().unwrap_or(soon);
+        // The hub reports only changes that it saw itself, and it may miss a short one.
+        let recheck = (self.told_stale != self.push_streams.was_stale()).then_some(soon);
+        let others = recheck.into_iter().chain(self.told.namesake_expiry());
+        others.fold(svid_expiry, Timestamp::min)
+    }
+}
+
 /// The message that makes an agent discard its identity, if that is why the stream ends. Otherwise it should come
 /// back, perhaps with another SVID.
-fn last_message(guard: &RequestGuard, error: ApiError) -> Result<wire::ServerMessage, ApiError> {
+fn last_message(guard: &RequestGuard, error: ApiError) -> Result<Body, ApiError> {
     let banned = match &error {
         ApiError::Denied(AccessDenied::Agent { source, .. }) => match source {
             AgentDenial::Banned => true,
@@ -125,7 +201,7 @@ fn last_message(guard: &RequestGuard, error: ApiError) -> Result<wire::ServerMes
         },
         _ => return Err(error),
     };
-    Ok(message(Body::Update(discard(guard, banned))))
+    Ok(Body::Update(discard(guard, banned)))
 }
 
 fn subscribe(
@@ -156,20 +232,8 @@ async fn begin(
     }
 }
 
-/// Why the stream woke up.
-enum WakeReason {
-    End,
-    Look,
-    Message(Result<Option<wire::AgentMessage>, Status>),
-    Tick,
-}
-
 fn message(body: Body) -> wire::ServerMessage {
     wire::ServerMessage { body: Some(body) }
-}
-
-fn is_stale(quorum_age: Option<Duration>) -> bool {
-    quorum_age.is_none_or(|age| age > LEADER_SILENCE_MAX)
 }
 
 fn staleness(age: Option<Duration>, stale: bool) -> Body {
@@ -216,17 +280,5 @@ fn note(
             "body",
             "is neither expected nor known here",
         )),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_server_is_stale_after_two_seconds_without_its_leader() {
-        assert!(!is_stale(Some(Duration::from_secs(2))));
-        assert!(is_stale(Some(Duration::from_millis(2_001))));
-        assert!(is_stale(None), "it has not heard of one yet");
     }
 }

@@ -80,18 +80,8 @@ fn what_has_expired_leads_to_nothing_from_that_instant() {
         };
         cluster.sleep(MINUTE - 1);
         assert!(serves(&cluster), "{parent}: a millisecond before");
-        assert!(
-            !cluster
-                .state
-                .has_unpruned_expired_entries(&agent, cluster.timestamp())
-        );
         cluster.sleep(1);
         assert!(!serves(&cluster), "{parent}: it is not pruned yet");
-        assert!(
-            cluster
-                .state
-                .has_unpruned_expired_entries(&agent, cluster.timestamp())
-        );
 
         // Replicas of the first release would accept it: until all are upgraded, so does this one.
         let intent = cluster.entry_intent(AGENT, "web");

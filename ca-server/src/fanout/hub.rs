@@ -1,0 +1,140 @@
+//! The one task that decides which streams to wake: after commands, expiries, and changes of staleness.
+//!
+//! It wakes a few streams at a time and then yields. Waking all at once would fill the runtime's queue, and a denial,
+//! a request or a Raft message would wait for the whole broadcast.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mintmark_consensus::Consensus;
+use mintmark_identity::clock::Timestamp;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::shared_update::SharedUpdate;
+use super::{EVENTS_PER_ROUND, PushStreams, STALENESS_CHECK_INTERVAL, is_stale};
+use crate::state::{State, StatePosition, Urgency};
+
+/// Streams woken between two yields. Each causes about four polls, and Tokio resumes a yielding task after at most 61.
+const WAKES_PER_YIELD: usize = 8;
+/// After examining this many agents, the hub wakes one stream before it examines the state again. Otherwise a steady
+/// flow of changes to shared entries would keep it from waking any.
+const VISITS_PER_WAKE: usize = 64;
+
+pub(super) struct Hub {
+    streams: PushStreams,
+    consensus: Consensus,
+    /// Position, time and shared update at the last dispatch.
+    position: StatePosition,
+    time: Timestamp,
+    shared: Arc<SharedUpdate>,
+    next_entry_expiry: Option<Timestamp>,
+    events_in_round: usize,
+}
+
+impl Hub {
+    pub(super) fn new(streams: PushStreams, consensus: Consensus) -> Self {
+        let (position, shared) =
+            consensus.read(|state| (state.position(), streams.shared_update(state)));
+        Self {
+            time: streams.0.clock.now(),
+            streams,
+            consensus,
+            position,
+            shared,
+            next_entry_expiry: None,
+            events_in_round: 0,
+        }
+    }
+
+    pub(super) async fn run(mut self, token: CancellationToken) {
+        let consensus = self.consensus.clone();
+        let mut applied = consensus.watch_position();
+        let mut next_check = Instant::now();
+        while !token.is_cancelled() {
+            applied.mark_unchanged();
+            if Instant::now() >= next_check {
+                next_check = Instant::now() + STALENESS_CHECK_INTERVAL;
+                self.check_staleness();
+            }
+            let visited = consensus.read(|state| self.dispatch(state));
+            if self.wake_streams(visited / VISITS_PER_WAKE).await {
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = token.cancelled() => return,
+                changed = applied.changed() => if changed.is_err() { return },
+                () = self.streams.0.hub_waker.wait() => {}
+                () = sleep_until(next_check.min(Instant::now() + self.pause())) => {}
+            }
+        }
+    }
+
+    /// Queues the streams affected since the last call. Returns how many entries and agents were examined.
+    fn dispatch(&mut self, state: &State) -> usize {
+        let now = self.streams.0.clock.now();
+        let affected = state.affected_agents(self.position, self.time, now);
+        let events = state.events_after(self.position).map_or(0, |all| all.len());
+        let shared = self.streams.shared_update(state);
+        let mut open = self.streams.lock();
+        open.wakes.push_due(now);
+        if let Some(urgency) = shared.urgency_since(&self.shared) {
+            open.wakes.push_all(urgency);
+        }
+        let visited = match &affected {
+            Ok(affected) => {
+                for (agent, urgency) in &affected.agents {
+                    open.queue_agent(agent, *urgency);
+                }
+                affected.visited
+            }
+            Err(_) => {
+                open.wakes.push_all(Urgency::BroadcastDenial);
+                0
+            }
+        };
+        self.events_in_round = self.events_in_round.saturating_add(events);
+        if self.events_in_round >= EVENTS_PER_ROUND || affected.is_err() {
+            self.events_in_round = 0;
+            open.wakes.push_all(Urgency::Broadcast);
+            open.left
+                .retain(|agent, _| state.agent_record(agent).is_some());
+        }
+        drop(open);
+        (self.position, self.time, self.shared) = (state.position(), now, shared);
+        self.next_entry_expiry = state.next_entry_expiry(now);
+        self.streams.count_visited(visited);
+        visited
+    }
+
+    /// Wakes at least `count` queued streams, and at least one batch. Returns true if more are waiting.
+    async fn wake_streams(&self, count: usize) -> bool {
+        for _ in 0..=count / WAKES_PER_YIELD {
+            if !self.streams.wake_next(WAKES_PER_YIELD) {
+                return false;
+            }
+            tokio::task::yield_now().await;
+        }
+        true
+    }
+
+    fn check_staleness(&self) {
+        let stale = is_stale(self.consensus.time_since_quorum());
+        if self.streams.0.stale.swap(stale, Ordering::SeqCst) != stale {
+            // A stale server cannot deliver denials, so its agents must look for another one.
+            self.streams.lock().wakes.push_all(Urgency::BroadcastDenial);
+        }
+    }
+
+    /// Time until the next entry expires or a stream's deadline passes. Bounded, in case the wall clock jumps.
+    fn pause(&self) -> Duration {
+        let deadline = self.streams.lock().wakes.next_deadline();
+        let times = deadline.into_iter().chain(self.next_entry_expiry);
+        let now = self.streams.0.clock.now();
+        times
+            .map(|at| at.since(now))
+            .fold(STALENESS_CHECK_INTERVAL, Duration::min)
+    }
+}

@@ -1,0 +1,113 @@
+//! The part of an update that is the same for all agents. It is built once per change and shared by all streams.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use mintmark_identity::cluster_trust::ClusterAuthorities;
+use mintmark_proto::mintmark::agent::v1 as wire;
+
+use crate::state::{State, StatePosition, Urgency};
+
+/// The trust bundle, the tainted authorities and the defaults at one position.
+#[derive(Debug)]
+pub struct SharedUpdate {
+    /// The source of `bundle`. The state replaces it with every change, so it is compared by address.
+    trust: Option<Arc<ClusterAuthorities>>,
+    pub(super) bundle: Option<Arc<wire::Bundle>>,
+    pub(super) tainted: Vec<String>,
+    pub(super) taint_spreads: Vec<wire::TaintSpread>,
+    pub(super) defaults: Option<wire::Defaults>,
+}
+
+impl SharedUpdate {
+    fn new(state: &State, previous: Option<&Self>) -> Self {
+        let trust = state.cluster_authorities();
+        let bundle = match previous.filter(|previous| previous.has_trust(trust.as_ref())) {
+            Some(previous) => previous.bundle.clone(),
+            None => bundle(state).map(Arc::new),
+        };
+        let tainted: Vec<_> = state.all_authorities().filter(|one| one.tainted).collect();
+        // Without a spread, agents use their own default.
+        let spreads = tainted.iter().filter(|one| one.taint_spread_seconds > 0);
+        let spreads = spreads.map(|one| wire::TaintSpread {
+            authority_id: one.id.clone(),
+            seconds: one.taint_spread_seconds,
+        });
+        Self {
+            trust,
+            bundle,
+            taint_spreads: spreads.collect(),
+            tainted: tainted.iter().map(|one| one.id.clone()).collect(),
+            defaults: defaults(state),
+        }
+    }
+
+    /// How urgently streams that have seen `previous` must be woken. `None` if nothing changed.
+    pub(super) fn urgency_since(&self, previous: &Self) -> Option<Urgency> {
+        // Any change of trust may be a revocation.
+        if !self.has_trust(previous.trust.as_ref()) || !self.has_taints_of(previous) {
+            return Some(Urgency::BroadcastDenial);
+        }
+        (self.defaults != previous.defaults).then_some(Urgency::Broadcast)
+    }
+
+    pub(super) fn has_taints_of(&self, other: &Self) -> bool {
+        self.tainted == other.tainted && self.taint_spreads == other.taint_spreads
+    }
+
+    pub(super) fn bundle_sequence(&self) -> Option<u64> {
+        self.bundle.as_ref().map(|bundle| bundle.sequence)
+    }
+
+    fn has_trust(&self, trust: Option<&Arc<ClusterAuthorities>>) -> bool {
+        self.trust.as_ref().map(Arc::as_ptr) == trust.map(Arc::as_ptr)
+    }
+}
+
+/// Holds the latest [`SharedUpdate`].
+#[derive(Debug, Default)]
+pub struct SharedUpdateCache(Mutex<Option<(StatePosition, Arc<SharedUpdate>)>>);
+
+impl SharedUpdateCache {
+    /// Returns the shared update of this state.
+    pub fn get(&self, state: &State) -> Arc<SharedUpdate> {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let position = state.position();
+        let shared = match cached.take() {
+            Some((at, shared)) if at == position => shared,
+            Some((_, previous)) => {
+                let next = SharedUpdate::new(state, Some(&previous));
+                match next.urgency_since(&previous) {
+                    Some(_) => Arc::new(next),
+                    None => previous,
+                }
+            }
+            None => Arc::new(SharedUpdate::new(state, None)),
+        };
+        *cached = Some((position, Arc::clone(&shared)));
+        shared
+    }
+}
+
+fn bundle(state: &State) -> Option<wire::Bundle> {
+    Some(wire::Bundle {
+        trust_domain: state.trust_domain()?.to_string(),
+        document: state.bundle_document()?,
+        sequence: state.bundle_sequence(),
+    })
+}
+
+fn defaults(state: &State) -> Option<wire::Defaults> {
+    let settings = state.settings()?;
+    let addresses = state.servers().map(|server| server.api_address.clone());
+    Some(wire::Defaults {
+        x509_svid_ttl_seconds: settings.x509_svid_ttl_seconds,
+        jwt_svid_ttl_seconds: settings.jwt_svid_ttl_seconds,
+        pq: settings.pq,
+        servers: addresses.filter(|address| !address.is_empty()).collect(),
+        trust_domain_key_pin: state
+            .trust_domain_key()
+            .map(|key| key.spki_sha256.clone())
+            .unwrap_or_default(),
+        jwt_issuer: Some(settings.jwt_issuer.clone()),
+    })
+}
