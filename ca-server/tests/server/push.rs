@@ -241,6 +241,9 @@ async fn issuing_svids_and_changing_other_agents_entries_wakes_no_stream() {
     let mut home = Home::new();
     let server = home.ready().await;
     let (idle, busy) = (Agent::new(&server).await, Agent::new(&server).await);
+    // The end of the staleness with which a server starts wakes every stream.
+    let streams = &server.context().push_streams;
+    eventually("the server is fresh", || async { !streams.was_stale() }).await;
     let mut stream = Stream::open(&idle, None).await.unwrap();
     stream.next().await.unwrap();
     // The hub works in order, so it has no earlier wake-up left once this entry arrives.
