@@ -10,6 +10,7 @@
 )]
 
 mod agent_presence;
+mod agent_startup;
 mod approval_args;
 mod approvals;
 mod args;
@@ -45,6 +46,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{FromArgMatches as _, Parser as _};
 use mintmark_runtime::host::Host;
+use tokio::runtime::Builder;
 
 use args::{Cli, Color, Command};
 use command::report::ReportCommand;
@@ -54,6 +56,7 @@ use output::{Output, OutputFormat, print_error, print_styled_note};
 
 /// The command line is not one that this program knows.
 const WRONG_USAGE: &str = "MM-3004";
+const AGENT_WORKER_THREADS_MAX: usize = 2;
 
 /// Reads the command line. A directory that it names counts more than sockets that the environment names: those
 /// may be another cluster's. A cluster of this machine that is named in any way counts more than one elsewhere that only
@@ -117,13 +120,32 @@ fn explained() -> Option<String> {
 /// Runs the command that the process was started with.
 #[must_use]
 pub fn main() -> ExitCode {
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let is_plugin = kubectl::is_plugin(std::env::args_os().next().as_deref());
+    match agent_startup::parse(&arguments).filter(|_| !is_plugin) {
+        Some(args) => execute_on(agent_runtime(), agent_startup::run(args)),
+        None => parse_and_execute(is_plugin),
+    }
+}
+
+/// An agent mostly waits. A worker for each core of a large node would only add stacks and heaps.
+fn agent_runtime() -> Builder {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut runtime = Builder::new_multi_thread();
+    runtime.worker_threads(cores.min(AGENT_WORKER_THREADS_MAX));
+    runtime
+}
+
+// Inlined, its large stack frame would be touched by the agent too.
+#[inline(never)]
+fn parse_and_execute(is_plugin: bool) -> ExitCode {
     if let Some(text) = explained() {
         return match Output::new(OutputFormat::Table).print_raw(&text) {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => ExitCode::from(failure.exit() as u8),
         };
     }
-    if kubectl::is_plugin(std::env::args_os().next().as_deref()) {
+    if is_plugin {
         return match kubectl::PluginCli::try_parse() {
             Ok(cli) => execute(cli.options.color, kubectl::run(cli)),
             Err(error) => report_usage(&error),
@@ -153,7 +175,14 @@ fn execute(color: Color, command: impl Future<Output = Result<u8, Failure>>) -> 
         Color::Always => anstream::ColorChoice::Always.write_global(),
         Color::Never => anstream::ColorChoice::Never.write_global(),
     }
-    let outcome = tokio::runtime::Builder::new_multi_thread()
+    execute_on(Builder::new_multi_thread(), command)
+}
+
+fn execute_on(
+    mut runtime: Builder,
+    command: impl Future<Output = Result<u8, Failure>>,
+) -> ExitCode {
+    let outcome = runtime
         .enable_all()
         .build()
         .map_err(|e| Failure::new("MM-3000", Exit::Failure, "cannot start").with_cause(&e))

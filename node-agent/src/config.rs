@@ -45,8 +45,6 @@ pub enum LoadError {
 ///
 /// # Errors
 /// See [`LoadError`].
-// The parsers are generic and large. With `inline` they are compiled in the CLI, which is not optimised and so builds faster.
-#[inline]
 pub fn load(disk: &dyn Disk, path: &Path) -> Result<Config, LoadError> {
     completed(mintmark_runtime::config::load(disk, path)?)
 }
@@ -55,7 +53,6 @@ pub fn load(disk: &dyn Disk, path: &Path) -> Result<Config, LoadError> {
 ///
 /// # Errors
 /// See [`LoadError`].
-#[inline]
 pub fn parse(content: &[u8], path: &Path) -> Result<Config, LoadError> {
     completed(mintmark_runtime::config::parse_file_content(content, path)?)
 }

@@ -2,24 +2,17 @@
 //!
 //! Not here: what every daemon does around its work (`mintmark_runtime::daemon`).
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use futures_util::{FutureExt as _, future::LocalBoxFuture};
 use mintmark_runtime::{
     Host,
     daemon::{DaemonConfig, DaemonProcess, ParentProcess, ProcessError},
-    disk::Disk,
     telemetry::LogFormat,
 };
 
 use super::{RunError, run};
-use crate::{
-    Config,
-    config::{LoadError, load},
-};
+use crate::{Config, config::load};
 
 impl DaemonConfig for Config {
     fn log_format(&self) -> LogFormat {
@@ -39,20 +32,9 @@ impl DaemonConfig for Config {
 ///
 /// # Errors
 /// Why it did not start, or ended.
-#[inline]
 pub fn run_with_config_file(
     host: Host,
     path: PathBuf,
-    parent_process: Option<ParentProcess>,
-) -> LocalBoxFuture<'static, Result<(), RunError>> {
-    // Passed in, so that the caller compiles the parsers: see `config::load`.
-    run_process(host, path, load, parent_process)
-}
-
-fn run_process(
-    host: Host,
-    path: PathBuf,
-    load: fn(&dyn Disk, &Path) -> Result<Config, LoadError>,
     parent_process: Option<ParentProcess>,
 ) -> LocalBoxFuture<'static, Result<(), RunError>> {
     // Boxed, so that who calls it does not compile the whole agent again.

@@ -1,0 +1,78 @@
+//! Starts `mintmark agent run` without the command-line parser.
+//!
+//! Building the parser runs code of every command and takes megabytes of stack and heap, which the
+//! agent on each node would keep resident. Any other spelling of the command takes the usual path.
+
+use std::ffi::OsString;
+
+use mintmark_runtime::host::Host;
+
+use crate::command::daemon::{RunArgs, run_agent};
+use crate::connect::ConnectArgs;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{Output, OutputFormat};
+
+/// Recognizes `agent run --config FILE`, as service units, the Helm chart and `mintmark dev` write it.
+pub fn parse(arguments: &[OsString]) -> Option<RunArgs> {
+    let words: Option<Vec<&str>> = arguments.iter().map(|word| word.to_str()).collect();
+    let (file, exit_with_parent) = match *words?.as_slice() {
+        ["agent", "run", "--config", file] => (file, false),
+        ["agent", "run", "--exit-with-parent", "--config", file] => (file, true),
+        _ => return None,
+    };
+    (!file.is_empty() && !file.starts_with('-')).then(|| RunArgs {
+        config: file.into(),
+        exit_with_parent,
+    })
+}
+
+pub async fn run(args: RunArgs) -> Result<u8, Failure> {
+    let context = Context {
+        host: Host::os(),
+        output: Output::new(OutputFormat::Table),
+        args: ConnectArgs::default(),
+    };
+    run_agent(args, &context).await
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+    use crate::command::agent::AgentCommand;
+
+    fn words(line: &str) -> Vec<OsString> {
+        line.split(' ').map(OsString::from).collect()
+    }
+
+    #[test]
+    fn the_shortcut_agrees_with_the_parser() {
+        for line in [
+            "agent run --config a.toml",
+            "agent run --exit-with-parent --config /a.toml",
+        ] {
+            let cli = Cli::try_parse_from(words(&format!("mintmark {line}"))).unwrap();
+            let Command::Agent(AgentCommand::Run(parsed)) = cli.command else {
+                panic!("{line}");
+            };
+            let shortcut = parse(&words(line)).unwrap();
+            assert_eq!(format!("{shortcut:?}"), format!("{parsed:?}"));
+        }
+    }
+
+    #[test]
+    fn anything_else_is_left_to_the_parser() {
+        for line in [
+            "agent run",
+            "agent run --config --help",
+            "agent run --config ",
+            "agent run --config a.toml --color never",
+            "server run --config a.toml",
+        ] {
+            assert!(parse(&words(line)).is_none(), "{line}");
+        }
+    }
+}
