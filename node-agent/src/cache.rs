@@ -1,36 +1,42 @@
-//! The cache: one value that everything is served from, changed in few places, watched by many.
+//! The cache: the state that all local APIs serve from, and which entries workloads request.
 //!
-//! Responsible for: holding `state::State`, letting writers change it and readers see the
-//! latest whole value, and counting which entries streams want. Always holds: a reader sees one
-//! consistent value; every change wakes every watcher. Not here: deciding (`rotation_plan`), issuing
-//! (`rotation`), disk (`cache_file`), tokens (`jwt_svids`).
+//! A reader always gets one consistent snapshot. Snapshots share their data, so a change costs
+//! the same whatever the number of entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    convert::Infallible,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use mintmark_identity::{clock::Timestamp, entry::EntryId};
+use mintmark_identity::{clock::Timestamp, entry::EntryId, selector::Selectors};
+use mintmark_runtime::task::periodic::LoopWaker;
 use tokio::sync::watch;
 
 use self::{
     rotation_plan::{FailedIssuance, IssuanceProgress},
     state::AgentState,
+    subscriptions::{StateSubscription, Subscriptions},
 };
 
 pub mod cache_file;
+mod change_log;
 pub mod entries;
 pub mod frames;
+mod index;
 pub mod jwt_svids;
 pub mod record;
 pub mod rotation_plan;
 pub mod state;
+pub mod subscriptions;
+pub mod svids;
 
 /// The agent's cache. A clone is another handle of the same cache.
 #[derive(Clone, Debug)]
 pub struct AgentCache {
     state: Arc<watch::Sender<Arc<AgentState>>>,
-    requested_entries: Arc<watch::Sender<BTreeMap<EntryId, usize>>>,
+    subscriptions: Arc<Subscriptions>,
+    requests: Arc<SvidRequests>,
     with_issue_progress: Arc<Mutex<IssuanceProgress>>,
 }
 
@@ -40,7 +46,8 @@ impl AgentCache {
     pub fn new(state: AgentState) -> Self {
         Self {
             state: Arc::new(watch::Sender::new(Arc::new(state))),
-            requested_entries: Arc::new(watch::Sender::new(BTreeMap::new())),
+            subscriptions: Arc::default(),
+            requests: Arc::default(),
             with_issue_progress: Arc::default(),
         }
     }
@@ -56,66 +63,83 @@ impl AgentCache {
         self.state.subscribe()
     }
 
-    /// Follows which entries are wanted.
+    /// Follows the part of the state that a workload with these selectors can see.
     #[must_use]
-    pub fn watch_requested_entries(&self) -> watch::Receiver<BTreeMap<EntryId, usize>> {
-        self.requested_entries.subscribe()
+    pub fn subscribe(&self, selectors: Selectors) -> StateSubscription {
+        StateSubscription::new(self.clone(), selectors)
     }
 
     /// Changes the state and wakes the watchers. The closure must be short: readers wait.
     pub fn update<R>(&self, change: impl FnOnce(&mut AgentState) -> R) -> R {
-        let mut result = None;
-        self.state
-            .send_modify(|state| result = Some(change(Arc::make_mut(state))));
-        #[expect(
-            clippy::expect_used,
-            reason = "send_modify calls its closure exactly once"
-        )]
-        result.expect("the closure ran")
+        let Ok(result) = self.try_update(|state| Ok::<R, Infallible>(change(state)));
+        result
     }
 
-    /// Like `Self::change`, but nobody sees anything when the change fails.
+    /// Like [`Self::update`], but a failed change has no effect.
     ///
     /// # Errors
     /// The closure's own.
-    pub fn try_update<E>(
+    pub fn try_update<R, E>(
         &self,
-        change: impl FnOnce(&mut AgentState) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut result = Ok(());
+        change: impl FnOnce(&mut AgentState) -> Result<R, E>,
+    ) -> Result<R, E> {
+        let mut result = None;
         self.state.send_if_modified(|state| {
             let mut next = AgentState::clone(state);
-            result = change(&mut next);
-            if result.is_ok() {
+            let is_changed = result.insert(change(&mut next)).is_ok();
+            if is_changed {
+                // Under the write lock, so that no stream sends old data after the change is visible.
+                self.subscriptions.wake_affected(state, &next);
                 *state = Arc::new(next);
             }
-            result.is_ok()
+            is_changed
         });
-        result
+        #[expect(
+            clippy::expect_used,
+            reason = "send_if_modified calls its closure exactly once"
+        )]
+        result.expect("the closure ran")
     }
 
     /// The entries that streams want now.
     #[must_use]
     pub fn requested_entries(&self) -> BTreeSet<EntryId> {
-        self.requested_entries.borrow().keys().cloned().collect()
+        self.requests.lock().streams.keys().cloned().collect()
     }
 
     /// Declares that a stream wants these entries until the returned value is dropped.
     #[must_use]
     pub fn request_svids(&self, ids: impl IntoIterator<Item = EntryId>) -> SvidRequestGuard {
         let ids: BTreeSet<EntryId> = ids.into_iter().collect();
-        self.requested_entries.send_if_modified(|wanted| {
-            let before = wanted.len();
-            for id in &ids {
-                let count = wanted.entry(id.clone()).or_insert(0);
-                *count = count.saturating_add(1);
+        let mut counts = self.requests.lock();
+        for id in &ids {
+            let count = counts.streams.entry(id.clone()).or_insert(0);
+            *count = count.saturating_add(1);
+            if *count == 1 {
+                counts.changed.insert(id.clone());
+                self.requests.waker.wake();
             }
-            wanted.len() != before
-        });
+        }
         SvidRequestGuard {
-            wanted: Arc::clone(&self.requested_entries),
+            requests: Arc::clone(&self.requests),
             ids,
         }
+    }
+
+    /// The entries that gained their first stream or lost their last one since the previous call,
+    /// and whether each has a stream now. Includes entries whose stream has already closed again.
+    #[must_use]
+    pub fn take_request_changes(&self) -> Vec<(EntryId, bool)> {
+        let mut counts = self.requests.lock();
+        let changed = std::mem::take(&mut counts.changed).into_iter();
+        changed
+            .map(|id| (id.clone(), counts.streams.contains_key(&id)))
+            .collect()
+    }
+
+    /// Waits until [`Self::take_request_changes`] may return something. For a single caller.
+    pub async fn wait_for_request_changes(&self) {
+        self.requests.waker.wait().await;
     }
 
     /// Reads or changes what is known of attempts to issue.
@@ -140,10 +164,29 @@ impl AgentCache {
     }
 }
 
+#[derive(Debug, Default)]
+struct SvidRequests {
+    counts: Mutex<RequestCounts>,
+    waker: LoopWaker,
+}
+
+#[derive(Debug, Default)]
+struct RequestCounts {
+    /// How many streams request each entry.
+    streams: BTreeMap<EntryId, usize>,
+    changed: BTreeSet<EntryId>,
+}
+
+impl SvidRequests {
+    fn lock(&self) -> MutexGuard<'_, RequestCounts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A stream's wish for entries; dropping it ends the wish.
 #[derive(Debug)]
 pub struct SvidRequestGuard {
-    wanted: Arc<watch::Sender<BTreeMap<EntryId, usize>>>,
+    requests: Arc<SvidRequests>,
     ids: BTreeSet<EntryId>,
 }
 
@@ -157,17 +200,20 @@ impl SvidRequestGuard {
 
 impl Drop for SvidRequestGuard {
     fn drop(&mut self) {
-        self.wanted.send_if_modified(|wanted| {
-            let before = wanted.len();
-            for id in &self.ids {
-                if let Some(count) = wanted.get_mut(id) {
-                    *count = count.saturating_sub(1);
-                    if *count == 0 {
-                        wanted.remove(id);
-                    }
-                }
+        let mut counts = self.requests.lock();
+        for id in &self.ids {
+            let Some(count) = counts.streams.get_mut(id) else {
+                continue;
+            };
+            *count = count.saturating_sub(1);
+            if *count == 0 {
+                counts.streams.remove(id);
+                counts.changed.insert(id.clone());
+                self.requests.waker.wake();
             }
-            wanted.len() != before
-        });
+        }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use mintmark_identity::{clock::Clock, tls::SvidSource as _};
+use mintmark_identity::{
+    clock::{Clock, Timestamp},
+    tls::SvidSource as _,
+};
 use mintmark_runtime::{
     readiness::{PendingCondition, Readiness},
     task::Tasks,
@@ -23,15 +26,14 @@ use crate::{
     agent_svid::refusal::CurrentServerRefusal,
     cache::{
         AgentCache,
-        rotation_plan::{RotationPlanInputs, is_svid_outage},
-        state::AgentDenial,
+        state::{AgentDenial, AgentState},
     },
     server_tls::OwnSvid,
     trust::has_valid_anchor,
 };
 
-/// How often it looks. Time alone makes an SVID expire, and a clock that is set wakes nobody.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two checks. Nothing signals a step of the wall clock, which can expire SVIDs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Watches one agent.
 #[derive(Debug)]
@@ -40,9 +42,12 @@ pub struct HealthMonitor {
     cache: AgentCache,
     own: OwnSvid,
     server_refusal: CurrentServerRefusal,
-    cache_limit: usize,
+    /// Whether any entry needs an SVID.
+    needs_svids: watch::Receiver<bool>,
     readiness: Readiness,
     lacks_svids: bool,
+    /// The latest expiry of any workload SVID at the previous check.
+    last_expiry: Option<Timestamp>,
     /// What keeps the agent from being ready now.
     causes: BTreeMap<&'static str, PendingCondition>,
 }
@@ -50,16 +55,21 @@ pub struct HealthMonitor {
 impl HealthMonitor {
     /// Looks for the first time, so that an agent that cannot serve is at no moment ready.
     #[must_use]
-    pub fn new(context: &AgentContext, cache_limit: usize, readiness: &Readiness) -> Self {
+    pub fn new(
+        context: &AgentContext,
+        needs_svids: watch::Receiver<bool>,
+        readiness: &Readiness,
+    ) -> Self {
         let mut health = Self {
             clock: Arc::clone(&context.local_api.host.clock),
             cache: context.cache.clone(),
             own: context.own_svid.clone(),
             server_refusal: context.server_refusal.clone(),
-            cache_limit,
+            needs_svids,
             readiness: readiness.clone(),
             // The SVIDs of entries that were on disk expired there.
             lacks_svids: true,
+            last_expiry: None,
             causes: BTreeMap::new(),
         };
         health.look();
@@ -76,11 +86,14 @@ impl HealthMonitor {
 
     async fn watch(mut self, mut identity: watch::Receiver<u64>, stop: CancellationToken) {
         let mut changes = true;
+        let mut states = self.cache.watch();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 // An agent that is denied has no identity any more, and goes on being denied.
                 changed = identity.changed(), if changes => changes = changed.is_ok(),
+                Ok(()) = states.changed() => {}
+                Ok(()) = self.needs_svids.changed() => {}
                 () = stop.cancelled() => return,
             }
             self.look();
@@ -103,19 +116,20 @@ impl HealthMonitor {
         }
     }
 
+    /// Whether all workload SVIDs have expired. Waiting for the first ones does not count. Expired SVIDs
+    /// are dropped at once, so this relies on what the previous check saw.
+    fn is_svid_outage(&mut self, state: &AgentState, now: Timestamp) -> bool {
+        let previous = std::mem::replace(&mut self.last_expiry, state.svids.last_expiry());
+        let have_expired = match self.last_expiry {
+            Some(last) => last < now,
+            None => self.lacks_svids || previous.is_some_and(|last| last < now),
+        };
+        have_expired && *self.needs_svids.borrow()
+    }
+
     fn present(&mut self) -> BTreeSet<&'static str> {
-        let (state, requested_entries) = (self.cache.current(), self.cache.requested_entries());
-        let now = self.clock.now();
-        self.lacks_svids = self.cache.with_progress(|progress| {
-            let inputs = RotationPlanInputs {
-                state: &state,
-                requested_entries: &requested_entries,
-                progress,
-                cache_limit: self.cache_limit,
-                now,
-            };
-            is_svid_outage(&inputs, self.lacks_svids)
-        });
+        let (state, now) = (self.cache.current(), self.clock.now());
+        self.lacks_svids = self.is_svid_outage(&state, now);
         let own = self.own.svid();
         let bundle = state.trust_bundle();
         let causes = [

@@ -21,6 +21,7 @@ use crate::{
         AgentCache, SvidRequestGuard,
         jwt_svids::JwtSvidCache,
         state::{AgentState, WorkloadIdentity},
+        subscriptions::StateSubscription,
     },
     code, grpc_status,
     issuer::SvidIssuer,
@@ -113,6 +114,14 @@ impl AttestedCaller {
     fn all_selectors(&self) -> (&Selectors, Option<&Selectors>) {
         let represented = self.represents.as_ref();
         (&self.selectors, represented.map(|one| &one.selectors))
+    }
+
+    /// The selectors whose entries decide what this caller gets.
+    #[must_use]
+    pub fn watched_selectors(&self) -> Selectors {
+        let (own, represented) = self.all_selectors();
+        let represented = represented.into_iter().flatten();
+        own.iter().chain(represented).cloned().collect()
     }
 
     /// Whether the process may be another program, or gone, since it was looked at.
@@ -242,7 +251,7 @@ impl LocalApiState {
     }
 
     /// Follows the state for one caller. `renderer` makes the message of a moment; it is called
-    /// again on every change, and the message is sent if it differs from the last.
+    /// again on every change that affects the caller, and the message is sent if it differs from the last.
     pub fn stream_messages<R: MessageRenderer>(
         &self,
         caller: AttestedCaller,
@@ -281,7 +290,7 @@ struct StateFollower<R: MessageRenderer> {
     local_api: LocalApiState,
     caller: AttestedCaller,
     render: R,
-    changes: tokio::sync::watch::Receiver<Arc<AgentState>>,
+    changes: StateSubscription,
     want: Option<SvidRequestGuard>,
     last: Option<(R::Message, Vec<String>)>,
     give_up_waiting: tokio::time::Instant,
@@ -297,8 +306,7 @@ enum RenderOutcome<M> {
 
 impl<R: MessageRenderer> StateFollower<R> {
     fn new(local_api: LocalApiState, caller: AttestedCaller, slot: StreamSlot, render: R) -> Self {
-        let mut changes = local_api.cache.watch();
-        changes.mark_changed();
+        let changes = local_api.cache.subscribe(caller.watched_selectors());
         let splay = random_fraction(
             local_api.push_splay,
             draw_u64(local_api.host.entropy.as_ref()),
@@ -340,7 +348,7 @@ impl<R: MessageRenderer> StateFollower<R> {
 
     /// Looks at the present state.
     fn look(&mut self) -> Result<RenderOutcome<R::Message>, Status> {
-        let state = Arc::clone(&self.changes.borrow_and_update());
+        let state = self.changes.read(self.caller.watched_selectors());
         let identities = self.local_api.identities_for(&state, &self.caller)?;
         if self.render.needs_svids() {
             self.local_api.request_svids(&mut self.want, &identities);
@@ -369,12 +377,12 @@ impl<R: MessageRenderer> StateFollower<R> {
         let before = self.caller.clone();
         self.local_api.reattest_caller(&mut self.caller).await?;
         let is_same = before.all_selectors() == self.caller.all_selectors();
-        Ok(is_same && !self.changes.has_changed().unwrap_or(false))
+        Ok(is_same && !self.changes.has_changed())
     }
 
     async fn changed(&mut self, until: Option<tokio::time::Instant>) -> Result<(), Status> {
         tokio::select! {
-            changed = self.changes.changed() => changed.map_err(|_| grpc_status::shutting_down()),
+            () = self.changes.changed() => Ok(()),
             () = sleep_until_or_forever(until) => Ok(()),
             () = self.local_api.drain.wait_for_start() => Err(grpc_status::shutting_down()),
         }

@@ -17,6 +17,7 @@ use mintmark_identity::{
     secret::SecretBytes,
 };
 use mintmark_runtime::{Host, task::periodic::LoopWaker};
+use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -25,10 +26,10 @@ use crate::{
         entries::CachedEntry,
         jwt_svids::JwtSvidCache,
         rotation_plan::{
-            FailedIssuance, RotationAction, RotationPlan, RotationPlanInputs, plan_rotation,
+            FailedIssuance, RotationAction, RotationPlan, RotationPlanInputs, RotationPlanner,
             retry_at,
         },
-        state::{AgentState, CachedSvid, CertificateInputs},
+        state::{AgentDenial, AgentState, CachedSvid, CertificateInputs},
     },
     csr::KeyWithCsr,
     issuer::{IssueError, IssuedChain, SvidIssuer, X509Request},
@@ -42,7 +43,7 @@ pub const BATCH_MAX: usize = 500;
 const BATCH_MIN: usize = 10;
 /// Batches on their way at one time.
 const BATCHES_MAX: usize = 4;
-/// The plan is looked at this often even when nothing wakes it.
+/// Timers run on the monotonic clock, so a step of the wall clock or a suspend is noticed only this often.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What keeps SVIDs fresh.
@@ -58,7 +59,22 @@ pub struct SvidRotation {
     pub cache_limit: usize,
     /// Asks for a look at once: a server was reached again.
     pub loop_waker: LoopWaker,
+    /// Whether any entry needs an SVID, for the health check.
+    pub needs_svids: watch::Sender<bool>,
 }
+
+/// When the JWT-SVID cache was last purged, and against which bundles, taints, issuer and denial.
+struct TokenPurge {
+    at: Instant,
+    trust: TokenTrust,
+}
+
+type TokenTrust = (
+    Arc<BundleSet>,
+    Arc<BTreeMap<String, Timestamp>>,
+    Option<String>,
+    Option<AgentDenial>,
+);
 
 /// One SVID on its way.
 struct PendingSvid {
@@ -77,49 +93,60 @@ impl SvidRotation {
     /// Runs until the token is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut states = self.cache.watch();
-        let mut requested_entries = self.cache.watch_requested_entries();
+        let mut planner = RotationPlanner::new(self.cache_limit);
         let mut batches = FuturesUnordered::new();
         let mut batch_size = BATCH_MAX;
         let mut own_bundle: Option<Arc<Bundle>> = None;
+        let mut last_purge = None;
         loop {
             let state = Arc::clone(&states.borrow_and_update());
-            requested_entries.mark_unchanged();
-            self.follow_bundle(&state, &mut own_bundle).await;
-            let plan = self.plan();
-            self.tidy(&plan);
+            self.follow_bundle(&state, &mut own_bundle, &mut planner)
+                .await;
+            drop(state);
+            // The rest is planned as soon as a batch returns.
             let room = BATCHES_MAX.saturating_sub(batches.len());
-            // What finds no room is planned again as soon as a batch returns.
-            for due in due(&plan).chunks(batch_size).take(room) {
+            let plan = self.plan(&mut planner, batch_size.saturating_mul(room));
+            self.tidy(&plan);
+            self.purge_tokens(&mut last_purge);
+            self.count(&self.cache.current());
+            for due in due(&plan).chunks(batch_size) {
                 if let Some(batch) = self.prepare(due).await {
                     batches.push(batch);
                 }
             }
             let sleep = self.sleep(plan.wake_at);
+            drop(plan);
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
-                changed = requested_entries.changed() => if changed.is_err() { return },
-                Some(batch) = batches.next() => batch_size = self.take(batch, batch_size).await,
-                () = self.loop_waker.wait() => self.forget_passing_failures(),
+                () = self.cache.wait_for_request_changes() => {}
+                Some(batch) = batches.next() => {
+                    planner.reconsider(batch.asked.iter().map(|one| one.entry.entry.id.clone()));
+                    batch_size = self.take(batch, batch_size).await;
+                }
+                () = self.loop_waker.wait() => self.forget_passing_failures(&mut planner),
                 () = sleep => {}
                 () = stop.cancelled() => return,
             }
         }
     }
 
-    fn plan(&self) -> RotationPlan {
-        let state = self.cache.current();
-        let requested_entries = self.cache.requested_entries();
-        let now = self.host.clock.now();
-        let inputs = |progress: &mut _| {
-            plan_rotation(&RotationPlanInputs {
+    fn plan(&self, planner: &mut RotationPlanner, requests_max: usize) -> RotationPlan {
+        for (id, has_stream) in self.cache.take_request_changes() {
+            planner.note_use(id, has_stream);
+        }
+        let (state, now) = (self.cache.current(), self.host.clock.now());
+        let plan = self.cache.with_progress(|progress| {
+            planner.plan(&RotationPlanInputs {
                 state: &state,
-                requested_entries: &requested_entries,
                 progress,
-                cache_limit: self.cache_limit,
+                requests_max,
                 now,
             })
-        };
-        self.cache.with_progress(|progress| inputs(progress))
+        });
+        let needs_svids = planner.needs_svids();
+        self.needs_svids
+            .send_if_modified(|needs| std::mem::replace(needs, needs_svids) != needs_svids);
+        plan
     }
 
     async fn sleep(&self, until: Option<Timestamp>) {
@@ -128,7 +155,7 @@ impl SvidRotation {
         tokio::time::sleep(wait).await;
     }
 
-    /// Drops what is to be dropped and counts what is left.
+    /// Carries out the part of a plan that needs no server.
     fn tidy(&self, plan: &RotationPlan) {
         let now = self.host.clock.now();
         let drops: Vec<&EntryId> = plan
@@ -142,10 +169,13 @@ impl SvidRotation {
                 _ => None,
             })
             .collect();
-        if !drops.is_empty() {
+        if !drops.is_empty() || !plan.uses.is_empty() {
             self.cache.update(|state| {
                 for entry in drops {
                     state.drop_svid(entry);
+                }
+                for (entry, until) in &plan.uses {
+                    state.set_in_use_until(entry, *until);
                 }
             });
         }
@@ -154,15 +184,36 @@ impl SvidRotation {
         }
         let state = self.cache.current();
         self.cache.with_progress(|progress| {
-            progress.attempts.retain(|id, attempt| {
-                state
-                    .entries
-                    .get(id)
-                    .is_some_and(|held| held.arrival_number == attempt.arrival_number)
-            });
+            for id in &plan.evaluated {
+                let arrival_number = state.entries.get(id).map(|held| held.arrival_number);
+                let attempt = progress.attempts.get(id);
+                if attempt.is_some_and(|attempt| Some(attempt.arrival_number) != arrival_number) {
+                    progress.attempts.remove(id);
+                }
+            }
         });
-        self.jwt_svid_cache.remove_invalid(&state, now);
-        self.count(&state);
+    }
+
+    /// Removes invalid JWT-SVIDs at once if the trust domain withdrew them. Those that expired, or
+    /// whose entry changed, are never served anyway, so they can wait.
+    fn purge_tokens(&self, last_purge: &mut Option<TokenPurge>) {
+        let state = self.cache.current();
+        let purge = TokenPurge {
+            at: Instant::now(),
+            trust: (
+                Arc::clone(&state.bundles),
+                Arc::clone(&state.tainted_authorities),
+                state.defaults.jwt_issuer.clone(),
+                state.denial,
+            ),
+        };
+        let is_recent =
+            |last: &TokenPurge| last.trust == purge.trust && last.at.elapsed() < REPLAN_INTERVAL;
+        if !last_purge.as_ref().is_some_and(is_recent) {
+            self.jwt_svid_cache
+                .remove_invalid(&state, self.host.clock.now());
+            *last_purge = Some(purge);
+        }
     }
 
     fn count(&self, state: &AgentState) {
@@ -170,11 +221,7 @@ impl SvidRotation {
         self.metrics.entries.set(count(state.entries.len()));
         self.metrics.x509_svids.set(count(state.svids.len()));
         self.metrics.jwt_svids.set(count(self.jwt_svid_cache.len()));
-        let next = state
-            .svids
-            .values()
-            .map(|svid| svid.validity.not_after)
-            .min();
+        let next = state.svids.first_expiry();
         self.metrics
             .next_svid_expiry
             .set(next.map_or(0, Timestamp::unix_secs));
@@ -182,7 +229,12 @@ impl SvidRotation {
 
     /// An authority that left the bundle takes its SVIDs along: no peer accepts them any more. One that came
     /// may verify what was refused for want of it.
-    async fn follow_bundle(&self, state: &Arc<AgentState>, seen: &mut Option<Arc<Bundle>>) {
+    async fn follow_bundle(
+        &self,
+        state: &Arc<AgentState>,
+        seen: &mut Option<Arc<Bundle>>,
+        planner: &mut RotationPlanner,
+    ) {
         let now_bundle = state.trust_bundle().cloned();
         let shrank = match (seen.as_ref(), now_bundle.as_ref()) {
             (Some(before), Some(now)) if Arc::ptr_eq(before, now) => return,
@@ -193,7 +245,7 @@ impl SvidRotation {
             (before, now) => before.is_none() && now.is_some(),
         };
         // What did not verify for want of an authority is asked for again.
-        self.forget_passing_failures();
+        self.forget_passing_failures(planner);
         *seen = now_bundle;
         if !shrank || state.svids.is_empty() {
             return;
@@ -453,12 +505,13 @@ impl SvidRotation {
 
     /// A server was reached again, or an authority is known: what failed for want of them is tried at
     /// once, but for SVIDs that have time, so that a recovered server is not stormed.
-    fn forget_passing_failures(&self) {
+    fn forget_passing_failures(&self, planner: &mut RotationPlanner) {
         let state = self.cache.current();
         self.cache.with_progress(|progress| {
-            progress
-                .attempts
-                .retain(|id, attempt| !attempt.is_temporary || state.svids.contains_key(id));
+            let forgotten = progress.attempts.extract_if(.., |id, attempt| {
+                attempt.is_temporary && !state.svids.contains_key(id)
+            });
+            planner.reconsider(forgotten.map(|(id, _)| id));
         });
     }
 }

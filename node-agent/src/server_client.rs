@@ -3,11 +3,11 @@
 //! Responsible for: connections to servers, and calls on whichever of them answers. Always holds: a
 //! call goes to the server first that answered last, and its rules are those of `hedged_call`; a denial
 //! counts when most servers agree, or when no other server serves the agent; there is a new
-//! connection after the agent's SVID has changed, and to a server that did not answer. Not here:
+//! connection after the agent's SVID has changed; calls and the update stream share one server. Not here:
 //! the push stream (`sync`), whom to trust (`server_tls`).
 
 use std::{
-    collections::BTreeMap,
+    convert::Infallible,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -17,49 +17,68 @@ use mintmark_proto::mintmark::agent::v1::agent_client::AgentClient;
 use mintmark_runtime::{
     Host,
     grpc::{ChannelOptions, DialTarget, create_channel},
-    network::{Address, Network},
+    network::Address,
+    task::periodic::LoopWaker,
     tls::ClientConfigSource,
 };
+use tokio::time::Instant;
 use tonic::{Code, Status, transport::Channel};
 
-pub use self::hedged_call::CallFailure;
+pub use self::{connections::Connection, hedged_call::CallFailure};
 use self::{
-    hedge_delay::ResponseTimes,
+    connections::Connections,
+    hedge_delay::{HedgePostponement, ResponseTimes},
     hedged_call::{CALL_DEADLINE, ServerObservation, call_with_hedging},
     order::ServerOrder,
+    placement::check_health,
+    ranking::ServerRanking,
 };
 use crate::{
     grpc_status::{agent_denial, describe_with_causes, is_unknown_authority},
     metrics::Metrics,
 };
 
+mod connections;
 mod hedge_delay;
 mod hedged_call;
 mod order;
+mod placement;
+mod ranking;
 
-/// The largest answer: an update with every entry of a large agent.
-pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// How often a server is probed while calls or the stream of updates are open, and how long it may
-/// take to answer: after twice that a connection that was cut is noticed.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The largest response: the first update of an agent with 100,000 entries of up to 2.5 KiB each.
+pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// How long a connection may be silent before the agent sends a ping.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(12);
+/// How long the server may take to answer a ping. Giving up on a server that is merely slow would
+/// add a handshake to its load. A pending call does not wait for this: it is hedged.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What is known of servers.
 #[derive(Debug, Default)]
 struct KnownServers {
     order: ServerOrder,
+    ranking: ServerRanking,
     response_times: ResponseTimes,
-    channels: BTreeMap<Address, Channel>,
-    /// Rises whenever all connections are made again.
-    connections: u64,
+    connections: Connections,
+    /// The server of the open update stream.
+    stream_server: Option<Address>,
+    /// Where that stream should move.
+    move_target: Option<Address>,
 }
+
+/// Creates the channel to a server.
+type Connector = Arc<dyn Fn(&Address) -> Channel + Send + Sync>;
 
 /// The servers. A clone is another handle of the same.
 #[derive(Clone)]
 pub struct ServerClient {
-    network: Arc<dyn Network>,
+    connect: Connector,
     entropy: Arc<dyn Entropy>,
-    tls: ClientConfigSource,
     known: Arc<Mutex<KnownServers>>,
+    connections_changed: LoopWaker,
+    /// Woken when the update stream opens or the list of servers changes.
+    placement_changed: LoopWaker,
+    move_requested: LoopWaker,
     metrics: Arc<Metrics>,
 }
 
@@ -81,16 +100,38 @@ impl ServerClient {
         configured: Vec<Address>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let order = ServerOrder::new(configured, draw_u64(host.entropy.as_ref()));
+        let network = Arc::clone(&host.network);
+        let connect = move |address: &Address| {
+            let target = DialTarget::Tcp {
+                address: address.clone(),
+                tls: Some(Arc::clone(&tls)),
+            };
+            create_channel(Arc::clone(&network), target, channel_options())
+        };
+        let entropy = Arc::clone(&host.entropy);
+        Self::with_connector(Arc::new(connect), entropy, configured, metrics)
+    }
+
+    fn with_connector(
+        connect: Connector,
+        entropy: Arc<dyn Entropy>,
+        configured: Vec<Address>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let seed = draw_u64(entropy.as_ref());
+        let ranking = ServerRanking::new(seed);
         let known = KnownServers {
-            order,
+            order: ServerOrder::new(ranking.by_affinity(&configured, &[])),
+            ranking,
             ..KnownServers::default()
         };
         Self {
-            network: Arc::clone(&host.network),
-            entropy: Arc::clone(&host.entropy),
-            tls,
+            connect,
+            entropy,
             known: Arc::new(Mutex::new(known)),
+            connections_changed: LoopWaker::new(),
+            placement_changed: LoopWaker::new(),
+            move_requested: LoopWaker::new(),
             metrics,
         }
     }
@@ -136,51 +177,84 @@ impl ServerClient {
     /// Takes the addresses from a changed configuration.
     pub fn set_configured_addresses(&self, configured: Vec<Address>) {
         self.reorder(|order| order.set_configured(configured));
+        self.placement_changed.wake();
     }
 
     /// Learns addresses from a server. What is not an address is left out.
     pub fn add_learned_addresses(&self, servers: &[String]) {
         let learned = servers.iter().filter_map(|text| text.parse().ok());
-        self.with(|known| known.order.set_learned(learned.collect()));
+        let learned: Vec<Address> = learned.collect();
+        self.with(|known| {
+            if known.order.learned() != learned {
+                known.order.set_learned(learned);
+                self.placement_changed.wake();
+            }
+        });
+    }
+
+    /// The last measured round-trip time to a server.
+    #[must_use]
+    pub fn round_trip(&self, address: &Address) -> Option<Duration> {
+        self.with(|known| known.ranking.round_trip(address))
     }
 
     /// Makes all further calls on new connections: the agent's SVID changed.
     pub fn reconnect(&self) {
-        self.with(|known| {
-            known.channels.clear();
-            known.connections = known.connections.saturating_add(1);
-        });
+        self.with(|known| known.connections.close_all());
     }
 
-    /// The connection to a server.
+    /// The connection to a server, which is opened on first use.
+    #[must_use]
+    pub fn connection(&self, address: &Address) -> Connection {
+        self.with(|known| {
+            known.connections.get_or_open(address, || {
+                self.connections_changed.wake();
+                (self.connect)(address)
+            })
+        })
+    }
+
     #[must_use]
     pub fn channel(&self, address: &Address) -> Channel {
+        self.connection(address).channel
+    }
+
+    /// Records the connection of the update stream, or that there is none. That connection stays open.
+    pub fn set_stream(&self, connection: Option<&Connection>) {
         self.with(|known| {
-            let make = || {
-                let target = DialTarget::Tcp {
-                    address: address.clone(),
-                    tls: Some(Arc::clone(&self.tls)),
-                };
-                let options = ChannelOptions {
-                    response_timeout: CALL_DEADLINE,
-                    keep_alive_interval: KEEP_ALIVE_INTERVAL,
-                    keep_alive_timeout: KEEP_ALIVE_INTERVAL,
-                    ..ChannelOptions::default()
-                };
-                create_channel(Arc::clone(&self.network), target, options)
-            };
-            known
-                .channels
-                .entry(address.clone())
-                .or_insert_with(make)
-                .clone()
-        })
+            known.stream_server = connection.map(|connection| connection.address.clone());
+            known.move_target = None;
+            if let Some(connection) = connection {
+                known.connections.keep(connection);
+                self.placement_changed.wake();
+            }
+        });
+        self.connections_changed.wake();
+    }
+
+    /// Waits until the update stream should move, and returns the new server. Cancel safe.
+    pub async fn next_move(&self) -> Address {
+        loop {
+            self.move_requested.wait().await;
+            if let Some(target) = self.with(|known| known.move_target.take()) {
+                return target;
+            }
+        }
+    }
+
+    fn request_move(&self, target: &Address) {
+        self.with(|known| {
+            if known.stream_server.as_ref().is_some_and(|at| at != target) {
+                known.move_target = Some(target.clone());
+                self.move_requested.wake();
+            }
+        });
     }
 
     /// Our own service on a server.
     #[must_use]
     pub fn agent_client(&self, address: &Address) -> AgentClient<Channel> {
-        AgentClient::new(self.channel(address)).max_decoding_message_size(RESPONSE_BYTES_MAX)
+        agent_client(self.channel(address))
     }
 
     /// Makes a call on whichever server answers. It may be made on several: what it asks for must be
@@ -211,15 +285,39 @@ impl ServerClient {
     {
         let patience = self.with(|known| known.response_times);
         let waits = patience.delays(Arc::clone(&self.entropy));
-        let observe = |server: &Address, seen| self.observe(server, seen);
-        call_with_hedging(
-            self.addresses_in_order(),
-            waits,
-            send_request,
-            classify_failure,
-            observe,
-        )
-        .await
+        let (servers, postponement) = (self.addresses_in_order(), waits.postponement());
+        let (first, has_fallback) = (servers.first().cloned(), servers.len() > 1);
+        let observe = |server: &Address, seen| self.observe(server, seen, first.as_ref());
+        let send_request = |server: Address| {
+            let (request, postponement) = (send_request(server.clone()), &postponement);
+            async move {
+                tokio::select! {
+                    biased;
+                    response = request => response,
+                    never = self.postpone_hedging(&server, patience, postponement), if has_fallback => match never {},
+                }
+            }
+        };
+        call_with_hedging(servers, waits, send_request, classify_failure, observe).await
+    }
+
+    /// Tells a slow server from a frozen one with a health check. If the server responds, it is working
+    /// on the call, and repeating the call elsewhere would only add load.
+    async fn postpone_hedging(
+        &self,
+        server: &Address,
+        response_times: ResponseTimes,
+        postponement: &HedgePostponement,
+    ) -> Infallible {
+        let started = Instant::now();
+        tokio::time::sleep(response_times.liveness_check_delay()).await;
+        if let Some(channel) = self.with(|known| known.connections.get(server))
+            && Box::pin(check_health(channel)).await.is_ok()
+        {
+            let _hold = postponement.hold_until(started + response_times.responsive_delay());
+            return std::future::pending().await;
+        }
+        std::future::pending().await
     }
 
     async fn once_more_if_renewed<T, F>(
@@ -230,7 +328,7 @@ impl ServerClient {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let connections = || self.with(|known| known.connections);
+        let connections = || self.with(|known| known.connections.generation());
         let before = connections();
         let answer = call(address.clone()).await;
         if answer.as_ref().is_err_and(is_about_identity) && connections() != before {
@@ -240,7 +338,12 @@ impl ServerClient {
         answer
     }
 
-    fn observe(&self, server: &Address, server_observation: ServerObservation) {
+    fn observe(
+        &self,
+        server: &Address,
+        server_observation: ServerObservation,
+        asked_first: Option<&Address>,
+    ) {
         match server_observation {
             ServerObservation::HedgedRequestSent => {
                 tracing::debug!(%server, "asking it too: another is silent");
@@ -248,17 +351,41 @@ impl ServerClient {
             }
             ServerObservation::Answered(took) => {
                 self.with(|known| known.response_times.record(took));
-                self.prefer(server);
+                // A call that began before the agent moved must not bring it back.
+                if asked_first != Some(server) || self.current().as_ref() == Some(server) {
+                    self.prefer(server);
+                    self.request_move(server);
+                }
             }
             ServerObservation::Failed => self.deprioritize(server),
             ServerObservation::SlowerThanOtherServer => {
                 tracing::debug!(%server, "did not answer in time");
                 self.deprioritize(server);
-                // Nobody waits for what became of its connection.
-                self.with(|known| known.channels.remove(server));
+                // The connection may be dead. That of the update stream is left to the keep-alive, or
+                // the next call would open a second one to the same server.
+                self.with(|known| {
+                    if known.stream_server.as_ref() != Some(server) {
+                        known.connections.close(server);
+                    }
+                });
             }
         }
     }
+}
+
+fn channel_options() -> ChannelOptions {
+    ChannelOptions {
+        response_timeout: CALL_DEADLINE,
+        keep_alive_interval: KEEP_ALIVE_INTERVAL,
+        keep_alive_timeout: KEEP_ALIVE_TIMEOUT,
+        ..ChannelOptions::default()
+    }
+}
+
+/// The agent service on a connection.
+#[must_use]
+pub fn agent_client(channel: Channel) -> AgentClient<Channel> {
+    AgentClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// What a failed call tells.
@@ -295,5 +422,7 @@ fn is_about_identity(status: &Status) -> bool {
     )
 }
 
+#[cfg(test)]
+mod fleet_tests;
 #[cfg(test)]
 mod tests;

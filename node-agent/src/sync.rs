@@ -6,12 +6,20 @@
 //! denials that lead up to it are on disk; an update older than what the agent has seen is
 //! refused. Not here: what an update changes (`cache::state`).
 
-use std::{sync::Arc, time::Duration};
+use std::{sync::Arc, task::Poll, time::Duration};
 
 use mintmark_identity::{entropy::draw_u64, tls::SvidSource as _, trust_domain::TrustDomain};
 use mintmark_proto::mintmark::agent::v1 as pb;
-use mintmark_runtime::{Host, backoff::Backoff, network::Address, task::periodic::LoopWaker};
-use tokio::sync::{mpsc, watch};
+use mintmark_runtime::{
+    Host,
+    backoff::{Backoff, random_fraction},
+    network::Address,
+    task::periodic::LoopWaker,
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
@@ -26,11 +34,11 @@ use crate::{
     code,
     grpc_status::{
         SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, is_svid_rejected,
-        is_svid_unverifiable, is_unknown_authority, mintmark_error_code,
+        is_svid_unverifiable, is_unknown_authority, mintmark_error_code, overload_delay,
     },
     metrics::Metrics,
     pinning::{BundleRecheck, PinnedTrustDomainKey},
-    server_client::{CallFailure, ServerClient},
+    server_client::{CallFailure, Connection, ServerClient, agent_client},
     server_tls::OwnSvid,
     trust::ServerTrust,
     verify,
@@ -46,8 +54,20 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const SERVER_SEARCH_JITTER: Duration = Duration::from_millis(500);
 /// The longest pause in that search.
 const SERVER_SEARCH_RETRY_MAX: Duration = Duration::from_secs(5);
-/// How long another server may take to show that it is not stale.
+/// How long another server may take to show that it is not stale, in addition to the round trips.
 const SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Round trips for connecting, opening a stream, and one retransmission.
+const SERVER_SEARCH_ROUND_TRIPS: u32 = 8;
+/// The backoff between attempts to open a stream.
+const RECONNECT_DELAY_FIRST: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The agents of a failed server spread their first attempt over this time. It is short, because they
+/// receive no denials meanwhile. A server that cannot keep up spreads them further with retry hints.
+const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
+/// How often an overloaded server is tried before the next one, which costs a handshake.
+const OVERLOADED_ATTEMPTS_MAX: u32 = 3;
+/// A stream that ends after this long does not count against its server: servers limit the age of connections.
+const STABLE_STREAM_AGE: Duration = Duration::from_secs(60);
 
 /// Keeps the stream.
 #[derive(Clone, Debug)]
@@ -85,7 +105,9 @@ pub struct UpdateStream {
 
 /// An open stream.
 struct OpenStream {
-    address: Address,
+    connection: Connection,
+    /// The position that the server was asked to continue from.
+    resumed_from: Option<ServerPosition>,
     outgoing: mpsc::Sender<pb::AgentMessage>,
     incoming: Streaming<pb::ServerMessage>,
     /// A message that was read while looking whether the server is any good.
@@ -96,7 +118,11 @@ struct OpenStream {
 enum SessionEnd {
     /// The agent has a new SVID: the same server, a new connection.
     NewIdentity,
-    /// Another server is fresher.
+    /// Open another stream at once.
+    Reopen,
+    /// The server can tell which of the cached entries are shared, but only by sending them all again.
+    Resync(Box<Connection>),
+    /// Another server is fresher or nearer.
     Switch(Box<OpenStream>),
     /// The servers went on from an earlier state, in this epoch. First they learn which authorities they have lost:
     /// otherwise the agent would drop every SVID that these signed.
@@ -132,7 +158,7 @@ fn tell_namesakes(before: &NodeAliases, now: &NodeAliases) {
 impl UpdateStream {
     /// Runs until the token is cancelled, or the agent is denied and does not attest again.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+        let mut backoff = Backoff::new(RECONNECT_DELAY_FIRST, RECONNECT_DELAY_MAX);
         let mut next: Option<Box<OpenStream>> = None;
         let mut doubt = BundleRecheck::default();
         let mut suspected = false;
@@ -149,23 +175,7 @@ impl UpdateStream {
                 Ok(session) => {
                     doubt.clear();
                     suspected = false;
-                    self.set_connected(true);
-                    let address = session.address.clone();
-                    tracing::info!(server = %address, "receiving updates");
-                    let heard = self.cache.current().last_update_at;
-                    let end = self.listen(session, &stop).await;
-                    self.set_connected(false);
-                    // A server that takes the stream only to refuse it deserves longer and longer pauses.
-                    if self.cache.current().last_update_at != heard {
-                        backoff.reset();
-                    }
-                    if let SessionEnd::Failed(status) = &end {
-                        let status = describe_with_causes(status);
-                        tracing::warn!(server = %address, status, "the stream of updates ended");
-                        // Otherwise the next attempt would begin with the server that has just failed.
-                        self.servers.deprioritize(&address);
-                    }
-                    end
+                    self.run_session(session, &mut backoff, &stop).await
                 }
                 Err(status) => SessionEnd::Failed(status),
             };
@@ -177,14 +187,19 @@ impl UpdateStream {
                     }
                 }
                 // Nothing is wrong with the server, so there is no pause.
-                SessionEnd::NewIdentity => {}
+                SessionEnd::NewIdentity | SessionEnd::Reopen => {}
+                SessionEnd::Resync(connection) => next = self.resync(*connection, &stop).await,
                 SessionEnd::Switch(session) => next = Some(session),
                 SessionEnd::Restored(epoch) => self.show_past(epoch).await,
                 SessionEnd::Failed(status)
                     if status.code() == Code::FailedPrecondition
                         && self.reset_if_cluster_replaced().await => {}
+                SessionEnd::Failed(status) if overload_delay(&status).is_some() => {
+                    let hint = overload_delay(&status).unwrap_or_default();
+                    self.wait_for_capacity(hint, &mut backoff, &stop).await;
+                }
                 SessionEnd::Failed(status) => {
-                    let delay = backoff.next_delay(draw_u64(self.host.entropy.as_ref()));
+                    let delay = self.retry_delay(&mut backoff, was_open);
                     // One or two failures are usual while a server restarts.
                     if backoff.consecutive_failures() == 3 {
                         tell_silence(&status);
@@ -214,6 +229,79 @@ impl UpdateStream {
                 }
             }
         }
+    }
+
+    async fn run_session(
+        &mut self,
+        session: OpenStream,
+        backoff: &mut Backoff,
+        stop: &CancellationToken,
+    ) -> SessionEnd {
+        let (address, opened_at) = (session.connection.address.clone(), Instant::now());
+        self.servers.set_stream(Some(&session.connection));
+        self.set_connected(true);
+        tracing::info!(server = %address, "receiving updates");
+        let heard = self.cache.current().last_update_at;
+        let end = self.listen(session, stop).await;
+        self.servers.set_stream(None);
+        self.set_connected(false);
+        // A server that takes the stream only to refuse it deserves longer and longer pauses.
+        if self.cache.current().last_update_at != heard {
+            backoff.reset();
+        }
+        if let SessionEnd::Failed(status) = &end {
+            let is_overloaded = overload_delay(status).is_some();
+            let status = describe_with_causes(status);
+            tracing::warn!(server = %address, status, "the stream of updates ended");
+            if opened_at.elapsed() < STABLE_STREAM_AGE && !is_overloaded {
+                // Otherwise the next attempt would begin with the server that has just failed.
+                self.servers.deprioritize(&address);
+            }
+        }
+        end
+    }
+
+    /// Waits as long as an overloaded server asks, and keeps the connection to it for the next attempt.
+    async fn wait_for_capacity(
+        &self,
+        hint: Duration,
+        backoff: &mut Backoff,
+        stop: &CancellationToken,
+    ) {
+        let delay = self.retry_delay(backoff, false).max(hint);
+        if backoff
+            .consecutive_failures()
+            .is_multiple_of(OVERLOADED_ATTEMPTS_MAX)
+            && let Some(server) = self.servers.current()
+        {
+            self.servers.deprioritize(&server);
+        }
+        stop.run_until_cancelled(tokio::time::sleep(delay)).await;
+    }
+
+    fn retry_delay(&self, backoff: &mut Backoff, was_open: bool) -> Duration {
+        let draw = draw_u64(self.host.entropy.as_ref());
+        let is_first = was_open && backoff.consecutive_failures() == 0;
+        let spread = is_first.then(|| random_fraction(RECONNECT_SPREAD, draw));
+        backoff.next_delay(draw).max(spread.unwrap_or_default())
+    }
+
+    /// Requests all entries again. The previous stream has already shown the server this agent's position.
+    async fn resync(
+        &self,
+        connection: Connection,
+        stop: &CancellationToken,
+    ) -> Option<Box<OpenStream>> {
+        tracing::info!("requesting all entries again, to learn which ones are shared");
+        let opened = stop
+            .run_until_cancelled(self.open_from(connection, None))
+            .await?;
+        if opened.is_err() {
+            // The next stream leads here again.
+            stop.run_until_cancelled(tokio::time::sleep(RECONNECT_SPREAD))
+                .await;
+        }
+        opened.ok().map(Box::new)
     }
 
     /// A server that refuses the agent's stream may do so because the agent is denied. One that knows less than the
@@ -329,8 +417,17 @@ impl UpdateStream {
     }
 
     async fn open(&self, address: Address) -> Result<OpenStream, Status> {
+        let connection = self.servers.connection(&address);
+        self.open_from(connection, self.cache.current().position)
+            .await
+    }
+
+    async fn open_from(
+        &self,
+        connection: Connection,
+        seen: Option<ServerPosition>,
+    ) -> Result<OpenStream, Status> {
         let (outgoing, messages) = mpsc::channel(OUTGOING_QUEUE_LEN);
-        let seen = self.cache.current().position;
         let begin = pb::agent_message::Begin {
             resume_from: seen.map(to_wire),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -351,14 +448,15 @@ impl UpdateStream {
             .send(begin)
             .await
             .map_err(|_| Status::internal("the channel is closed"))?;
-        let mut client = self.servers.agent_client(&address);
+        let mut client = agent_client(connection.channel.clone());
         let opening = client.sync(ReceiverStream::new(messages));
         let incoming = tokio::time::timeout(OPEN_TIMEOUT, opening)
             .await
             .map_err(|_| Status::deadline_exceeded("the server took too long to answer"))??
             .into_inner();
         Ok(OpenStream {
-            address,
+            connection,
+            resumed_from: seen,
             outgoing,
             incoming,
             first: None,
@@ -369,7 +467,7 @@ impl UpdateStream {
         let mut acknowledged: Option<SavedCachePosition> = None;
         let mut seeking = ServerSearch::default();
         if let Some(first) = session.first.take()
-            && let Some(end) = self.take(first, &session.address, &mut seeking)
+            && let Some(end) = self.take(first, &session, &mut seeking)
         {
             return end;
         }
@@ -379,7 +477,7 @@ impl UpdateStream {
             tokio::select! {
                 message = session.incoming.message() => {
                     let end = match message {
-                        Ok(Some(message)) => self.take(message, &session.address, &mut seeking),
+                        Ok(Some(message)) => self.take(message, &session, &mut seeking),
                         Ok(None) => Some(SessionEnd::Failed(Status::unavailable("the server closed the stream"))),
                         // The server ends the stream of the last SVID when it sees the new one.
                         Err(_) if self.svid_version.has_changed().unwrap_or(false) => {
@@ -407,16 +505,25 @@ impl UpdateStream {
                     }
                     self.acknowledge(&session, &mut acknowledged);
                 }
-                session = seeking.next() => {
-                    tracing::info!(server = %session.address, "switching to a server that is up to date");
-                    self.servers.prefer(&session.address);
-                    return SessionEnd::Switch(session);
-                }
+                target = self.servers.next_move() => seeking.begin_move(self.clone(), target),
+                session = seeking.next() => return self.switch_to(session),
                 changed = self.svid_version.changed() => {
                     return if changed.is_err() { SessionEnd::Stopped } else { SessionEnd::NewIdentity };
                 }
                 () = stop.cancelled() => return SessionEnd::Stopped,
             }
+        }
+    }
+
+    fn switch_to(&self, session: Box<OpenStream>) -> SessionEnd {
+        let server = &session.connection.address;
+        tracing::info!(%server, "switching to another server");
+        self.servers.prefer(server);
+        // The new stream's first update is relative to where the agent was when it opened.
+        if session.resumed_from == self.cache.current().position {
+            SessionEnd::Switch(session)
+        } else {
+            SessionEnd::Reopen
         }
     }
 
@@ -479,11 +586,18 @@ impl UpdateStream {
     fn take(
         &self,
         message: pb::ServerMessage,
-        address: &Address,
+        session: &OpenStream,
         seeking: &mut ServerSearch,
     ) -> Option<SessionEnd> {
+        let address = &session.connection.address;
         match message.body {
-            Some(pb::server_message::Body::Update(update)) => self.update(update),
+            Some(pb::server_message::Body::Update(update)) => {
+                let can_classify = update.marks_shared_entries && session.resumed_from.is_some();
+                self.update(update).or_else(|| {
+                    let is_needed = can_classify && self.cache.current().has_unclassified_entries;
+                    is_needed.then(|| SessionEnd::Resync(Box::new(session.connection.clone())))
+                })
+            }
             Some(pb::server_message::Body::Stale(stale)) => {
                 tracing::warn!(server = %address, seconds = stale.seconds, "the server is out of date");
                 self.metrics.quorum_reachable.set(0);
@@ -591,6 +705,8 @@ impl UpdateStream {
 
     /// Opens a stream and returns it if the server behind it is not stale.
     async fn probe(&self, address: Address) -> Option<Box<OpenStream>> {
+        let round_trip = self.servers.round_trip(&address).unwrap_or_default();
+        let limit = SERVER_SEARCH_TIMEOUT + round_trip * SERVER_SEARCH_ROUND_TRIPS;
         let probe = async {
             let mut session = self.open(address).await.ok()?;
             let first = session.incoming.message().await.ok()??;
@@ -599,38 +715,58 @@ impl UpdateStream {
             session.first = Some(first);
             (!stale).then(|| Box::new(session))
         };
-        tokio::time::timeout(SERVER_SEARCH_TIMEOUT, probe)
-            .await
-            .ok()?
+        tokio::time::timeout(limit, probe).await.ok()?
     }
 }
 
-type Search = std::pin::Pin<Box<dyn Future<Output = Box<OpenStream>> + Send>>;
+type Search = std::pin::Pin<Box<dyn Future<Output = Option<Box<OpenStream>>> + Send>>;
 
-/// The search for a better server, while there is one.
+/// Attempts to open a stream to a better server, while the current stream stays open.
 #[derive(Default)]
-struct ServerSearch(Option<Search>);
+struct ServerSearch {
+    /// For any server that is not stale. It ends only when it finds one.
+    fresh: Option<Search>,
+    /// For one particular server, once.
+    target: Option<(Address, Search)>,
+}
 
 impl ServerSearch {
     fn begin(&mut self, stream: UpdateStream, from: Address) {
-        if self.0.is_none() {
-            self.0 = Some(Box::pin(stream.seek(from)));
-        }
+        self.fresh
+            .get_or_insert_with(|| Box::pin(async move { Some(stream.seek(from).await) }));
     }
 
     fn stop(&mut self) {
-        self.0 = None;
+        self.fresh = None;
+    }
+
+    fn begin_move(&mut self, stream: UpdateStream, target: Address) {
+        if self.target.as_ref().is_none_or(|(to, _)| *to != target) {
+            let address = target.clone();
+            let search: Search = Box::pin(async move { stream.probe(address).await });
+            self.target = Some((target, search));
+        }
     }
 
     async fn next(&mut self) -> Box<OpenStream> {
-        match &mut self.0 {
-            None => std::future::pending().await,
-            Some(search) => {
-                let found = search.as_mut().await;
-                self.0 = None;
-                found
+        std::future::poll_fn(|context| {
+            if let Some((_, search)) = &mut self.target
+                && let Poll::Ready(found) = search.as_mut().poll(context)
+            {
+                self.target = None;
+                if let Some(session) = found {
+                    return Poll::Ready(session);
+                }
             }
-        }
+            if let Some(search) = &mut self.fresh
+                && let Poll::Ready(Some(session)) = search.as_mut().poll(context)
+            {
+                self.fresh = None;
+                return Poll::Ready(session);
+            }
+            Poll::Pending
+        })
+        .await
     }
 }
 
@@ -655,7 +791,7 @@ fn judge(server: &Address, status: &Status) -> CallFailure {
     tracing::debug!(%server, reason, "no stream of updates");
     if agent_denial(status).is_some() {
         CallFailure::NeedsConfirmation
-    } else if is_svid_rejected(status) {
+    } else if is_svid_rejected(status) || overload_delay(status).is_some() {
         CallFailure::RequestRejected
     } else if is_unknown_authority(status) {
         CallFailure::UnverifiedServer

@@ -178,7 +178,7 @@ impl AgentContext {
             audit_log_checks: self.audit_log_checks.clone(),
             metrics: Arc::clone(&self.metrics),
         };
-        let health = HealthMonitor::new(self, config.limits.x509_svids, readiness);
+        let health = HealthMonitor::new(self, rotation.needs_svids.subscribe(), readiness);
         health.start(agent_svid.svid_version.subscribe(), tasks);
         let (failed, failure) = oneshot::channel();
         let stop = tasks.cancellation_token();
@@ -207,6 +207,10 @@ impl AgentContext {
         let entropy = Arc::clone(&self.local_api.host.entropy);
         let following = trust.follow_cache(entropy, self.cache.clone(), tasks.cancellation_token());
         tasks.spawn("trust", following);
+        tasks.spawn(
+            "servers",
+            self.servers.clone().run(tasks.cancellation_token()),
+        );
         self.keep_statements(pinned_trust_domain_key.clone(), tasks);
         let gate = readiness.add_condition("first update");
         let first_update = self
@@ -264,6 +268,8 @@ impl AgentContext {
             metrics: Arc::clone(&self.metrics),
             cache_limit: config.limits.x509_svids,
             loop_waker: rotation_waker,
+            // Until the first plan, assume that cached entries do.
+            needs_svids: watch::Sender::new(!self.cache.current().entries.is_empty()),
         }
     }
 

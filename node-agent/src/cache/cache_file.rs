@@ -34,7 +34,7 @@ use crate::{code, server_tls::OwnSvid};
 
 /// Below this size the file is never rewritten: it is read in an instant.
 const COMPACT_BYTES_MIN: usize = 1 << 20;
-/// A file that has grown to this many times its content is rewritten.
+/// A file is rewritten when it has grown to this many times its size after the last rewrite.
 const COMPACT_FACTOR: usize = 4;
 
 /// Up to where the disk agrees with the cache, and the bundle that is served there.
@@ -110,6 +110,8 @@ struct WrittenFile {
     /// nonces that would come next.
     sealer: Option<FrameSealer>,
     length: usize,
+    /// The length after the last rewrite.
+    compact_length: usize,
     state: AgentState,
 }
 
@@ -293,19 +295,24 @@ impl CacheFileWriter {
         let salt = draw_bytes::<KEY_LEN>(self.host.entropy.as_ref());
         let context = context(&self.empty_state, agent);
         let mut sealer = FrameSealer::new(&place.key, salt, &context).map_err(io::Error::other)?;
-        let mut file = sealer.header();
-        if let Some(frame) = CacheFrame::diff(&self.empty_state, state) {
-            let plain = Zeroizing::new(frame.encode_to_vec());
-            file.extend(sealer.seal(&plain).map_err(io::Error::other)?);
-        }
-        let length = file.len();
         let (disk, path) = (Arc::clone(&self.host.disk), place.file.clone());
-        let write = move || disk.write_atomic(&path, &file, disk::MODE_SECRET);
+        let (empty, snapshot) = (self.empty_state.clone(), state.clone());
+        // Encoding all entries takes too long for a thread that also serves workloads.
+        let write = move || {
+            let mut file = sealer.header();
+            for frame in CacheFrame::snapshot(&empty, &snapshot) {
+                let plain = Zeroizing::new(frame.encode_to_vec());
+                file.extend(sealer.seal(&plain).map_err(io::Error::other)?);
+            }
+            disk.write_atomic(&path, &file, disk::MODE_SECRET)?;
+            io::Result::Ok((sealer, file.len()))
+        };
         self.written = None;
-        self.host.disk.run(write).await??;
+        let (sealer, length) = self.host.disk.run(write).await??;
         self.written = Some(WrittenFile {
             sealer: Some(sealer),
             length,
+            compact_length: length,
             state: state.clone(),
         });
         Ok(())
@@ -324,7 +331,8 @@ async fn append(
         return Ok(true);
     };
     let plain = Zeroizing::new(frame.encode_to_vec());
-    let live = content_size(state)
+    let live = written
+        .compact_length
         .saturating_mul(COMPACT_FACTOR)
         .max(COMPACT_BYTES_MIN);
     if written.length.saturating_add(plain.len()) > live {
@@ -340,24 +348,6 @@ async fn append(
     written.length = length;
     written.state = state.clone();
     Ok(true)
-}
-
-/// Roughly how many bytes the state needs.
-fn content_size(state: &AgentState) -> usize {
-    state
-        .svids
-        .values()
-        .map(|svid| {
-            svid.chain
-                .iter()
-                .map(Vec::len)
-                .sum::<usize>()
-                .saturating_add(400)
-        })
-        .fold(
-            state.entries.len().saturating_mul(300),
-            usize::saturating_add,
-        )
 }
 
 /// What seals a file to one agent.
@@ -390,6 +380,7 @@ fn read(
     Ok(Some(WrittenFile {
         sealer: None,
         length: file.len(),
+        compact_length: file.len(),
         state,
     }))
 }

@@ -5,10 +5,7 @@
 //! what one workload is shown. Always holds: the index names every entry exactly once; matches
 //! come oldest entry first (ties: smaller id) with each non-empty hint once. Not here: SVIDs.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
 use mintmark_identity::{
     clock::Timestamp,
@@ -16,6 +13,9 @@ use mintmark_identity::{
     selector::{Selector, Selectors},
     spiffe_id::SpiffeId,
 };
+use rpds::RedBlackTreeMapSync;
+
+use super::index::EntryIndex;
 
 /// An entry as this agent holds it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,6 +26,10 @@ pub struct CachedEntry {
     /// Counts arrivals at this agent: an answer to a question that was asked about an earlier
     /// arrival of the same id is dropped.
     pub arrival_number: u64,
+    /// Whether other nodes serve this entry too. Its SVID is then issued on first use only.
+    pub is_shared: bool,
+    /// Until when the SVID is renewed because a local workload used it.
+    pub in_use_until: Option<Timestamp>,
 }
 
 impl CachedEntry {
@@ -50,18 +54,20 @@ pub struct NearMatch {
     pub missing: Vec<Selector>,
 }
 
-/// All entries of this agent.
+/// All entries of this agent. A clone shares all data with the original.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct CachedEntries {
-    by_id: BTreeMap<EntryId, CachedEntry>,
-    /// Entries by their smallest selector: a caller without that one cannot match.
-    by_selector: BTreeMap<Selector, BTreeSet<EntryId>>,
+    by_id: RedBlackTreeMapSync<EntryId, CachedEntry>,
+    /// Each entry under one of its selectors: a caller without that one cannot match. The least
+    /// used one is chosen, because thousands of entries may share a namespace or a group.
+    by_selector: EntryIndex<Selector>,
+    by_expiry: EntryIndex<Timestamp>,
 }
 
 impl CachedEntries {
     #[must_use]
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.by_id.size()
     }
 
     /// Whether there is none.
@@ -89,43 +95,61 @@ impl CachedEntries {
         arrived_at: Timestamp,
         arrival_number: u64,
     ) -> bool {
-        if self
-            .by_id
-            .get(&entry.id)
-            .is_some_and(|held| *held.entry == entry)
-        {
+        let previous = self.by_id.get(&entry.id);
+        if previous.is_some_and(|held| *held.entry == entry) {
             return false;
         }
-        self.remove(&entry.id.clone());
-        if let Some(first) = entry.selectors.first() {
-            self.by_selector
-                .entry(first.clone())
-                .or_default()
-                .insert(entry.id.clone());
+        let is_shared = previous.is_some_and(|held| held.is_shared);
+        let in_use_until = previous.and_then(|held| held.in_use_until);
+        self.remove(&entry.id);
+        let selectors = entry.selectors.iter();
+        if let Some(rarest) = selectors.min_by_key(|one| self.by_selector.count(one)) {
+            self.by_selector.insert(rarest, &entry.id);
+        }
+        if let Some(expires_at) = &entry.expires_at {
+            self.by_expiry.insert(expires_at, &entry.id);
         }
         let held = CachedEntry {
             entry: Arc::new(entry),
             received_at: arrived_at,
             arrival_number,
+            is_shared,
+            in_use_until,
         };
-        self.by_id.insert(held.entry.id.clone(), held);
+        self.by_id.insert_mut(held.entry.id.clone(), held);
         true
+    }
+
+    /// Returns whether the flag changed.
+    pub(super) fn set_shared(&mut self, id: &EntryId, is_shared: bool) -> bool {
+        let held = self.by_id.get_mut(id);
+        held.is_some_and(|held| std::mem::replace(&mut held.is_shared, is_shared) != is_shared)
+    }
+
+    /// Returns whether the time changed.
+    pub(super) fn set_in_use_until(&mut self, id: &EntryId, until: Timestamp) -> bool {
+        let held = self.by_id.get_mut(id);
+        held.is_some_and(|held| held.in_use_until.replace(until) != Some(until))
     }
 
     /// Removes an entry. Returns whether it was there.
     pub fn remove(&mut self, id: &EntryId) -> bool {
-        let Some(held) = self.by_id.remove(id) else {
+        let Some(held) = self.by_id.get(id) else {
             return false;
         };
-        if let Some(first) = held.entry.selectors.first()
-            && let Some(ids) = self.by_selector.get_mut(first)
-        {
-            ids.remove(id);
-            if ids.is_empty() {
-                self.by_selector.remove(first);
-            }
+        for selector in &held.entry.selectors {
+            self.by_selector.remove(selector, id);
         }
-        true
+        if let Some(expires_at) = &held.entry.expires_at {
+            self.by_expiry.remove(expires_at, id);
+        }
+        self.by_id.remove_mut(id)
+    }
+
+    /// The entries that a lookup has to compare with these selectors.
+    pub(super) fn candidates(&self, selectors: &Selectors) -> Vec<&CachedEntry> {
+        let ids = selectors.iter().flat_map(|one| self.by_selector.get(one));
+        ids.filter_map(|id| self.by_id.get(id)).collect()
     }
 
     /// What a caller with these selectors is shown, in the order it is shown: the first is its
@@ -133,11 +157,9 @@ impl CachedEntries {
     /// (WLA-19).
     #[must_use]
     pub fn matching(&self, caller_selectors: &Selectors, now: Timestamp) -> Vec<CachedEntry> {
-        let mut found: Vec<&CachedEntry> = caller_selectors
-            .iter()
-            .filter_map(|selector| self.by_selector.get(selector))
-            .flatten()
-            .filter_map(|id| self.by_id.get(id))
+        let mut found: Vec<&CachedEntry> = self
+            .candidates(caller_selectors)
+            .into_iter()
             .filter(|held| held.is_served(now) && held.entry.matches(caller_selectors))
             .collect();
         found.sort_by(|a, b| a.rank().cmp(&b.rank()));
@@ -200,20 +222,20 @@ impl CachedEntries {
     /// The next moment after `now` at which an entry ends.
     #[must_use]
     pub fn next_expiry(&self, now: Timestamp) -> Option<Timestamp> {
-        self.by_id
-            .values()
-            .filter_map(|held| held.entry.expires_at)
-            .filter(|end| *end > now)
-            .min()
+        let later = (Bound::Excluded(now), Bound::Unbounded);
+        self.by_expiry.range(later).next().map(|(end, _)| *end)
     }
 
-    /// Whether an entry ended after `last_checked_at` and by `now`.
-    #[must_use]
-    pub fn expired_between(&self, last_checked_at: Timestamp, now: Timestamp) -> bool {
-        self.by_id
-            .values()
-            .filter_map(|held| held.entry.expires_at)
-            .any(|end| last_checked_at < end && end <= now)
+    /// The entries that expired after `last_checked_at` and by `now`.
+    pub fn expired_between(
+        &self,
+        last_checked_at: Timestamp,
+        now: Timestamp,
+    ) -> impl Iterator<Item = &EntryId> {
+        let later = (Bound::Excluded(last_checked_at), Bound::Unbounded);
+        let ends = self.by_expiry.range(later);
+        ends.take_while(move |(end, _)| **end <= now)
+            .map(|(_, id)| id)
     }
 }
 
@@ -319,8 +341,8 @@ mod tests {
         );
         assert_eq!(entries.next_expiry(at(199)), Some(at(200)));
         assert_eq!(entries.next_expiry(at(200)), None);
-        assert!(entries.expired_between(at(199), at(200)));
-        assert!(!entries.expired_between(at(200), at(300)));
+        assert_eq!(entries.expired_between(at(199), at(200)).count(), 1);
+        assert_eq!(entries.expired_between(at(200), at(300)).count(), 0);
     }
 
     #[test]

@@ -20,9 +20,13 @@ use mintmark_identity::{
 use mintmark_proto::mintmark::state::v1 as pb;
 use prost::Message;
 
-use super::state::{
-    AgentState, CachedSvid, CertificateInputs, ServerPosition, TrustDomainDefaults,
+use super::{
+    entries::CachedEntry,
+    state::{AgentState, CachedSvid, CertificateInputs, ServerPosition, TrustDomainDefaults},
 };
+
+/// How many entries, with their SVIDs, one frame of a snapshot holds. This keeps it below `FRAME_MAX`.
+const SNAPSHOT_FRAME_ENTRIES: usize = 500;
 
 /// One frame: everything that changed at once.
 #[derive(Clone, PartialEq, Message)]
@@ -49,6 +53,21 @@ struct EntryRecord {
     entry: Option<pb::Entry>,
     #[prost(int64, tag = "2")]
     since_ms: i64,
+    #[prost(bool, tag = "3")]
+    is_shared: bool,
+    #[prost(int64, optional, tag = "4")]
+    in_use_until_ms: Option<i64>,
+}
+
+impl EntryRecord {
+    fn of(held: &CachedEntry) -> Self {
+        Self {
+            entry: Some(pb::Entry::from(held.entry.as_ref())),
+            since_ms: held.received_at.unix_millis(),
+            is_shared: held.is_shared,
+            in_use_until_ms: held.in_use_until.map(Timestamp::unix_millis),
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -126,6 +145,9 @@ struct StateMetadataRecord {
     taint_spreads: BTreeMap<String, u64>,
     #[prost(bytes = "vec", tag = "11")]
     trust_domain_key_pin: Vec<u8>,
+    /// False in files of release 0.3, which has no `is_shared`.
+    #[prost(bool, tag = "12")]
+    are_entries_classified: bool,
     #[prost(string, optional, tag = "130")]
     jwt_issuer: Option<String>,
 }
@@ -148,34 +170,62 @@ impl CacheFrame {
     #[must_use]
     pub fn diff(before: &AgentState, after: &AgentState) -> Option<Self> {
         let mut frame = Self::default();
-        if !Arc::ptr_eq(&before.entries, &after.entries) {
-            frame.entries = after
-                .entries
-                .iter()
-                .filter(|held| before.entries.get(&held.entry.id) != Some(held))
-                .map(|held| EntryRecord {
-                    entry: Some(pb::Entry::from(held.entry.as_ref())),
-                    since_ms: held.received_at.unix_millis(),
-                })
-                .collect();
-            frame.removed_entries = before
-                .entries
-                .iter()
-                .filter(|held| after.entries.get(&held.entry.id).is_none())
-                .map(|held| held.entry.id.to_string())
-                .collect();
+        for id in after.changed_entries(before) {
+            frame.diff_entry(&id, before, after);
         }
+        frame.diff_metadata(before, after);
+        (frame != Self::default()).then_some(frame)
+    }
+
+    /// The frames that build `state` from `empty`, created one at a time.
+    pub fn snapshot<'a>(
+        empty: &'a AgentState,
+        state: &'a AgentState,
+    ) -> impl Iterator<Item = Self> + 'a {
+        let mut entries = state.entries.iter().peekable();
+        let mut is_done = false;
+        std::iter::from_fn(move || {
+            if is_done {
+                return None;
+            }
+            let mut frame = Self::default();
+            for held in entries.by_ref().take(SNAPSHOT_FRAME_ENTRIES) {
+                frame.diff_entry(&held.entry.id, empty, state);
+            }
+            // The position comes last, so that a truncated file does not claim to be complete.
+            is_done = entries.peek().is_none();
+            if is_done {
+                frame.diff_metadata(empty, state);
+            }
+            (frame != Self::default()).then_some(frame)
+        })
+    }
+
+    fn diff_entry(&mut self, id: &EntryId, before: &AgentState, after: &AgentState) {
+        match (before.entries.get(id), after.entries.get(id)) {
+            (old, Some(new)) if old != Some(new) => self.entries.push(EntryRecord::of(new)),
+            (Some(_), None) => self.removed_entries.push(id.to_string()),
+            _ => {}
+        }
+        let same =
+            |a: &CachedSvid, b: &CachedSvid| a.serial == b.serial && a.renew_at == b.renew_at;
+        match (before.svids.get(id), after.svids.get(id)) {
+            (old, Some(new)) if !old.is_some_and(|old| same(old, new)) => {
+                self.svids.push(SvidRecord::of(new));
+            }
+            (Some(_), None) => self.removed_svids.push(id.to_string()),
+            _ => {}
+        }
+    }
+
+    fn diff_metadata(&mut self, before: &AgentState, after: &AgentState) {
         if !Arc::ptr_eq(&before.bundles, &after.bundles) {
-            frame.diff_bundles(&before.bundles, after);
-        }
-        if !Arc::ptr_eq(&before.svids, &after.svids) {
-            frame.diff_svids(before, after);
+            self.diff_bundles(&before.bundles, after);
         }
         let general = StateMetadataRecord::of(after);
         if StateMetadataRecord::of(before) != general {
-            frame.general = Some(general);
+            self.general = Some(general);
         }
-        (frame != Self::default()).then_some(frame)
     }
 
     fn diff_bundles(&mut self, before: &BundleSet, now: &AgentState) {
@@ -199,24 +249,6 @@ impl CacheFrame {
             .collect();
     }
 
-    fn diff_svids(&mut self, before: &AgentState, now: &AgentState) {
-        let same = |a: &Arc<CachedSvid>, b: &Arc<CachedSvid>| {
-            Arc::ptr_eq(a, b) || (a.serial == b.serial && a.renew_at == b.renew_at)
-        };
-        self.svids = now
-            .svids
-            .iter()
-            .filter(|(id, svid)| !before.svids.get(*id).is_some_and(|old| same(old, svid)))
-            .map(|(_, svid)| SvidRecord::of(svid))
-            .collect();
-        self.removed_svids = before
-            .svids
-            .keys()
-            .filter(|id| !now.svids.contains_key(*id))
-            .map(EntryId::to_string)
-            .collect();
-    }
-
     /// Reads a frame and applies it.
     ///
     /// # Errors
@@ -225,8 +257,7 @@ impl CacheFrame {
         let frame = Self::decode(bytes).map_err(|_| RecordError("frame"))?;
         for id in &frame.removed_entries {
             let id = EntryId::parse(id.as_str()).map_err(|_| RecordError("entry id"))?;
-            Arc::make_mut(&mut state.entries).remove(&id);
-            state.drop_svid(&id);
+            state.remove_entry(&id);
         }
         for id in &frame.removed_svids {
             state.drop_svid(&EntryId::parse(id.as_str()).map_err(|_| RecordError("entry id"))?);
@@ -234,7 +265,14 @@ impl CacheFrame {
         for record in &frame.entries {
             let wire = record.entry.as_ref().ok_or(RecordError("entry"))?;
             let entry = RegistrationEntry::try_from(wire).map_err(|_| RecordError("entry"))?;
-            state.restore_entry(entry, Timestamp::from_unix_millis(record.since_ms));
+            let (id, since) = (
+                entry.id.clone(),
+                Timestamp::from_unix_millis(record.since_ms),
+            );
+            state.put_entry(entry, Some(record.is_shared), since);
+            if let Some(until) = record.in_use_until_ms {
+                state.set_in_use_until(&id, Timestamp::from_unix_millis(until));
+            }
         }
         replay_bundles(&frame, state)?;
         for record in frame.svids {
@@ -342,6 +380,7 @@ impl StateMetadataRecord {
             hybrid: state.defaults.uses_hybrid_signatures,
             servers: state.defaults.servers.clone(),
             trust_domain_key_pin: state.defaults.trust_domain_key_pin.clone(),
+            are_entries_classified: !state.has_unclassified_entries,
             jwt_issuer: state.defaults.jwt_issuer.clone(),
             taint_spreads: state
                 .taint_spreads
@@ -359,6 +398,7 @@ impl StateMetadataRecord {
         });
         state.last_update_at = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
         state.bundle_sequence = self.bundle_sequence;
+        state.has_unclassified_entries = !self.are_entries_classified;
         let tainted_authorities = self.tainted_authorities.into_iter();
         state.tainted_authorities = Arc::new(
             tainted_authorities

@@ -1,13 +1,12 @@
-//! What to do next for the workloads' SVIDs: a pure decision.
+//! Decides which workload SVIDs to issue, renew and drop, without performing any I/O.
 //!
-//! Responsible for: `plan(inputs) -> RotationPlan`, where the plan says which SVIDs to issue, renew and
-//! drop now, whether streams must look again, and when to ask next. Always holds: the same
-//! inputs give the same plan; an SVID that still holds is never dropped because a renewal
-//! failed; nothing is asked for twice at once; no more than the cache limit is pre-fetched.
-//! Not here: doing any of it (`rotation`).
+//! The planner is incremental: it re-evaluates only entries that changed or whose timer fired, and
+//! returns the same plan as a new planner would. A valid SVID is never dropped because its renewal
+//! failed, and no SVID is requested twice at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,11 +14,21 @@ use mintmark_identity::{clock::Timestamp, entry::EntryId};
 
 use mintmark_runtime::backoff::random_fraction;
 
+use self::{
+    entry_queue::EntryQueue,
+    selection::{Rank, Selection},
+};
 use super::{
     entries::CachedEntry,
     state::{AgentState, CachedSvid, CertificateInputs},
 };
 
+mod entry_queue;
+mod selection;
+
+/// An identity counts as in use for at least this long after its last use, or for the lifetime of
+/// its SVID if that is longer: a workload that polls has to return before its SVID expires.
+pub const IN_USE_PERIOD_MIN: Duration = Duration::from_secs(3_600);
 /// Over how long an agent spreads the renewal of SVIDs under a newly tainted authority, so that
 /// a fleet does not ask at the same instant. Short: the authority is suspect. When it is only replaced,
 /// servers may name a longer time.
@@ -59,17 +68,14 @@ pub struct IssuanceProgress {
     pub attempts: BTreeMap<EntryId, FailedIssuance>,
 }
 
-/// Everything the decision depends on.
+/// The inputs of one plan.
 #[derive(Clone, Copy, Debug)]
 pub struct RotationPlanInputs<'a> {
-    /// What the agent serves from.
-    pub state: &'a AgentState,
-    /// Entries that an open stream waits for or uses.
-    pub requested_entries: &'a BTreeSet<EntryId>,
-    /// Running and failed attempts.
+    pub state: &'a Arc<AgentState>,
+    /// Running and failed attempts. Report each change with [`RotationPlanner::reconsider`].
     pub progress: &'a IssuanceProgress,
-    /// How many SVIDs to hold beyond those that are wanted.
-    pub cache_limit: usize,
+    /// How many SVIDs the plan may request. The rest stays queued for the next plan.
+    pub requests_max: usize,
     pub now: Timestamp,
 }
 
@@ -111,179 +117,252 @@ pub enum RotationAction {
 pub struct RotationPlan {
     /// Drops first, then what a workload waits for, then renewals by expiry, then pre-fetching.
     pub actions: Vec<RotationAction>,
+    /// New values for [`CachedEntry::in_use_until`], to be stored before the next plan.
+    pub uses: Vec<(EntryId, Timestamp)>,
+    /// The entries that this plan evaluated, which is a measure of its cost.
+    pub evaluated: BTreeSet<EntryId>,
     /// The next moment at which time alone changes the plan.
     pub wake_at: Option<Timestamp>,
 }
 
-/// Decides what to do next.
-#[must_use]
-pub fn plan_rotation(inputs: &RotationPlanInputs<'_>) -> RotationPlan {
-    let mut plan = RotationPlan::default();
-    if inputs.state.denial.is_some() {
-        return plan;
-    }
-    let live = drop_ended(inputs, &mut plan);
-    let fresh = kept_fresh(inputs, &live);
-    drop_unused(inputs, &live, &fresh, &mut plan);
-    tell_ends(inputs, &mut plan);
-    let mut renewals: Vec<(Timestamp, RotationAction)> = Vec::new();
-    let mut prefetch: Vec<RotationAction> = Vec::new();
-    for (id, held) in &fresh {
-        if inputs.progress.in_flight.contains(*id) {
-            continue;
+/// The order in which due SVIDs are requested.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Urgency {
+    /// A workload is waiting.
+    Requested,
+    /// By the expiry of the current SVID.
+    Renewal(Timestamp, RenewReason),
+    Prefetch,
+}
+
+/// Plans rotation from the changes since its previous plan.
+#[derive(Debug)]
+pub struct RotationPlanner {
+    /// The state and time of the previous plan.
+    previous: Option<(Arc<AgentState>, Timestamp)>,
+    /// Entries with an open stream.
+    requested: BTreeSet<EntryId>,
+    /// Entries whose first stream opened, or whose last one closed, since the previous plan.
+    just_used: BTreeSet<EntryId>,
+    dirty: BTreeSet<EntryId>,
+    selection: Selection,
+    /// When time alone changes the decision about an entry.
+    timers: EntryQueue<Timestamp>,
+    due: EntryQueue<Urgency>,
+}
+
+impl RotationPlanner {
+    /// `cache_limit` bounds the number of SVIDs, but entries with an open stream always get one.
+    #[must_use]
+    pub fn new(cache_limit: usize) -> Self {
+        Self {
+            previous: None,
+            requested: BTreeSet::new(),
+            just_used: BTreeSet::new(),
+            dirty: BTreeSet::new(),
+            selection: Selection::new(cache_limit),
+            timers: EntryQueue::default(),
+            due: EntryQueue::default(),
         }
-        let svid = live.get(*id);
-        let (due, why) = svid.map_or((inputs.now, RenewReason::Due), |svid| {
-            next_renewal(inputs, held, svid)
-        });
-        let at = due.max(not_before(inputs, held, svid.is_some()));
-        let entry = (*id).clone();
-        if at > inputs.now {
-            wake(&mut plan, at);
-        } else if let Some(svid) = svid {
-            renewals.push((
-                svid.validity.not_after,
-                RotationAction::Renew { entry, why },
-            ));
-        } else if inputs.requested_entries.contains(*id) {
-            plan.actions.push(RotationAction::Issue { entry });
+    }
+
+    /// Records that a workload used an entry, and whether its stream is still open.
+    pub fn note_use(&mut self, id: EntryId, has_stream: bool) {
+        if has_stream {
+            self.requested.insert(id.clone());
         } else {
-            prefetch.push(RotationAction::Issue { entry });
+            self.requested.remove(&id);
         }
+        self.just_used.insert(id.clone());
+        self.dirty.insert(id);
     }
-    renewals.sort();
-    plan.actions
-        .extend(renewals.into_iter().map(|(_, action)| action));
-    plan.actions.extend(prefetch);
-    plan
-}
 
-/// Whether workloads are without any valid SVID although they had some. First SVIDs that are on their way do not
-/// count. It needs the last answer (`lacked`), because expired SVIDs are dropped before the next ones arrive.
-#[must_use]
-pub fn is_svid_outage(inputs: &RotationPlanInputs<'_>, was_outage: bool) -> bool {
-    let svids = &inputs.state.svids;
-    let holds = |svid: &CachedSvid| inputs.now <= svid.validity.not_after;
-    if svids.values().any(|svid| holds(svid)) {
-        return false;
+    /// Makes the next plan evaluate these entries again.
+    pub fn reconsider(&mut self, ids: impl IntoIterator<Item = EntryId>) {
+        self.dirty.extend(ids);
     }
-    (was_outage || !svids.is_empty()) && !kept_fresh(inputs, &LiveSvids::new()).is_empty()
-}
 
-type LiveSvids<'a> = BTreeMap<&'a EntryId, &'a CachedSvid>;
-
-/// Plans to drop what time has ended, and returns the SVIDs that remain.
-fn drop_ended<'a>(inputs: &RotationPlanInputs<'a>, plan: &mut RotationPlan) -> LiveSvids<'a> {
-    let mut live = LiveSvids::new();
-    for (id, svid) in inputs.state.svids.iter() {
-        let served = inputs
-            .state
-            .entries
-            .get(id)
-            .is_some_and(|held| held.is_served(inputs.now));
-        let why = if svid.validity.not_after < inputs.now {
-            DropReason::Expired
-        } else if served {
-            wake(
-                plan,
-                svid.validity
-                    .not_after
-                    // An SVID is still valid at `not_after` itself.
-                    .saturating_add(Duration::from_millis(1)),
-            );
-            live.insert(id, svid.as_ref());
-            continue;
-        } else {
-            DropReason::EntryEnded
-        };
-        plan.actions.push(RotationAction::Drop {
-            entry: id.clone(),
-            why,
-        });
+    /// Whether the last plan keeps at least one SVID valid.
+    #[must_use]
+    pub fn needs_svids(&self) -> bool {
+        self.selection.best().is_some_and(Rank::is_renewed)
     }
-    live
-}
 
-/// The entries whose SVIDs are kept valid: the wanted ones, then, while there is room, those that have one already,
-/// then the oldest of the rest.
-fn kept_fresh<'a>(
-    inputs: &RotationPlanInputs<'a>,
-    live: &LiveSvids<'a>,
-) -> BTreeMap<&'a EntryId, &'a CachedEntry> {
-    let served = inputs
-        .state
-        .entries
-        .iter()
-        .filter(|held| held.is_served(inputs.now));
-    let (requested_entries, mut rest): (Vec<&CachedEntry>, Vec<&CachedEntry>) =
-        served.partition(|held| inputs.requested_entries.contains(&held.entry.id));
-    let room = inputs.cache_limit.saturating_sub(requested_entries.len());
-    rest.retain(|held| !held.entry.disable_x509_svid_prefetch);
-    if rest.len() > room {
-        let rank = |held: &CachedEntry| (!live.contains_key(&held.entry.id), held.entry.created_at);
-        rest.sort_by(|a, b| {
-            rank(a)
-                .cmp(&rank(b))
-                .then_with(|| a.entry.id.cmp(&b.entry.id))
-        });
-        rest.truncate(room);
-    }
-    requested_entries
-        .into_iter()
-        .chain(rest)
-        .map(|held| (&held.entry.id, held))
-        .collect()
-}
-
-/// An SVID that is not kept fresh stays for a caller who comes back, but only until it would
-/// have to be renewed and while the cache has room; the soonest to expire go first.
-fn drop_unused(
-    inputs: &RotationPlanInputs<'_>,
-    live: &LiveSvids<'_>,
-    fresh: &BTreeMap<&EntryId, &CachedEntry>,
-    plan: &mut RotationPlan,
-) {
-    let mut idle: Vec<(bool, Timestamp, Timestamp, &EntryId)> = live
-        .iter()
-        .filter(|(id, _)| !fresh.contains_key(**id))
-        .map(|(id, svid)| {
-            let renew_at =
-                replaced_at(inputs, svid).map_or(svid.renew_at, |at| at.min(svid.renew_at));
-            (
-                inputs.now < renew_at,
-                svid.validity.not_after,
-                renew_at,
-                *id,
-            )
-        })
-        .collect();
-    idle.sort();
-    let fresh_held = live.len().saturating_sub(idle.len());
-    let excess = idle
-        .len()
-        .saturating_sub(inputs.cache_limit.saturating_sub(fresh_held));
-    for (at, (young, _, renew_at, id)) in idle.into_iter().enumerate() {
-        if young && at >= excess {
-            wake(plan, renew_at);
-        } else {
-            plan.actions.push(RotationAction::Drop {
-                entry: id.clone(),
-                why: DropReason::Unused,
+    /// Decides what to do now.
+    #[must_use]
+    pub fn plan(&mut self, inputs: &RotationPlanInputs<'_>) -> RotationPlan {
+        let mut plan = RotationPlan::default();
+        let mut dirty = self.take_dirty(inputs);
+        for id in &dirty {
+            let rank = self.rank(id, inputs, &mut plan.uses);
+            self.selection.set(id, rank);
+        }
+        self.just_used.clear();
+        dirty.extend(self.selection.rebalance());
+        let mut drops: Vec<_> = dirty
+            .iter()
+            .filter_map(|id| Some((self.schedule(id, inputs)?, id.clone())))
+            .collect();
+        drops.sort();
+        for ((_, why), entry) in drops {
+            // Evaluated again next time, whether or not the action was carried out.
+            self.dirty.insert(entry.clone());
+            plan.actions.push(RotationAction::Drop { entry, why });
+        }
+        let (entries, now) = (&inputs.state.entries, inputs.now);
+        // Setting the clock back makes expired entries valid again, which streams must learn too.
+        let notified = inputs.state.entry_expiry_notified_until;
+        if notified > now || entries.expired_between(notified, now).next().is_some() {
+            plan.actions.push(RotationAction::NotifyStreams);
+        }
+        for (urgency, entry) in self.due.iter().take(inputs.requests_max).cloned() {
+            self.dirty.insert(entry.clone());
+            plan.actions.push(match urgency {
+                Urgency::Renewal(_, why) => RotationAction::Renew { entry, why },
+                Urgency::Requested | Urgency::Prefetch => RotationAction::Issue { entry },
             });
         }
+        let next_timer = self.timers.iter().next().map(|(at, _)| *at);
+        plan.wake_at = next_timer.into_iter().chain(entries.next_expiry(now)).min();
+        plan.evaluated = dirty;
+        plan
+    }
+
+    /// The entries whose decision may have changed since the previous plan.
+    fn take_dirty(&mut self, inputs: &RotationPlanInputs<'_>) -> BTreeSet<EntryId> {
+        let (state, now) = (inputs.state, inputs.now);
+        let mut dirty = std::mem::take(&mut self.dirty);
+        let all = || state.entries.iter().map(|held| held.entry.id.clone());
+        let Some((before, then)) = self.previous.replace((Arc::clone(state), now)) else {
+            dirty.extend(all());
+            return dirty;
+        };
+        dirty.extend(state.changed_entries(&before));
+        if now < then || before.denial != state.denial {
+            dirty.extend(all());
+        }
+        if before.tainted_authorities != state.tainted_authorities
+            || before.taint_spreads != state.taint_spreads
+        {
+            dirty.extend(state.svids.keys().cloned());
+        }
+        dirty.extend(state.entries.expired_between(then, now).cloned());
+        let fired = self.timers.iter().take_while(|(at, _)| *at <= now);
+        dirty.extend(fired.map(|(_, id)| id.clone()));
+        dirty
+    }
+
+    /// An entry's claim to a place in the cache, if it has one. Adds to `uses` when its use has to be recorded.
+    fn rank(
+        &self,
+        id: &EntryId,
+        inputs: &RotationPlanInputs<'_>,
+        uses: &mut Vec<(EntryId, Timestamp)>,
+    ) -> Option<Rank> {
+        let held = served_entry(id, inputs)?;
+        let (svid, now) = (valid_svid(id, inputs), inputs.now);
+        let has_stream = self.requested.contains(id);
+        let may_prefetch = !held.entry.disable_x509_svid_prefetch;
+        let mut in_use_until = held.in_use_until;
+        if may_prefetch && (has_stream || self.just_used.contains(id)) {
+            let ttl = held
+                .entry
+                .x509_svid_ttl
+                .or(inputs.state.defaults.x509_svid_ttl);
+            let lifetime = svid.map(|svid| svid.validity.lifetime()).or(ttl);
+            let period = lifetime.unwrap_or_default().max(IN_USE_PERIOD_MIN);
+            let needed = now.saturating_add(period);
+            if in_use_until < Some(needed) {
+                // The margin keeps a workload that polls from causing a disk write each time.
+                let until = needed.saturating_add(period / 4);
+                uses.push((id.clone(), until));
+                in_use_until = Some(until);
+            }
+        }
+        let in_use_until = in_use_until.filter(|until| may_prefetch && now < *until);
+        if has_stream {
+            Some(Rank::Streamed)
+        } else if let Some(until) = in_use_until {
+            Some(Rank::recently_used(until))
+        } else if may_prefetch && !held.is_shared {
+            Some(Rank::Prefetched {
+                lacks_svid: svid.is_none(),
+                created_at: held.entry.created_at,
+            })
+        } else {
+            let svid = svid.filter(|svid| now < unused_until(inputs, svid))?;
+            Some(Rank::unused(svid.validity.not_after))
+        }
+    }
+
+    /// Updates an entry's timer and its place in the queue. If its SVID has to be dropped, returns the
+    /// SVID's expiry and the reason.
+    fn schedule(
+        &mut self,
+        id: &EntryId,
+        inputs: &RotationPlanInputs<'_>,
+    ) -> Option<(Timestamp, DropReason)> {
+        let (held, svid) = (served_entry(id, inputs), valid_svid(id, inputs));
+        let (rank, selected) = (self.selection.rank(id), self.selection.is_selected(id));
+        let mut urgency = None;
+        let mut timers = vec![rank.and_then(Rank::ends_at)];
+        if let Some((held, rank)) = held.zip(rank).filter(|_| selected) {
+            // An SVID is still valid at `not_after` itself.
+            let expiry = svid.map(|svid| svid.validity.not_after);
+            timers.push(expiry.map(|at| at.saturating_add(Duration::from_millis(1))));
+            if !rank.is_renewed() {
+                timers.push(svid.map(|svid| unused_until(inputs, svid)));
+            } else if !inputs.progress.in_flight.contains(id) {
+                let (at, next) = next_request(inputs, held, svid, rank);
+                timers.push(Some(at));
+                urgency = (at <= inputs.now).then_some(next);
+            }
+        }
+        let timer = timers.into_iter().flatten().filter(|at| *at > inputs.now);
+        self.timers.set(id, timer.min());
+        self.due.set(id, urgency);
+        let not_after = inputs.state.svids.get(id)?.validity.not_after;
+        let why = match (svid, held) {
+            (None, _) => DropReason::Expired,
+            (_, None) => DropReason::EntryEnded,
+            _ if !selected => DropReason::Unused,
+            _ => return None,
+        };
+        Some((not_after, why))
     }
 }
 
-/// Streams have to look again when an entry has expired, and when the clock was set back, which makes expired
-/// entries valid again.
-fn tell_ends(inputs: &RotationPlanInputs<'_>, plan: &mut RotationPlan) {
-    let told = inputs.state.entry_expiry_notified_until;
-    if told > inputs.now || inputs.state.entries.expired_between(told, inputs.now) {
-        plan.actions.push(RotationAction::NotifyStreams);
-    }
-    if let Some(end) = inputs.state.entries.next_expiry(inputs.now) {
-        wake(plan, end);
-    }
+fn served_entry<'a>(id: &EntryId, inputs: &RotationPlanInputs<'a>) -> Option<&'a CachedEntry> {
+    let held = inputs.state.entries.get(id)?;
+    (inputs.state.denial.is_none() && held.is_served(inputs.now)).then_some(held)
+}
+
+fn valid_svid<'a>(id: &EntryId, inputs: &RotationPlanInputs<'a>) -> Option<&'a CachedSvid> {
+    let svid = inputs.state.svids.get(id)?;
+    (inputs.now <= svid.validity.not_after).then_some(svid.as_ref())
+}
+
+/// An unused SVID stays in the cache, for a workload that returns, until it would have to be renewed.
+fn unused_until(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Timestamp {
+    replaced_at(inputs, svid).map_or(svid.renew_at, |at| at.min(svid.renew_at))
+}
+
+/// When to request an entry's next SVID.
+fn next_request(
+    inputs: &RotationPlanInputs<'_>,
+    held: &CachedEntry,
+    svid: Option<&CachedSvid>,
+    rank: Rank,
+) -> (Timestamp, Urgency) {
+    let (due, urgency) = match svid {
+        Some(svid) => {
+            let (due, why) = next_renewal(inputs, held, svid);
+            (due, Urgency::Renewal(svid.validity.not_after, why))
+        }
+        None if rank == Rank::Streamed => (inputs.now, Urgency::Requested),
+        None => (inputs.now, Urgency::Prefetch),
+    };
+    (due.max(not_before(inputs, held, svid.is_some())), urgency)
 }
 
 /// A time in the future was noted while the clock was ahead. What follows from it is due now, not when that hour
@@ -335,10 +414,6 @@ fn not_before(inputs: &RotationPlanInputs<'_>, entry: &CachedEntry, has_svid: bo
         })
         .filter(|attempt| !attempt.is_renewal || has_svid)
         .map_or(Timestamp::UNIX_EPOCH, |attempt| attempt.retry_at)
-}
-
-fn wake(plan: &mut RotationPlan, at: Timestamp) {
-    plan.wake_at = Some(plan.wake_at.map_or(at, |earlier| earlier.min(at)));
 }
 
 /// When to try again after the given number of failures in a row: exponential, jittered between

@@ -27,8 +27,10 @@ use mintmark_identity::{
 use mintmark_runtime::backoff::random_fraction;
 
 use super::{
+    change_log::ChangeLog,
     entries::{CachedEntries, CachedEntry},
     rotation_plan::TAINT_RENEWAL_WINDOW,
+    svids::CachedSvids,
 };
 
 /// How many keys are remembered after they left the bundle. All tokens of the oldest have expired by then.
@@ -144,6 +146,8 @@ pub struct ServerUpdate {
     pub complete: bool,
     /// New and changed entries.
     pub entries: Vec<RegistrationEntry>,
+    /// Those of `entries` that other nodes serve too; `None` from servers of release 0.3, which do not report it.
+    pub shared_entries: Option<BTreeSet<EntryId>>,
     /// Entries this agent may no longer serve.
     pub removed_entries: Vec<EntryId>,
     /// New and changed bundles.
@@ -180,7 +184,7 @@ pub enum UpdateError {
     NoOwnBundle,
 }
 
-/// What the agent serves from.
+/// What the agent serves from. Change entries and SVIDs only through its methods, which log each change.
 #[derive(Clone, Debug)]
 pub struct AgentState {
     /// This agent's trust domain.
@@ -190,7 +194,9 @@ pub struct AgentState {
     /// When the last update came.
     pub last_update_at: Option<Timestamp>,
     /// The entries it may serve.
-    pub entries: Arc<CachedEntries>,
+    pub entries: CachedEntries,
+    /// Whether some entries came from a server that does not report which ones are shared.
+    pub has_unclassified_entries: bool,
     /// Bundles, the own and the foreign.
     pub bundles: Arc<BundleSet>,
     /// Whom the cluster obeys, as servers said with the own bundle.
@@ -205,7 +211,7 @@ pub struct AgentState {
     /// What this machine is called; not kept on disk, because servers say it again.
     pub node: NodeAliases,
     /// X.509-SVIDs by entry.
-    pub svids: Arc<BTreeMap<EntryId, Arc<CachedSvid>>>,
+    pub svids: CachedSvids,
     /// Set when this agent may serve nothing any more.
     pub denial: Option<AgentDenial>,
     /// Streams have heard of all entries that expired up to this time.
@@ -213,6 +219,7 @@ pub struct AgentState {
     /// JWT keys that left the own bundle, the latest last.
     left_keys: Arc<Vec<String>>,
     next_arrival: u64,
+    change_log: ChangeLog,
 }
 
 /// An identity of one caller: the entry, and its SVID if there is one.
@@ -232,7 +239,8 @@ impl AgentState {
             trust_domain,
             position: None,
             last_update_at: None,
-            entries: Arc::default(),
+            entries: CachedEntries::default(),
+            has_unclassified_entries: false,
             bundles: Arc::default(),
             cluster_authorities: None,
             bundle_sequence: 0,
@@ -240,11 +248,12 @@ impl AgentState {
             taint_spreads: Arc::default(),
             defaults: TrustDomainDefaults::default(),
             node: NodeAliases::default(),
-            svids: Arc::default(),
+            svids: CachedSvids::default(),
             denial: None,
             entry_expiry_notified_until: Timestamp::UNIX_EPOCH,
             left_keys: Arc::default(),
             next_arrival: 1,
+            change_log: ChangeLog::default(),
         }
     }
 
@@ -285,9 +294,31 @@ impl AgentState {
     /// Whether it holds no SVID of a tainted authority for any workload.
     #[must_use]
     pub fn is_free_of_tainted_svids(&self) -> bool {
-        let is_tainted =
-            |svid: &Arc<CachedSvid>| self.tainted_authorities.contains_key(&svid.authority_id);
-        self.tainted_authorities.is_empty() || !self.svids.values().any(is_tainted)
+        let mut tainted = self.tainted_authorities.keys();
+        !tainted.any(|id| self.svids.has_any_signed_by(id))
+    }
+
+    /// The IDs whose entry or SVID may differ from an `earlier` snapshot.
+    #[must_use]
+    pub fn changed_entries(&self, earlier: &Self) -> BTreeSet<EntryId> {
+        if let Some(changes) = self.logged_changes(earlier) {
+            return changes.cloned().collect();
+        }
+        let differs = |id: &&EntryId| {
+            self.entries.get(id) != earlier.entries.get(id)
+                || self.svids.get(id).map(Arc::as_ptr) != earlier.svids.get(id).map(Arc::as_ptr)
+        };
+        let all = self.entries.iter().chain(earlier.entries.iter());
+        let ids = all.map(|held| &held.entry.id);
+        ids.filter(differs).cloned().collect()
+    }
+
+    pub(super) fn logged_changes(&self, earlier: &Self) -> Option<impl Iterator<Item = &EntryId>> {
+        self.change_log.since(&earlier.change_log)
+    }
+
+    fn log_change(&mut self, id: &EntryId) {
+        self.change_log.record(id, self.entries.len());
     }
 
     /// Epoch and sequence of the agent's own bundle: no statement that is older is believed.
@@ -338,7 +369,7 @@ impl AgentState {
     /// # Errors
     /// When the update is older than what the agent knows or leaves it unable to serve; nothing
     /// has changed then, and another server should be asked.
-    pub fn apply(&mut self, update: ServerUpdate, now: Timestamp) -> Result<(), UpdateError> {
+    pub fn apply(&mut self, mut update: ServerUpdate, now: Timestamp) -> Result<(), UpdateError> {
         match self.position {
             Some(current_position) if update.position < current_position => {
                 return Err(UpdateError::Stale {
@@ -366,7 +397,7 @@ impl AgentState {
             self.cluster_authorities =
                 Some(update.cluster_authorities.clone().unwrap_or_else(unlisted));
         }
-        self.change_entries(&update, now);
+        self.change_entries(&mut update, now);
         // Before the taint itself, which others wait for.
         if *self.taint_spreads != update.taint_spreads {
             self.taint_spreads = Arc::new(update.taint_spreads);
@@ -380,9 +411,10 @@ impl AgentState {
         }
         self.position = Some(update.position);
         self.last_update_at = Some(now);
-        self.drop_orphaned_svids();
-        self.drop_unanchored_svids(&before);
-        self.remember_left_keys(&before);
+        if !Arc::ptr_eq(&before, &self.bundles) {
+            self.drop_unanchored_svids(&before);
+            self.remember_left_keys(&before);
+        }
         Ok(())
     }
 
@@ -407,30 +439,60 @@ impl AgentState {
         Ok(Arc::new(bundles))
     }
 
-    fn change_entries(&mut self, update: &ServerUpdate, now: Timestamp) {
-        if !update.complete && update.entries.is_empty() && update.removed_entries.is_empty() {
-            return;
-        }
-        let entries = Arc::make_mut(&mut self.entries);
+    fn change_entries(&mut self, update: &mut ServerUpdate, now: Timestamp) {
+        let mut gone = std::mem::take(&mut update.removed_entries);
         if update.complete {
             let named: BTreeSet<&EntryId> = update.entries.iter().map(|entry| &entry.id).collect();
             // Entries that stay keep their time of arrival, and with it their SVIDs.
-            let gone: Vec<EntryId> = entries
-                .iter()
-                .filter(|held| !named.contains(&held.entry.id))
-                .map(|held| held.entry.id.clone())
-                .collect();
-            for id in gone {
-                entries.remove(&id);
-            }
+            let held = self.entries.iter().map(|held| &held.entry.id);
+            gone.extend(held.filter(|id| !named.contains(id)).cloned());
+            self.has_unclassified_entries = false;
         }
-        for id in &update.removed_entries {
-            entries.remove(id);
+        for id in &gone {
+            self.remove_entry(id);
         }
-        for entry in &update.entries {
-            if entries.put(entry.clone(), now, self.next_arrival) {
-                self.next_arrival = self.next_arrival.saturating_add(1);
-            }
+        for entry in std::mem::take(&mut update.entries) {
+            let shared = update.shared_entries.as_ref();
+            let is_shared = shared.map(|shared| shared.contains(&entry.id));
+            self.has_unclassified_entries |= is_shared.is_none();
+            self.put_entry(entry, is_shared, now);
+        }
+    }
+
+    /// Adds or replaces an entry. Without `is_shared`, it keeps its previous classification.
+    pub fn put_entry(
+        &mut self,
+        entry: RegistrationEntry,
+        is_shared: Option<bool>,
+        arrived_at: Timestamp,
+    ) {
+        let id = entry.id.clone();
+        let svid = self.svids.get(&id);
+        if svid.is_some_and(|svid| svid.issued_for.spiffe_id != entry.spiffe_id) {
+            self.drop_svid(&id);
+        }
+        let is_new = self.entries.put(entry, arrived_at, self.next_arrival);
+        if is_new {
+            self.next_arrival = self.next_arrival.saturating_add(1);
+        }
+        let is_reclassified = is_shared.is_some_and(|flag| self.entries.set_shared(&id, flag));
+        if is_new || is_reclassified {
+            self.log_change(&id);
+        }
+    }
+
+    /// Removes an entry and its SVID.
+    pub fn remove_entry(&mut self, id: &EntryId) {
+        self.svids.remove(id);
+        if self.entries.remove(id) {
+            self.log_change(id);
+        }
+    }
+
+    /// Records until when an entry counts as used by a local workload.
+    pub fn set_in_use_until(&mut self, id: &EntryId, until: Timestamp) {
+        if self.entries.set_in_use_until(id, until) {
+            self.log_change(id);
         }
     }
 
@@ -451,20 +513,6 @@ impl AgentState {
         );
     }
 
-    /// Drops SVIDs whose entry is gone or names another identity now.
-    fn drop_orphaned_svids(&mut self) {
-        let keeps = |entries: &CachedEntries, svid: &CachedSvid| {
-            entries
-                .get(&svid.entry_id)
-                .is_some_and(|held| held.entry.spiffe_id == svid.issued_for.spiffe_id)
-        };
-        if self.svids.values().all(|svid| keeps(&self.entries, svid)) {
-            return;
-        }
-        let entries = Arc::clone(&self.entries);
-        Arc::make_mut(&mut self.svids).retain(|_, svid| keeps(&entries, svid));
-    }
-
     /// Drops SVIDs whose authority stood in the bundle before and does not now: no peer accepts them.
     fn drop_unanchored_svids(&mut self, before: &BundleSet) {
         let Some(before) = before.get(&self.trust_domain) else {
@@ -472,11 +520,18 @@ impl AgentState {
         };
         let ids = before.x509.iter().map(BundleCertificate::id);
         let left: BTreeSet<&str> = ids.filter(|id| !self.has_anchor(id)).collect();
-        let is_left = |svid: &CachedSvid| left.contains(svid.anchor_id.as_str());
-        let count = self.svids.values().filter(|svid| is_left(svid)).count();
-        if count > 0 {
+        if left.is_empty() {
+            return;
+        }
+        let svids = self.svids.values();
+        let unanchored = svids.filter(|svid| left.contains(svid.anchor_id.as_str()));
+        let ids: Vec<EntryId> = unanchored.map(|svid| svid.entry_id.clone()).collect();
+        if !ids.is_empty() {
+            let count = ids.len();
             tracing::warn!(count, "dropping SVIDs whose authority left the bundle");
-            Arc::make_mut(&mut self.svids).retain(|_, svid| !is_left(svid));
+        }
+        for id in &ids {
+            self.drop_svid(id);
         }
     }
 
@@ -508,20 +563,26 @@ impl AgentState {
         if self.denial.is_some() || !current {
             return false;
         }
-        Arc::make_mut(&mut self.svids).insert(svid.entry_id.clone(), svid);
+        self.log_change(&svid.entry_id);
+        self.svids.insert(svid);
         true
     }
 
     /// Drops an SVID. Returns whether it was there.
     pub fn drop_svid(&mut self, id: &EntryId) -> bool {
-        self.svids.contains_key(id) && Arc::make_mut(&mut self.svids).remove(id).is_some()
+        let was_held = self.svids.remove(id);
+        if was_held {
+            self.log_change(id);
+        }
+        was_held
     }
 
     /// Forgets every SVID and entry: this agent is denied.
     pub fn deny(&mut self, denial: AgentDenial) {
         self.denial = Some(denial);
-        self.entries = Arc::default();
-        self.svids = Arc::default();
+        self.entries = CachedEntries::default();
+        self.svids = CachedSvids::default();
+        self.change_log = ChangeLog::default();
     }
 
     /// Starts again as another agent, or after a denial has ended: servers have to send everything again.
@@ -538,13 +599,6 @@ impl AgentState {
         self.cluster_authorities = None;
     }
 
-    /// Takes back an entry that was read from the disk, with the moment it first arrived.
-    pub fn restore_entry(&mut self, entry: RegistrationEntry, arrived_at: Timestamp) {
-        if Arc::make_mut(&mut self.entries).put(entry, arrived_at, self.next_arrival) {
-            self.next_arrival = self.next_arrival.saturating_add(1);
-        }
-    }
-
     /// Takes back an SVID that was read from the disk, if it is still of use.
     pub fn restore_svid(&mut self, svid: CachedSvid, now: Timestamp) -> bool {
         let current = self
@@ -554,7 +608,8 @@ impl AgentState {
         if !current || svid.validity.not_after < now {
             return false;
         }
-        Arc::make_mut(&mut self.svids).insert(svid.entry_id.clone(), Arc::new(svid));
+        self.log_change(&svid.entry_id);
+        self.svids.insert(Arc::new(svid));
         true
     }
 }

@@ -15,7 +15,6 @@ use mintmark_proto::envoy::{
 };
 use mintmark_runtime::sleep::sleep_until_or_forever;
 use prost::Name;
-use tokio::sync::watch;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
@@ -23,7 +22,7 @@ use super::secrets::{
     EnvoyFeatures, RequestedSecrets, SdsResourceNames, build_secrets, check_type, workload_secret,
 };
 use crate::{
-    cache::{SvidRequestGuard, state::AgentState},
+    cache::{SvidRequestGuard, subscriptions::StateSubscription},
     grpc_status,
     local_api::{AttestedCaller, LocalApiState, MessageStream, StreamSlot},
     workload_secrets::{
@@ -41,7 +40,7 @@ pub struct SdsStream {
     next_check: Option<tokio::time::Instant>,
     caller: AttestedCaller,
     names: Arc<SdsResourceNames>,
-    changes: watch::Receiver<Arc<AgentState>>,
+    changes: StateSubscription,
     want: Option<SvidRequestGuard>,
     asked: Option<(RequestedSecrets, EnvoyFeatures)>,
     sent: Option<SentResponse>,
@@ -64,7 +63,10 @@ impl SdsStream {
         slot: StreamSlot,
         names: Arc<SdsResourceNames>,
     ) -> Self {
-        let changes = fetcher.local_api.cache.watch();
+        let changes = fetcher
+            .local_api
+            .cache
+            .subscribe(caller.watched_selectors());
         Self {
             local_api: fetcher.local_api.clone(),
             fetcher,
@@ -110,7 +112,7 @@ impl SdsStream {
                 return Ok(response);
             }
             tokio::select! {
-                changed = self.changes.changed() => changed.map_err(|_| grpc_status::shutting_down())?,
+                () = self.changes.changed() => {}
                 () = sleep_until_or_forever(self.next_check) => {}
                 () = self.local_api.drain.wait_for_start() => return Err(grpc_status::shutting_down()),
             }
@@ -124,7 +126,7 @@ impl SdsStream {
                 None => return Ok(false),
                 Some(request) => self.take(request?)?,
             },
-            changed = self.changes.changed() => changed.map_err(|_| grpc_status::shutting_down())?,
+            () = self.changes.changed() => {}
             () = sleep_until_or_forever(self.next_check) => {}
             () = self.local_api.drain.wait_for_start() => return Err(grpc_status::shutting_down()),
         }
@@ -248,7 +250,7 @@ impl SdsStream {
         requested_secrets: &RequestedSecrets,
         envoy: EnvoyFeatures,
     ) -> Result<Option<Vec<Secret>>, Status> {
-        let state = Arc::clone(&self.changes.borrow_and_update());
+        let state = self.changes.read(self.caller.watched_selectors());
         let identities = match self.local_api.identities_for(&state, &self.caller) {
             Ok(identities) => identities,
             // An Envoy that was never given anything waits for its entry. One that loses what

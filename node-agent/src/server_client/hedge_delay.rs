@@ -4,15 +4,24 @@
 //! twice for everything; bounded, so that no slow day makes the agent wait for dead servers. Within
 //! a call it doubles. Not here: asking (`hedged_call`).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_runtime::backoff::random_fraction;
+use tokio::time::Instant;
 
 /// The shortest; longer than an election should take.
 const HEDGE_DELAY_MIN: Duration = Duration::from_secs(1);
 /// The longest that a call begins with.
 const FIRST_HEDGE_DELAY_MAX: Duration = Duration::from_secs(3);
+/// The shortest wait for a server that responds to a health check. A commit across regions takes up to
+/// 1.5 s, and a lost packet or a stalled disk adds to that.
+const RESPONSIVE_DELAY_MIN: Duration = Duration::from_secs(4);
+/// The longest such wait, which leaves half of the call's deadline to another server.
+const RESPONSIVE_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// How long servers usually take.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,11 +41,23 @@ impl ResponseTimes {
         twice.clamp(HEDGE_DELAY_MIN, FIRST_HEDGE_DELAY_MAX)
     }
 
+    /// When to check whether a silent server is alive. The rest of the first delay leaves time for a response.
+    pub(super) fn liveness_check_delay(self) -> Duration {
+        self.first_delay() / 4
+    }
+
+    /// How long to wait for a server that is known to be alive.
+    pub(super) fn responsive_delay(self) -> Duration {
+        let thrice = self.usual.saturating_mul(3);
+        thrice.clamp(RESPONSIVE_DELAY_MIN, RESPONSIVE_DELAY_MAX)
+    }
+
     /// The waits of one call.
     pub(super) fn delays(self, entropy: Arc<dyn Entropy>) -> HedgeDelays {
         HedgeDelays {
             step: self.first_delay(),
             entropy,
+            postponement: HedgePostponement::default(),
         }
     }
 }
@@ -46,9 +67,47 @@ impl ResponseTimes {
 pub(super) struct HedgeDelays {
     step: Duration,
     entropy: Arc<dyn Entropy>,
+    postponement: HedgePostponement,
+}
+
+/// Lets the pending requests of one call postpone its next hedge.
+#[derive(Clone, Default)]
+pub(super) struct HedgePostponement(Arc<Mutex<Vec<Instant>>>);
+
+/// Postpones hedging until its deadline, or until it is dropped.
+pub(super) struct HedgeHold<'a>(&'a HedgePostponement, Instant);
+
+impl HedgePostponement {
+    fn deadlines(&self) -> MutexGuard<'_, Vec<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn hold_until(&self, deadline: Instant) -> HedgeHold<'_> {
+        self.deadlines().push(deadline);
+        HedgeHold(self, deadline)
+    }
+}
+
+impl Drop for HedgeHold<'_> {
+    fn drop(&mut self) {
+        let mut deadlines = self.0.deadlines();
+        if let Some(at) = deadlines.iter().position(|one| *one == self.1) {
+            deadlines.remove(at);
+        }
+    }
 }
 
 impl HedgeDelays {
+    pub(super) fn postponement(&self) -> HedgePostponement {
+        self.postponement.clone()
+    }
+
+    /// Until when hedging is postponed, if it is.
+    pub(super) fn postponed_until(&self) -> Option<Instant> {
+        let latest = self.postponement.deadlines().iter().max().copied();
+        latest.filter(|deadline| *deadline > Instant::now())
+    }
+
     /// The present wait.
     pub(super) fn next_delay(&self) -> Duration {
         let jitter = random_fraction(self.step / 4, draw_u64(self.entropy.as_ref()));

@@ -114,6 +114,10 @@ where
                 if due >= end || failures.ends_after_patience(&round) {
                     break;
                 }
+                if let Some(later) = hedge_delays.postponed_until() {
+                    due = later;
+                    continue;
+                }
                 if let Some(given_up) = round.ask_too(&send_request, &observe) {
                     observe(&given_up, ServerObservation::SlowerThanOtherServer);
                     round.again.push_back(given_up);

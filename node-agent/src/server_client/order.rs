@@ -17,15 +17,15 @@ pub(super) struct ServerOrder {
 }
 
 impl ServerOrder {
-    /// In the order of the configuration, begun at the one that `start_offset` chooses.
-    pub(super) fn new(configured: Vec<Address>, start_offset: u64) -> Self {
+    pub(super) fn new(configured: Vec<Address>) -> Self {
         let mut order = Self::default();
         order.set_configured(configured);
-        let count = u64::try_from(order.order.len()).unwrap_or(1).max(1);
-        let start_offset =
-            usize::try_from(start_offset.checked_rem(count).unwrap_or(0)).unwrap_or(0);
-        order.order.rotate_left(start_offset);
         order
+    }
+
+    /// The addresses that the cluster advertises.
+    pub(super) fn learned(&self) -> &[Address] {
+        &self.learned
     }
 
     pub(super) fn all(&self) -> &[Address] {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn the_last_that_answered_comes_first_and_one_that_did_not_comes_last() {
-        let mut order = ServerOrder::new(addresses("abc"), 4);
+        let mut order = ServerOrder::new(addresses("bca"));
         assert_eq!(told(&order), "bca");
         order.prefer(&addresses("a")[0]);
         assert_eq!(told(&order), "abc");
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn what_is_learned_follows_and_what_is_configured_no_more_goes() {
-        let mut order = ServerOrder::new(addresses("ab"), 1);
+        let mut order = ServerOrder::new(addresses("ba"));
         order.set_learned(addresses("cab"));
         assert_eq!(told(&order), "bac");
         order.prefer(&addresses("c")[0]);
@@ -108,6 +108,6 @@ mod tests {
         assert_eq!(told(&order), "cbad", "all of them are still learned");
         order.set_learned(Vec::new());
         assert_eq!(told(&order), "d");
-        assert_eq!(told(&ServerOrder::new(Vec::new(), 3)), "");
+        assert_eq!(told(&ServerOrder::new(Vec::new())), "");
     }
 }

@@ -9,11 +9,10 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::{
     drain::drain,
     grpc::GrpcServer,
-    network::{BoxStream, Listener, SocketPermissions},
+    network::{BoxStream, Listener, Network, SocketPermissions},
     task::Tasks,
     testing::{MemoryHost, MemoryNetwork},
 };
-use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
@@ -174,7 +173,7 @@ async fn a_connection_on_which_nothing_came_is_not_used_again() {
     let known = vec![address("a"), address("b")];
     let servers = ServerClient::new(&machine.host(), tls, known, Arc::default());
     servers.prefer(&address("a"));
-    let has = |name: &str| servers.with(|known| known.channels.contains_key(&address(name)));
+    let has = |name: &str| servers.with(|known| known.connections.get(&address(name)).is_some());
     let call = |server: Address| {
         let _channel = servers.channel(&server);
         async move {

@@ -68,13 +68,17 @@ pub fn parse_update(
         }),
         ..ServerUpdate::default()
     };
+    if wire.marks_shared_entries || !wire.shared_entry_ids.is_empty() {
+        let ids = wire.shared_entry_ids.into_iter();
+        update.shared_entries = Some(ids.filter_map(|id| EntryId::parse(id).ok()).collect());
+    }
     for id in wire.removed_entry_ids {
         if let Ok(id) = EntryId::parse(id) {
             update.removed_entries.push(id);
         }
     }
-    for wire in &wire.entries {
-        match entry(wire, own_trust_domain) {
+    for wire in wire.entries {
+        match entry(&wire, own_trust_domain) {
             Ok(entry) => update.entries.push(entry),
             Err(error) => {
                 tracing::error!(

@@ -75,6 +75,8 @@ pub fn domain() -> TrustDomain {
 /// What the trust domain is like now.
 pub struct Inner {
     pub entries: BTreeMap<String, RegistrationEntry>,
+    /// The IDs of shared entries; `None` for a server of release 0.3.
+    pub shared_entries: Option<BTreeSet<String>>,
     pub federated: BTreeMap<TrustDomain, Bundle>,
     pub tainted: BTreeSet<String>,
     pub epoch: u64,
@@ -87,6 +89,8 @@ pub struct Inner {
     pub nonces: BTreeMap<Vec<u8>, [u8; 32]>,
     pub acknowledged: Vec<(u64, u64)>,
     pub resumed_from: Vec<Option<(u64, u64)>>,
+    /// The answers to the next attempts to open a stream.
+    pub stream_refusals: Vec<Status>,
     /// Whether an agent that renews its own SVID gets no answer.
     pub is_silent_to_renewals: bool,
     /// The bundle before the last rotation, and how many statements still tell of it.
@@ -229,6 +233,8 @@ impl World {
         let now = clock.now();
         let inner = Inner {
             entries: BTreeMap::new(),
+            shared_entries: None,
+            stream_refusals: Vec::new(),
             federated: BTreeMap::new(),
             tainted: BTreeSet::new(),
             epoch: 1,
@@ -459,6 +465,15 @@ impl World {
 
     pub fn wake(&self) {
         self.changed.send_modify(|version| *version += 1);
+    }
+
+    fn mark_shared(&self, mut update: pb::Update) -> pb::Update {
+        if let Some(shared) = self.with(|inner| inner.shared_entries.clone()) {
+            let ids = update.entries.iter().map(|entry| entry.id.clone());
+            update.shared_entry_ids = ids.filter(|id| shared.contains(id)).collect();
+            update.marks_shared_entries = true;
+        }
+        update
     }
 
     fn complete(&self) -> pb::Update {
@@ -813,6 +828,9 @@ impl agent_server::Agent for Service {
         request: Request<Streaming<pb::AgentMessage>>,
     ) -> Result<Response<Self::SyncStream>, Status> {
         self.caller(request.extensions())?;
+        if let Some(refusal) = self.world.with(|inner| inner.stream_refusals.pop()) {
+            return Err(refusal);
+        }
         let mut incoming = request.into_inner();
         let begin = incoming.message().await?.and_then(|message| message.body);
         let Some(agent_message::Body::Begin(begin)) = begin else {
@@ -963,7 +981,10 @@ async fn serve_stream(
         _ => {
             if !world.stale.load(Ordering::SeqCst) {
                 let complete = world.complete();
-                outgoing.send(update(complete)).await.map_err(|_| ())?;
+                outgoing
+                    .send(update(world.mark_shared(complete)))
+                    .await
+                    .map_err(|_| ())?;
             }
             end
         }
@@ -997,7 +1018,10 @@ async fn serve_stream(
             outgoing.send(message(body)).await.map_err(|_| ())?;
         }
         if let Some(next) = next.filter(|_| !stale) {
-            outgoing.send(update(next)).await.map_err(|_| ())?;
+            outgoing
+                .send(update(world.mark_shared(next)))
+                .await
+                .map_err(|_| ())?;
             cursor += 1;
             continue;
         }

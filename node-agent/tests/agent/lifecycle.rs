@@ -571,6 +571,54 @@ async fn a_stale_server_is_left_for_a_fresh_one_and_kept_until_there_is_one() {
 }
 
 #[tokio::test]
+async fn a_stream_that_was_shed_is_retried_after_the_hint_and_not_at_another_server() {
+    use mintmark_proto::{any::to_any, google::rpc};
+    use prost::Message as _;
+
+    let mut bed = Bed::new().await;
+    let second = FakeServer::start(&bed.world).await;
+    bed.config.server_addresses.push(second.address.clone());
+    let hint = Duration::from_secs(2);
+    let reason = rpc::ErrorInfo {
+        reason: "MM-1311".to_owned(),
+        domain: "mintmark".to_owned(),
+        ..Default::default()
+    };
+    let retry_delay = hint.try_into().ok();
+    let details = rpc::Status {
+        details: vec![to_any(&reason), to_any(&rpc::RetryInfo { retry_delay })],
+        ..Default::default()
+    };
+    let details = details.encode_to_vec().into();
+    let shed = tonic::Status::with_details(Code::ResourceExhausted, "overloaded", details);
+    bed.world.with(|inner| inner.stream_refusals.push(shed));
+    let started = tokio::time::Instant::now();
+    let _agent = bed.start().await;
+    assert!(started.elapsed() >= hint);
+    assert_eq!(bed.world.streams.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn the_stream_follows_calls_that_failed_over() {
+    let mut bed = Bed::new().await;
+    let agent = bed.start().await;
+    let mut other = bed.world.by_another_server();
+    other.gate = Arc::new(tokio::sync::watch::Sender::new(true));
+    let second = FakeServer::start(&other).await;
+    bed.config.server_addresses.push(second.address.clone());
+    assert!(agent.reload(&bed.config, &bed.config).is_empty());
+    bed.world.gate.send_replace(false);
+    bed.world.put_entry(entry("a", "/a"));
+    wait_state(&agent, |state| state.svids.len() == 1).await;
+    wait_world(&bed.world, |_| other.streams.load(Ordering::SeqCst) == 1).await;
+    // A stale server sends no updates, so this one arrives on the new stream.
+    bed.world.set_stale(true);
+    bed.world.put_entry(entry("b", "/b"));
+    wait_state(&agent, |state| state.svids.len() == 2).await;
+    assert_eq!(bed.world.streams.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
 async fn an_update_older_than_what_was_seen_is_refused() {
     let bed = Bed::new().await;
     bed.world.put_entry(entry("a", "/a"));

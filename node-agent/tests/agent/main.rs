@@ -35,6 +35,7 @@ mod refused;
 mod repeatable;
 mod rotation;
 mod sds;
+mod shared_entries;
 mod token_exchange;
 mod told;
 mod workload_api;

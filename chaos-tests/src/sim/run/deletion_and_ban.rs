@@ -20,8 +20,8 @@ const GONE: &str = "what is taken back is gone within a second";
 pub(super) const WITHDRAWAL_GRACE: Duration = Duration::from_secs(1);
 /// How long it is looked at, the grace included.
 const WATCH: Duration = Duration::from_secs(2);
-/// How long an answer may take, and the news of an entry: an agent notices a lost connection within 6 s.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long an answer may take, and the news of an entry: an agent notices a lost connection within 27 s.
+const PATIENCE: Duration = Duration::from_secs(40);
 /// Name of the entry that is made for this.
 const KEY: &str = "taken-back";
 

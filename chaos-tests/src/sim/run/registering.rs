@@ -16,8 +16,8 @@ use crate::invariant::InvariantViolation;
 use crate::sim::agent::UID_BASE;
 
 const AS_REGISTERED: &str = "workloads hold what is registered for them";
-/// How long the last news may take: an agent notices a lost connection within 6 s.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long the last news may take: an agent notices a lost connection within 27 s.
+const PATIENCE: Duration = Duration::from_secs(40);
 
 impl Simulation<'_> {
     /// Whatever was registered, deleted and banned while nobody could be reached has arrived.

@@ -214,7 +214,7 @@ async fn tokens_go_with_their_entry_authority_issuer_time_and_agent() {
     let mut tainted_authorities = state.clone();
     tainted_authorities.tainted_authorities = Arc::new([("kid".to_owned(), at_second(1))].into());
     let mut without = state.clone();
-    without.entries = Arc::default();
+    without.remove_entry(&held().entry.id);
     let mut denied = state.clone();
     denied.denial = Some(AgentDenial::Evicted);
     let mut renamed = state.clone();

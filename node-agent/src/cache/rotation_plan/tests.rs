@@ -5,8 +5,6 @@
     reason = "tests"
 )]
 
-use std::sync::Arc;
-
 use mintmark_identity::{entry::RegistrationEntry, validity::Validity};
 use proptest::prelude::*;
 
@@ -45,18 +43,33 @@ impl Scene {
         }
     }
 
+    /// A planner that has seen nothing yet.
+    fn planner(&self) -> RotationPlanner {
+        let mut planner = RotationPlanner::new(self.limit);
+        for id in &self.requested_entries {
+            planner.note_use(id.clone(), true);
+        }
+        planner
+    }
+
     fn plan(&self, now: Timestamp) -> RotationPlan {
-        plan_rotation(&RotationPlanInputs {
-            state: &self.state,
-            requested_entries: &self.requested_entries,
+        self.plan_with(&mut self.planner(), now)
+    }
+
+    fn plan_with(&self, planner: &mut RotationPlanner, now: Timestamp) -> RotationPlan {
+        planner.plan(&RotationPlanInputs {
+            state: &Arc::new(self.state.clone()),
             progress: &self.progress,
-            cache_limit: self.limit,
+            requests_max: usize::MAX,
             now,
         })
     }
 
     /// Does what the plan says, as far as it is done at once.
     fn perform(&mut self, plan: &RotationPlan, now: Timestamp) {
+        for (entry, until) in &plan.uses {
+            self.state.set_in_use_until(entry, *until);
+        }
         for action in &plan.actions {
             match action {
                 RotationAction::Drop { entry, .. } => {
@@ -372,6 +385,64 @@ fn without_prefetching_an_svid_stays_for_who_comes_back_until_it_is_due() {
     );
 }
 
+fn shared(ids: &[&str]) -> Scene {
+    let mut state = state(Vec::new());
+    for id in ids {
+        state.put_entry(one(id), Some(true), at_second(100));
+    }
+    Scene::new(state)
+}
+
+#[test]
+fn a_shared_entry_is_issued_only_once_a_workload_asks_for_it() {
+    let scene = shared(&["a", "b"]);
+    let mut planner = scene.planner();
+    assert!(
+        scene
+            .plan_with(&mut planner, at_second(101))
+            .actions
+            .is_empty()
+    );
+    assert!(!planner.needs_svids());
+    planner.note_use(one("b").id, false);
+    assert_eq!(
+        says(&scene.plan_with(&mut planner, at_second(101))),
+        ["issue b"]
+    );
+    assert!(planner.needs_svids());
+}
+
+#[test]
+fn an_identity_stays_in_use_for_its_lifetime_and_polling_rarely_needs_a_write() {
+    const DAY: i64 = 86_400;
+    let mut scene = shared(&["a"]);
+    put_svid(&mut scene.state, cached_svid(&one("a"), 0, DAY / 2, DAY));
+    let (mut planner, mut writes) = (scene.planner(), 0);
+    for second in 100..1_100 {
+        planner.note_use(one("a").id, false);
+        let plan = scene.plan_with(&mut planner, at_second(second));
+        writes += plan.uses.len();
+        scene.perform(&plan, at_second(second));
+    }
+    assert_eq!(writes, 1);
+    assert_eq!(says(&scene.plan(at_second(DAY))), ["renew a Due"]);
+    put_svid(
+        &mut scene.state,
+        cached_svid(&one("a"), DAY, DAY * 3 / 2, 2 * DAY),
+    );
+    assert_eq!(says(&scene.plan(at_second(DAY * 3 / 2))), ["drop a Unused"]);
+}
+
+#[test]
+fn an_identity_in_use_takes_the_place_of_a_prefetched_one() {
+    let mut scene = shared(&["z"]);
+    scene.state.put_entry(one("a"), Some(false), at_second(100));
+    scene.limit = 1;
+    assert_eq!(says(&scene.plan(at_second(101))), ["issue a"]);
+    scene.state.set_in_use_until(&one("z").id, at_second(200));
+    assert_eq!(says(&scene.plan(at_second(101))), ["issue z"]);
+}
+
 #[test]
 fn a_denied_agent_plans_nothing() {
     let mut scene = with_svid();
@@ -456,7 +527,61 @@ prop_compose! {
     }
 }
 
+/// Changes a scene as the server, the workloads or the driver would.
+fn disturb(scene: &mut Scene, planner: &mut RotationPlanner, kind: u8, number: u8, now: i64) {
+    let entry = one(&format!("e{number}"));
+    let id = entry.id.clone();
+    match kind {
+        0 => scene.state.remove_entry(&id),
+        1 | 2 => scene
+            .state
+            .put_entry(entry, Some(kind == 1), at_second(now)),
+        3 => {
+            let has_stream = !scene.requested_entries.remove(&id);
+            scene
+                .requested_entries
+                .extend(has_stream.then(|| id.clone()));
+            planner.note_use(id, has_stream);
+        }
+        4 => {
+            let since = ("authority".to_owned(), at_second(-i64::from(number)));
+            scene.state.tainted_authorities = Arc::new([since].into());
+        }
+        _ => {
+            scene.progress.in_flight.remove(&id);
+            if scene.state.entries.get(&id).is_some() {
+                put_svid(
+                    &mut scene.state,
+                    cached_svid(&entry, now, now + 900, now + 2_000),
+                );
+            }
+            planner.reconsider([id]);
+        }
+    }
+}
+
 proptest! {
+    #[test]
+    fn a_running_planner_agrees_with_a_new_one(
+        mut scene in scenes(),
+        steps in prop::collection::vec((0_u8..8, 0_u8..12, prop_oneof![-50_i64..50, 0_i64..2_000]), 1..40),
+    ) {
+        scene.state.tainted_authorities = Arc::default();
+        let (mut planner, mut second) = (scene.planner(), 100);
+        for (kind, number, elapsed) in steps {
+            second = (second + elapsed).max(0);
+            disturb(&mut scene, &mut planner, kind, number, second);
+            let now = at_second(second);
+            let plan = scene.plan_with(&mut planner, now);
+            for (entry, until) in &plan.uses {
+                scene.state.set_in_use_until(entry, *until);
+            }
+            let fresh = scene.plan(now);
+            prop_assert_eq!((says(&plan), plan.wake_at), (says(&fresh), fresh.wake_at));
+            scene.perform(&plan, now);
+        }
+    }
+
     #[test]
     fn whatever_the_scene_the_rules_hold(scene in scenes(), now in 0_i64..400) {
         let now = at_second(now);
@@ -473,13 +598,13 @@ proptest! {
                 }
                 RotationAction::Renew { entry, .. } => {
                     prop_assert!(asked.insert(entry.clone()));
-                    let svid = &scene.state.svids[entry];
+                    let svid = scene.state.svids.get(entry).unwrap();
                     prop_assert!(svid.validity.not_after >= now);
                     prop_assert!(!dropped.contains(entry), "what is renewed is kept meanwhile");
                 }
                 RotationAction::Drop { entry, why } => {
                     prop_assert!(dropped.insert(entry.clone()));
-                    let svid = &scene.state.svids[entry];
+                    let svid = scene.state.svids.get(entry).unwrap();
                     let served = scene.state.entries.get(entry).is_some_and(|held| held.is_served(now));
                     if svid.validity.not_after >= now && served {
                         prop_assert_eq!(*why, DropReason::Unused);
