@@ -27,7 +27,9 @@ use mintmark_vault::wrap::{VaultPublicKey, WrapContext};
 use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_FIRST, FORMAT_WITHDRAWALS, State, is_valid_name_or_address};
+use crate::state::{
+    FORMAT_FIRST, FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS, State, is_valid_name_or_address,
+};
 
 /// Longest and shortest life of a server token.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -45,9 +47,14 @@ const TOKEN_MAX: usize = 256;
 pub async fn create_server_token(
     guard: &RequestGuard,
     actor: Actor,
-    ttl_seconds: u64,
+    request: &wire::CreateServerTokenRequest,
 ) -> Result<wire::CreateServerTokenResponse, ApiError> {
-    let ttl = match ttl_seconds {
+    let non_voter = request.non_voter;
+    if non_voter {
+        // A leader of an older release would promote the server.
+        guard.check_cluster_format(FORMAT_NON_VOTERS)?;
+    }
+    let ttl = match request.ttl_seconds {
         0 => TOKEN_TTL_DEFAULT,
         seconds => Duration::from_secs(seconds),
     };
@@ -70,6 +77,7 @@ pub async fn create_server_token(
         // The servers' own ID marks a token for servers: no agent can use it.
         alias_spiffe_id: alias.to_string(),
         created_at_ms: now.unix_millis(),
+        non_voter,
         ..JoinToken::default()
     };
     let body = CreateJoinToken {
@@ -83,6 +91,7 @@ pub async fn create_server_token(
         token,
         pin,
         expires_at_ms,
+        non_voter,
     })
 }
 

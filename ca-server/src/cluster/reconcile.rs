@@ -1,7 +1,7 @@
 //! Keeping the Raft membership in line with the state.
 //!
 //! Always: the state decides who is a server; this job, on the leader, adds missing servers, lets
-//! them vote once they have caught up and hold the audit leaves (decision 0043), updates their
+//! all but non-voters vote once they have caught up and hold the audit leaves (decision 0043), updates their
 //! addresses, removes those that are to leave, and then has the state forget them (`removal`). It
 //! runs after every change and at regular intervals, so the next leader finishes what was
 //! interrupted.
@@ -45,6 +45,8 @@ pub struct DesiredMembership {
     pub servers: BTreeMap<u64, String>,
     /// Servers that are to leave.
     pub leaving: BTreeSet<u64>,
+    /// Servers that stay learners.
+    pub non_voters: BTreeSet<u64>,
 }
 
 /// The current Raft membership.
@@ -97,7 +99,8 @@ pub fn next_step(
     }
     let mut learners = wanted
         .keys()
-        .filter(|node| !current_membership.voters.contains(node));
+        .filter(|node| !current_membership.voters.contains(node))
+        .filter(|node| !desired_membership.non_voters.contains(node));
     let first = learners.clone().next()?;
     // If all are stuck, the first gets another try.
     let ready = learners.find(|node| !stuck_node_ids.contains(node));
@@ -179,7 +182,9 @@ fn wanted(state: &State) -> DesiredMembership {
     let ready = staying
         .into_iter()
         .filter(|server| !server.peer_certificate.is_empty());
+    let non_voters = state.servers().filter(|server| server.non_voter);
     DesiredMembership {
+        non_voters: non_voters.map(|server| server.node_id).collect(),
         servers: ready
             .map(|server| (server.node_id, server.peer_address.clone()))
             .collect(),
@@ -218,6 +223,7 @@ mod tests {
         DesiredMembership {
             servers: nodes(servers),
             leaving: leaving.iter().copied().collect(),
+            non_voters: BTreeSet::new(),
         }
     }
 
@@ -313,6 +319,17 @@ mod tests {
             next(&DesiredMembership::default(), &present(&[1, 2], &[1, 2])),
             None
         );
+    }
+
+    #[test]
+    fn a_non_voter_is_added_but_never_promoted() {
+        let mut wanted = wanted(&[1, 2, 3], &[]);
+        wanted.non_voters.insert(2);
+        let add = MembershipStep::Add(2, "h2:1".into());
+        assert_eq!(next(&wanted, &present(&[1, 3], &[1])), Some(add));
+        let promote = Some(MembershipStep::Promote(3));
+        assert_eq!(next(&wanted, &present(&[1, 2, 3], &[1])), promote);
+        assert_eq!(next(&wanted, &present(&[1, 2, 3], &[1, 3])), None);
     }
 
     #[test]

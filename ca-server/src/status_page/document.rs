@@ -235,6 +235,7 @@ fn server(member: &Member, leader: u64) -> [Cell; 4] {
     let role = match (member.node_id == leader, member.voter) {
         (true, _) => "leader",
         (false, true) => "voter",
+        (false, false) if member.non_voter => "non-voter",
         (false, false) => "learner",
     };
     let address = member.api_address.clone();

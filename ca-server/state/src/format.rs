@@ -8,7 +8,7 @@
 pub const FORMAT_FIRST: u32 = 1;
 
 /// The newest format that this build understands. `docs/upgrading.md` says what each one adds.
-pub const FORMAT_NEWEST: u32 = 5;
+pub const FORMAT_NEWEST: u32 = 6;
 
 /// From this format on a parent or alias that has expired authorises nothing.
 pub(super) const FORMAT_PARENT_EXPIRY: u32 = 2;
@@ -31,3 +31,8 @@ pub const FORMAT_WITNESSES: u32 = 4;
 
 /// From this format on what was withdrawn stays withdrawn when old SVIDs, stale files or restored backups return.
 pub const FORMAT_WITHDRAWALS: u32 = 5;
+
+/// From this format on a join token can admit a server that never votes.
+pub const FORMAT_NON_VOTERS: u32 = 6;
+/// From this format on servers store audit leaves in compressed blocks.
+pub const FORMAT_COMPACT_AUDIT_LOG: u32 = 6;

@@ -22,7 +22,7 @@ use sha2::{Digest as _, Sha256};
 use super::State;
 use super::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::{FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Tokens that may exist at a time; each holds a few hundred bytes of every
@@ -181,6 +181,8 @@ impl State {
             token.alias_spiffe_id.clear();
         }
         token.created_at_ms = context.now.unix_millis();
+        // Older releases drop the field, and every replica has to store the same token.
+        token.non_voter &= self.format_version() >= FORMAT_NON_VOTERS;
         self.tokens.put(hash, token);
         let subject = join_token_leaf_subject(&hash);
         self.append_leaf(context, leaf_with_subject(context, "token.create", subject));

@@ -113,8 +113,9 @@ pub use explain::NearMatch;
 pub use federation::{FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain};
 pub use foreign_authorities::FOREIGN_AUTHORITIES_MAX;
 pub use format::{
-    FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS, FORMAT_FIRST, FORMAT_GRANTS,
-    FORMAT_NEWEST, FORMAT_WITHDRAWALS, FORMAT_WITNESSES,
+    FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
+    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_NEWEST, FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS,
+    FORMAT_WITNESSES,
 };
 pub use grants::GRANTS_MAX;
 pub use incidents::{INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty};
@@ -132,7 +133,7 @@ pub use replacement_progress::{AuthorityKindProgress, ReplacementPhase};
 pub use reports::report_leaf_subject;
 pub use rights::TRIAL_ENTRY_TTL_MAX;
 pub use secrets::SECRETS_MAX;
-pub use servers::is_valid_name_or_address;
+pub use servers::{SERVERS_MAX, is_valid_name_or_address};
 pub use sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
 pub use snapshot::SnapshotError;
 pub use token_exchanges::{

@@ -2,7 +2,7 @@
 //!
 //! Responsible for: admission, change and removal of servers, and their ids.
 //! Always holds: an id is assigned here and never used twice; a server that
-//! joins by token consumes it; the last server cannot be removed; one that is
+//! joins by token consumes it; the last voter cannot be removed; one that is
 //! removed is forgotten only once it has left the Raft group, because until
 //! then its vote may be needed to let it go.
 //! Not here: Raft membership, which the consensus layer keeps.
@@ -38,6 +38,9 @@ const POD_NAME_MAX: usize = 512;
 
 /// How leaves call it when a pod shows its token to become a server.
 const POD_METHOD: &str = "k8s_pod";
+
+/// The reason in the audit event that admits or changes a non-voter.
+const NON_VOTER: &str = "non-voter";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Servers {
@@ -115,6 +118,14 @@ impl State {
     ) -> Decision<CommandResult> {
         let (token, known) = self.check_admission(context.actor.kind(), body, context.now)?;
         let mut server = body.server.clone().unwrap_or_default();
+        // The operator decides this when creating the token; the server has no say, now or later.
+        server.non_voter = match known {
+            Some(known) => known.non_voter,
+            None => token
+                .and_then(|hash| self.tokens.get(&hash))
+                .is_some_and(|token| token.non_voter),
+        };
+        let reason = if server.non_voter { NON_VOTER } else { "" };
         let (id, admitted_at_ms, action) = match known {
             Some(known) => {
                 // A server that repeats its admission does not know its certificate yet.
@@ -164,6 +175,7 @@ impl State {
         });
         let leaf = Leaf {
             attestation: shown,
+            reason: reason.to_owned(),
             ..server_leaf(context, action, id)
         };
         self.append_leaf(context, leaf);
@@ -235,12 +247,13 @@ impl State {
                 return self.record_server_compromise(context, body);
             }
         }
-        let staying = self.servers().filter(|server| !server.leaving).count();
+        let may_vote = |server: &&Server| !server.leaving && !server.non_voter;
+        let staying = self.servers().filter(may_vote).count();
         let server = self.servers.known(id)?;
         if server.leaving {
             return Err(CommandRefusal::server_leaving(id));
         }
-        if staying == 1 {
+        if staying == 1 && !server.non_voter {
             return Err(CommandRefusal::last_server());
         }
         server.leaving = true;

@@ -180,6 +180,7 @@ pub fn server(node_id: u64, name: &str) -> Server {
         admitted_at_ms: 0,
         leaving: false,
         compromised: false,
+        non_voter: false,
     }
 }
 

@@ -16,7 +16,10 @@ use crate::harness::*;
 use crate::surface::{get, health_changes};
 
 async fn server_token(server: &RunningServer) -> CreateServerTokenResponse {
-    let request = CreateServerTokenRequest { ttl_seconds: 600 };
+    let request = CreateServerTokenRequest {
+        ttl_seconds: 600,
+        non_voter: false,
+    };
     cluster(server)
         .create_server_token(request)
         .await

@@ -101,7 +101,10 @@ async fn servers_that_nobody_invited_cost_one_leaf() {
 async fn a_token_that_still_opens_something_is_in_no_command() {
     let mut home = Home::new();
     let server = home.ready().await;
-    let request = CreateServerTokenRequest { ttl_seconds: 600 };
+    let request = CreateServerTokenRequest {
+        ttl_seconds: 600,
+        non_voter: false,
+    };
     let made = cluster(&server).create_server_token(request).await;
     let of_server = made.unwrap().into_inner().token;
     let of_agent = token(&server, None).await;

@@ -347,7 +347,10 @@ async fn server_token(
     admin: &Channel,
     machine: &str,
 ) -> Result<OperatorAnswer, Status> {
-    let request = CreateServerTokenRequest { ttl_seconds: 600 };
+    let request = CreateServerTokenRequest {
+        ttl_seconds: 600,
+        non_voter: false,
+    };
     let made = ClusterClient::new(admin.clone())
         .create_server_token(request)
         .await?

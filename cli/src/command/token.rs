@@ -44,11 +44,16 @@ Examples:
         write: Option<PathBuf>,
     },
     /// Make a token with which one more ca-server can join this cluster, and the line that sets it up.
-    #[command(after_help = "Example:\n  mintmark token server --ttl 10m")]
+    #[command(
+        after_help = "Examples:\n  mintmark token server --ttl 10m\n  mintmark token server --non-voter"
+    )]
     Server {
         /// How long the token can be used.
         #[arg(long, default_value = "10m", value_name = "DURATION")]
         ttl: Seconds,
+        /// Admit a server that serves agents and signs, but never votes, so that the quorum stays the same.
+        #[arg(long)]
+        non_voter: bool,
     },
 }
 
@@ -63,6 +68,8 @@ struct TokenDocument {
     pin: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     server_addresses: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    non_voter: bool,
 }
 
 /// The part of an agent's configuration that lets it join.
@@ -143,6 +150,7 @@ fn hand_out(
         }
     } else {
         let document = TokenDocument {
+            non_voter: false,
             token: made.value,
             expires_at: made.expires_at,
             command: join.as_ref().map(|join| join.command.clone()),
@@ -173,6 +181,18 @@ fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
     site.is_some_and(|site| site.layout.join_token_path(AGENT_NAME) == path)
 }
 
+/// An older server ignores the flag. Its token would admit a voter, so it is discarded.
+fn non_voters_unsupported() -> Failure {
+    let why = format!(
+        "{}: this server runs a release without non-voting servers",
+        ca_server::code::FORMAT
+    );
+    Failure::from_status(
+        "make a server token",
+        &tonic::Status::failed_precondition(why),
+    )
+}
+
 /// Runs `mintmark token …`.
 pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
@@ -196,13 +216,17 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             let made = send_with_approval(context, "make a token", asked, call).await?;
             hand_out(made, write, invitation(channel).await, context)
         }
-        TokenCommand::Server { ttl } => {
+        TokenCommand::Server { ttl, non_voter } => {
             let asked = cluster::CreateServerTokenRequest {
                 ttl_seconds: u64::from(ttl.0),
+                non_voter,
             };
             let mut client = ClusterClient::new(channel.clone());
             let call = async |asked| client.create_server_token(asked).await;
             let made = send_with_approval(context, "make a server token", asked, call).await?;
+            if non_voter && !made.non_voter {
+                return Err(non_voters_unsupported());
+            }
             let expires = Timestamp::from_unix_millis(made.expires_at_ms);
             let join = invitation(channel).await;
             let join = join.map(|to| to.for_server(&made.token));
@@ -212,12 +236,14 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
                 expires_at: expires.unix_secs(),
                 pin: Some(hex::encode(&made.pin)),
                 server_addresses: Vec::new(),
+                non_voter,
             };
             let mut fields = vec![
                 ("token", document.token.clone()),
                 ("pin", document.pin.clone().unwrap_or_default()),
                 ("expires", expires.to_string()),
             ];
+            fields.extend(non_voter.then(|| ("role", "non-voter".to_owned())));
             fields.extend(join.map(|join| ("on its machine", join.text_to_paste())));
             context.output.print_item(&document, &fields)
         }

@@ -95,6 +95,9 @@ pub struct JoinResponse {
 pub struct CreateServerTokenRequest {
     #[prost(uint64, tag = "1")]
     pub ttl_seconds: u64,
+    /// the new server serves agents and signs, but never votes; needs format 6
+    #[prost(bool, tag = "2")]
+    pub non_voter: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
@@ -105,6 +108,9 @@ pub struct CreateServerTokenResponse {
     pub pin: ::prost::alloc::vec::Vec<u8>,
     #[prost(int64, tag = "3")]
     pub expires_at_ms: i64,
+    /// older releases ignore the request's field, and return a token for a voter
+    #[prost(bool, tag = "4")]
+    pub non_voter: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveServerRequest {
@@ -129,6 +135,7 @@ pub struct RemoveServerResponse {
     #[prost(uint32, tag = "3")]
     pub staying_voters: u32,
 }
+/// With the metadata `mintmark-probe-commit`, the server first commits an empty command.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStatusRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -241,6 +248,20 @@ pub struct Status {
     /// those of them that somebody had to confirm by now
     #[prost(uint32, tag = "101")]
     pub overdue_confirmations: u32,
+    /// absent: not requested, or an older release
+    #[prost(message, optional, tag = "200")]
+    pub commit_probe: ::core::option::Option<CommitProbe>,
+}
+/// The result of committing an empty command through the server that responds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitProbe {
+    #[prost(bool, tag = "1")]
+    pub committed: bool,
+    /// until the command was applied on this server, or the attempt failed
+    #[prost(uint64, tag = "2")]
+    pub duration_us: u64,
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {
@@ -266,6 +287,10 @@ pub struct Member {
     pub health: ::core::option::Option<Health>,
     #[prost(uint32, tag = "20")]
     pub understood_format: u32,
+    #[prost(bool, tag = "200")]
+    pub non_voter: bool,
+    #[prost(message, optional, tag = "201")]
+    pub replication: ::core::option::Option<Replication>,
 }
 /// What a server said of itself last; none: it has not yet, or is of an older release. Nothing is decided by it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -289,6 +314,41 @@ pub struct Health {
     pub agents: u32,
     #[prost(message, repeated, tag = "7")]
     pub troubles: ::prost::alloc::vec::Vec<Trouble>,
+    /// of its Raft log
+    #[prost(uint64, optional, tag = "200")]
+    pub sync_latency_us: ::core::option::Option<u64>,
+    /// to each other member; only the leader reports it
+    #[prost(message, repeated, tag = "201")]
+    pub replication: ::prost::alloc::vec::Vec<Replication>,
+    /// it has not heard from a quorum recently enough to sign
+    #[prost(bool, tag = "202")]
+    pub stale: bool,
+    #[prost(message, optional, tag = "203")]
+    pub audit_growth: ::core::option::Option<AuditGrowth>,
+}
+/// Replication from the leader to one member, as the leader measures it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replication {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(uint64, optional, tag = "2")]
+    pub round_trip_us: ::core::option::Option<u64>,
+    /// entries of the leader's log that the member has not acknowledged
+    #[prost(uint64, optional, tag = "3")]
+    pub lag_entries: ::core::option::Option<u64>,
+}
+/// The inputs of the forecast of when the audit log fills a server's disk.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditGrowth {
+    /// without single bursts; 0 while the log is too young to tell
+    #[prost(uint64, tag = "1")]
+    pub leaves_per_day: u64,
+    /// on disk, before it is erased
+    #[prost(uint64, tag = "2")]
+    pub bytes_per_leaf: u64,
+    /// those within the retention period of issuances
+    #[prost(uint64, tag = "3")]
+    pub retained_leaves: u64,
 }
 /// What a server tries again and again without success.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -237,6 +237,9 @@ pub struct JoinToken {
     /// The operator who made it, if one did: it opens nothing once that one's role does not reach so far. Since format 4.
     #[prost(string, tag = "70")]
     pub created_by: ::prost::alloc::string::String,
+    /// since format 6: the server that joins with it never votes
+    #[prost(bool, tag = "200")]
+    pub non_voter: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Authority {
@@ -348,6 +351,9 @@ pub struct Server {
     /// since format 3: somebody else may have its keys
     #[prost(bool, tag = "12")]
     pub compromised: bool,
+    /// since format 6: it is never promoted; fixed by its join token
+    #[prost(bool, tag = "200")]
+    pub non_voter: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VaultRecord {

@@ -302,7 +302,10 @@ async fn what_takes_a_servers_secrets_is_given_once() {
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
     let token = || {
-        let asked = CreateServerTokenRequest { ttl_seconds: 600 };
+        let asked = CreateServerTokenRequest {
+            ttl_seconds: 600,
+            non_voter: false,
+        };
         place
             .cluster
             .create_server_token(request_with_chain(asked, &grace.chain))
@@ -433,7 +436,10 @@ async fn the_id_of_another_request_does_not_make_an_authority_an_old_one() {
     let place = Place::new().await;
     let grace = place.sign_in("grace", "ops").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let asked = CreateServerTokenRequest { ttl_seconds: 600 };
+    let asked = CreateServerTokenRequest {
+        ttl_seconds: 600,
+        non_voter: false,
+    };
     let token = place
         .cluster
         .create_server_token(request_with_chain(asked, &grace.chain));
@@ -526,7 +532,10 @@ async fn a_finding_keeps_its_operator_out_and_nobody_else() {
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
     let token = |person: &Person| {
-        let asked = CreateServerTokenRequest { ttl_seconds: 600 };
+        let asked = CreateServerTokenRequest {
+            ttl_seconds: 600,
+            non_voter: false,
+        };
         request_with_chain(asked, &person.chain)
     };
     let asked = place.cluster.create_server_token(token(&grace)).await;

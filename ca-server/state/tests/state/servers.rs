@@ -1,16 +1,17 @@
 //! Servers that join and leave, and the vault that they share.
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AdmitServer, CreateJoinToken, ForgetServer, InitializeCluster, PutVaultRecord, Refusal,
-    RemoveServer, WrapDataKey,
+    AdmitServer, CreateJoinToken, ForgetServer, InitializeCluster, PutVaultRecord, RaiseFormat,
+    Refusal, RemoveServer, WrapDataKey,
 };
 use mintmark_proto::mintmark::state::v1::{
     AuthorityKind, JoinToken, Server, VaultRecord, WrappedDataKey,
 };
 use mintmark_state::testing::*;
-use mintmark_state::{Event, State};
+use mintmark_state::{Event, FORMAT_NON_VOTERS, State};
 
 use crate::cluster::{admit, initialise};
 
@@ -446,4 +447,68 @@ fn data_keys_are_wrapped_for_known_servers_and_the_newest_is_found() {
         [3, 4, 5, 6],
         "while records are sealed anew the older ones are needed"
     );
+}
+
+/// Creates a token for a non-voter, and admits a server with it. Returns the server's record.
+fn admit_with_non_voter_token(cluster: &mut TestCluster) -> Server {
+    let trust_domain = cluster.state.trust_domain().unwrap();
+    let token = JoinToken {
+        token_sha256: vec![9; 32],
+        expires_at_ms: i64::MAX,
+        alias_spiffe_id: SpiffeId::server_id(trust_domain).to_string(),
+        non_voter: true,
+        ..JoinToken::default()
+    };
+    let create = CreateJoinToken {
+        token: Some(token),
+        alias_entry: None,
+    };
+    cluster.accept(local_actor(), Body::CreateJoinToken(create));
+    let body = AdmitServer {
+        join_token_sha256: vec![9; 32],
+        ..admit(server(0, "two"))
+    };
+    let admitted = cluster.accept(server_actor(1), Body::AdmitServer(body));
+    cluster
+        .state
+        .server(admitted.result.node_id)
+        .unwrap()
+        .clone()
+}
+
+fn cluster_of_format(format: u32) -> TestCluster {
+    let mut cluster = TestCluster::uninitialized();
+    cluster.accept(local_actor(), initialise(initialize()));
+    cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    cluster
+}
+
+#[test]
+fn only_its_token_makes_a_server_a_non_voter_and_the_last_voter_stays() {
+    let mut cluster = cluster_of_format(FORMAT_NON_VOTERS);
+    let admitted = admit_with_non_voter_token(&mut cluster);
+    assert!(admitted.non_voter);
+    for (node_id, non_voter) in [(1, false), (2, true)] {
+        let contrary = Server {
+            non_voter: !non_voter,
+            ..cluster.state.server(node_id).unwrap().clone()
+        };
+        cluster.accept(server_actor(node_id), Body::AdmitServer(admit(contrary)));
+        let restored = State::decode(&cluster.state.encode()).unwrap();
+        assert_eq!(restored.server(node_id).unwrap().non_voter, non_voter);
+    }
+    let remove = |node_id| {
+        Body::RemoveServer(RemoveServer {
+            node_id,
+            ..RemoveServer::default()
+        })
+    };
+    cluster.refuse(local_actor(), remove(1), Refusal::Conflict);
+    cluster.accept(local_actor(), remove(2));
+}
+
+#[test]
+fn an_earlier_format_ignores_the_non_voter_field_as_earlier_releases_do() {
+    let mut cluster = cluster_of_format(FORMAT_NON_VOTERS - 1);
+    assert!(!admit_with_non_voter_token(&mut cluster).non_voter);
 }

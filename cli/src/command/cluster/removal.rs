@@ -76,10 +76,10 @@ pub async fn run(
 /// What the cluster is without the server, if that is less than it should be.
 fn what_is_left(voters: u32) -> Option<&'static str> {
     match voters {
-        1 => {
-            Some("one server: if it fails, the cluster stops. Add another: `mintmark token server`")
-        }
-        2 => Some("two servers, and both have to run. Add another: `mintmark token server`"),
+        1 => Some(
+            "one voting server: if it fails, the cluster stops. Add another: `mintmark token server`",
+        ),
+        2 => Some("two voting servers, and both have to run. Add another: `mintmark token server`"),
         _ => None,
     }
 }

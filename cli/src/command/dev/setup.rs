@@ -143,6 +143,7 @@ impl StartedCluster<'_> {
     ) -> Result<(), Failure> {
         let asked = cluster::CreateServerTokenRequest {
             ttl_seconds: u64::from(TOKEN_TTL_SECONDS),
+            non_voter: false,
         };
         let token = send_request(
             "make a server token",

@@ -78,7 +78,8 @@ impl InitReport<'_> {
         let (mut join_server, mut join_agent) = (Vec::new(), Vec::new());
         let mut named_agents = Vec::new();
         if is_first {
-            for _ in status.members.len()..usize::from(self.args.servers) {
+            let voters = status.members.iter().filter(|member| !member.non_voter);
+            for _ in voters.count()..usize::from(self.args.servers) {
                 join_server.push(self.server_line(&invitation, &channel).await?);
             }
             for name in &self.args.agents {
@@ -121,6 +122,7 @@ impl InitReport<'_> {
         let mut client = ClusterClient::new(channel.clone());
         let asked = client.create_server_token(wire::CreateServerTokenRequest {
             ttl_seconds: u64::from(self.args.token_ttl.0),
+            non_voter: false,
         });
         let made = send_request("make a server token", asked).await?;
         let join = to.for_server(&made.token);
