@@ -7,7 +7,7 @@ use mintmark_audit::search::SearchIndex;
 use mintmark_audit::tail::{CommittedLeaves, LeavesError, LogHead};
 use mintmark_consensus::store::leaves::LeafStore;
 use mintmark_proto::mintmark::audit::v1::{Issuance, Leaf, SearchRequest};
-use mintmark_tlog::Hash;
+use mintmark_tlog::{Hash, leaf_hash};
 use prost::Message as _;
 
 /// When the first leaf is written, in milliseconds.
@@ -19,10 +19,18 @@ pub const SERVICE_COUNT: u64 = 10_000;
 
 /// The serial number of the certificate in a leaf.
 pub fn leaf_serial(index: u64) -> Vec<u8> {
-    [0xa5_u8; 8]
-        .into_iter()
-        .chain(index.to_be_bytes())
-        .collect()
+    random_bytes("serial", index)[..16].to_vec()
+}
+
+/// Deterministic, and as incompressible as the hashes and identifiers in real leaves.
+fn random_bytes(field: &str, number: u64) -> Hash {
+    leaf_hash(&[field.as_bytes(), &number.to_be_bytes()].concat())
+}
+
+fn random_id(field: &str, number: u64) -> String {
+    let bytes = random_bytes(field, number);
+    let id = u128::from_be_bytes(bytes[..16].try_into().unwrap());
+    format!("{id:036x}")
 }
 
 /// The leaf of a certificate, as long as it usually is.
@@ -41,15 +49,15 @@ pub fn sample_leaf(index: u64) -> Vec<u8> {
         issuance: Some(Issuance {
             kind: "x509".into(),
             serial: leaf_serial(index),
-            svid_hash: vec![2; 32],
+            svid_hash: random_bytes("svid", index).to_vec(),
             authority_id: "3".repeat(40),
             not_before_ms: time_ms - 10_000,
             not_after_ms: time_ms + 3_600_000,
-            spki_sha256: vec![4; 32],
-            entry_id: format!("6f1c0a4e-0000-4000-8000-{service:012}"),
+            spki_sha256: random_bytes("key", index).to_vec(),
+            entry_id: random_id("entry", service),
             agent: format!(
-                "spiffe://example.org/spire/agent/join_token/{:08}",
-                service % 500
+                "spiffe://example.org/spire/agent/join_token/{}",
+                random_id("agent", service % 500)
             ),
             basis: "entry".into(),
             ..Issuance::default()
@@ -96,6 +104,10 @@ impl CommittedLeaves for SampleLeafStore {
     async fn read(&self, start: u64, end: u64, max: usize) -> Result<Vec<Bytes>, LeavesError> {
         let read = self.store.read(start, end, max).await;
         read.map_err(|error| LeavesError::Store(error.into()))
+    }
+
+    fn has_compact_layout(&self) -> bool {
+        self.store.has_compact_layout()
     }
 
     async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), LeavesError> {

@@ -186,6 +186,8 @@ pub async fn restore_from_backup<R: Read>(
         )?;
     let paths = fresh(host, &place, reborn.node_id())?;
     let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?;
+    // A new epoch starts in the newest format.
+    leaves.enable_compact_layout();
     // The second reading of the same file; the first one has verified all of it.
     let mut input = open_backup()?;
     let take = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
@@ -213,6 +215,7 @@ pub async fn restore_from_survivor(
     let reborn = reborn.with_vault_data_keys(&wrapped)?;
     let paths = fresh(host, &place, reborn.node_id())?;
     let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?;
+    leaves.enable_compact_layout();
     salvage::copy_leaves(&salvaged.leaves, &leaves).await?;
     reborn
         .write_to_disk(host, place, &paths, &leaves, pin)

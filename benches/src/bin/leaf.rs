@@ -1,4 +1,4 @@
-//! What the audit log costs for each SVID: processor time for one leaf, step by step.
+//! What the audit log costs for each SVID: processor time for one leaf, step by step, and disk space.
 //!
 //!     cargo run --release -p benches --bin leaf -- LEAVES
 
@@ -11,6 +11,7 @@
     reason = "a measuring tool"
 )]
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ async fn main() {
     let count: u64 = std::env::args().nth(1).unwrap().parse().unwrap();
     let (disk, folder) = (Host::os().disk, tempfile::tempdir().unwrap());
     let store = LeafStore::open(Arc::clone(&disk), &folder.path().join("leaves.redb")).unwrap();
+    store.enable_compact_layout();
     let began = cpu_time(std::process::id());
 
     println!("| For each leaf | Processor time |\n|--|--|");
@@ -77,4 +79,12 @@ async fn main() {
     lap("indexing it for searches", proven, count);
     keeping.abort();
     lap("all of it", began, count);
+
+    println!("\n| For each leaf | Disk space |\n|--|--|");
+    for name in ["leaves.redb", "hashes.redb", "search.redb"] {
+        // The files are sparse, so their length overstates what they take.
+        let file = std::fs::metadata(folder.path().join(name));
+        let bytes = file.map_or(0, |file| file.blocks() * 512);
+        print_row(name, &format!("{} bytes", bytes / count));
+    }
 }

@@ -36,6 +36,7 @@ async fn main() {
     let count: u64 = std::env::args().nth(1).unwrap().parse().unwrap();
     let (disk, folder) = (Host::os().disk, tempfile::tempdir().unwrap());
     let store = LeafStore::open(Arc::clone(&disk), &folder.path().join("leaves.redb")).unwrap();
+    store.enable_compact_layout();
     for first in (0..count).step_by(usize::try_from(CHUNK).unwrap()) {
         let leaves = (first..count.min(first + CHUNK)).map(sample_leaf).collect();
         store.append(first, leaves).await.unwrap();

@@ -52,6 +52,10 @@ impl CommittedLeaves for CommittedLog {
         }
     }
 
+    fn has_compact_layout(&self) -> bool {
+        self.0.has_compact_audit_log()
+    }
+
     async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), LeavesError> {
         let replaced = self.0.replace_leaves(leaves).await;
         replaced.map_err(|error| LeavesError::Store(error.into()))

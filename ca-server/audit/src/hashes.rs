@@ -7,6 +7,8 @@
 //!
 //! Not here: the leaves (`mintmark_consensus::store`), and the root that counts (`mintmark_state`).
 
+mod tile_tables;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
@@ -18,7 +20,7 @@ use bytes::Bytes;
 use mintmark_consensus::LeafHashes;
 use mintmark_consensus::store::StoreError;
 use mintmark_consensus::store::database::{
-    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification, RecordReader,
+    ChecksummedDatabase, CommitMode, NamedTable, PageVerification, RecordReader,
 };
 use mintmark_consensus::store::erased::stored_hash;
 use mintmark_consensus::store::record::RecordDamage;
@@ -39,7 +41,6 @@ use super::tail::{
 
 /// Name of the hash database in the data directory.
 pub const HASHES_FILE: &str = "hashes.redb";
-const TILES: IndexedTable = IndexedTable::new("tiles");
 const META: NamedTable = NamedTable::new("meta");
 const FRONTIER: &str = "frontier";
 
@@ -160,7 +161,12 @@ impl HashStore {
     ///
     /// # Errors
     /// When they do not, or the disk fails.
-    async fn append(&self, leaves: &[Bytes], head: Option<&LogHead>) -> Result<(), HashesError> {
+    async fn append(
+        &self,
+        leaves: &[Bytes],
+        head: Option<&LogHead>,
+        is_compact: bool,
+    ) -> Result<(), HashesError> {
         let _in_order = self.0.writing.lock().await;
         let mut edge = self.edge().clone();
         let mut changed = BTreeMap::new();
@@ -175,8 +181,9 @@ impl HashStore {
         let frontier = edge.frontier.encode();
         self.run(move || {
             database.write(|writing| {
-                let tiles = changed.iter().map(|(key, tile)| (*key, tile.as_slice()));
-                writing.put_all(TILES, tiles)?;
+                for (key, tile) in &changed {
+                    tile_tables::write(writing, *key, tile, is_compact)?;
+                }
                 writing.put_named(META, FRONTIER, &frontier)?;
                 Ok(())
             })
@@ -373,17 +380,15 @@ fn read_tile(
     number: u64,
 ) -> Result<Option<Vec<Hash>>, StoreError> {
     let key = key(level, number);
-    let mut found = None;
-    reading.range(TILES, key, key.saturating_add(1), |_, bytes| {
-        let tile = decode_hashes(&bytes).ok_or_else(|| StoreError::Damaged {
-            file: HASHES_FILE,
-            record: format!("tiles/{key}"),
-            damage: RecordDamage::UndecodableContent,
-        })?;
-        found = Some(tile.to_vec());
-        Ok(false)
+    let Some(bytes) = tile_tables::read(reading, key)? else {
+        return Ok(None);
+    };
+    let tile = decode_hashes(&bytes).ok_or_else(|| StoreError::Damaged {
+        file: HASHES_FILE,
+        record: format!("tiles/{key}"),
+        damage: RecordDamage::UndecodableContent,
     })?;
-    Ok(found)
+    Ok(Some(tile.to_vec()))
 }
 
 fn slice(tile: &[Hash], start: u64, end: u64) -> Option<&[Hash]> {
@@ -458,8 +463,10 @@ impl HashRecorder {
             let end = head.size.min(start.saturating_add(CHUNK_LEAVES_MAX));
             let leaves = read_when_stored(&*self.leaves, start, end, CHUNK_BYTES_MAX).await?;
             let reached = start.saturating_add(leaves.len() as u64);
+            let reached_head = (reached == head.size).then_some(&head);
+            let is_compact = self.leaves.has_compact_layout();
             self.hashes
-                .append(&leaves, (reached == head.size).then_some(&head))
+                .append(&leaves, reached_head, is_compact)
                 .await?;
         }
     }

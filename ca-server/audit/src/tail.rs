@@ -69,6 +69,11 @@ pub trait CommittedLeaves: Send + Sync + Debug {
 
     /// Stores what is left of leaves in their places.
     async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), LeavesError>;
+
+    /// Whether files may be written in a layout that releases before format 6 cannot read.
+    fn has_compact_layout(&self) -> bool {
+        false
+    }
 }
 
 /// A leaf is stored a moment after the state counts it: how often it is looked for, and the pause in between.

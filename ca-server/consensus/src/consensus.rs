@@ -428,6 +428,12 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.machine.leaves().replace(leaves).await
     }
 
+    /// Whether the audit log may be stored in the layout of format 6.
+    #[must_use]
+    pub fn has_compact_audit_log(&self) -> bool {
+        self.0.machine.leaves().has_compact_layout()
+    }
+
     /// The first audit leaf whose text another member still needs, and which member that is. The sinks of this
     /// server have received everything before `first_undelivered`.
     #[must_use]

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mintmark_proto::mintmark::cluster::v1::Health;
+use mintmark_state::SERVERS_MAX;
 
 use super::type_config::NodeId;
 
@@ -72,6 +73,7 @@ fn bounded(mut health: Health) -> Health {
     };
     health.clock = short(&health.clock);
     health.troubles.truncate(TROUBLES_MAX);
+    health.replication.truncate(SERVERS_MAX);
     for trouble in &mut health.troubles {
         trouble.id = short(&trouble.id);
         trouble.what = short(&trouble.what);

@@ -8,7 +8,7 @@
 use std::error::Error;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
-use mintmark_state::{State, StatePosition};
+use mintmark_state::{FORMAT_COMPACT_AUDIT_LOG, State, StatePosition};
 
 /// What a command did.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +50,11 @@ pub trait ReplicatedState: Sized + Send + Sync + 'static {
 
     /// Root of the audit tree (RFC 6962).
     fn audit_root(&self) -> [u8; 32];
+
+    /// Whether every release that can decode this state also reads the compact layout of the audit log.
+    fn allows_compact_audit_log(&self) -> bool {
+        false
+    }
 }
 
 impl ReplicatedState for State {
@@ -88,5 +93,9 @@ impl ReplicatedState for State {
 
     fn audit_root(&self) -> [u8; 32] {
         Self::audit_root(self)
+    }
+
+    fn allows_compact_audit_log(&self) -> bool {
+        self.format_version() >= FORMAT_COMPACT_AUDIT_LOG
     }
 }

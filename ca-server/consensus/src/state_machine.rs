@@ -116,6 +116,8 @@ struct MachineState<S> {
     /// False once an entry could not be applied to its end. Such a state is never saved: what it has of
     /// the entry would be applied to it again.
     whole: bool,
+    /// The first entry after which the state is known to allow the compact layout of the audit log.
+    compact_since: Option<LogId>,
 }
 
 /// What applying one entry yields.
@@ -151,8 +153,12 @@ impl<S: ReplicatedState> StateMachine<S> {
                 applied: None,
                 membership: StoredMembership::default(),
                 whole: true,
+                compact_since: None,
             },
         };
+        if core.compact_since.is_some() {
+            leaves.enable_compact_layout();
+        }
         // A snapshot that was installed just before the end brought no leaves along.
         leaves.extend_to(core.state.audit_size());
         if let Some(mark) = core.mark() {
@@ -365,6 +371,11 @@ impl<S: ReplicatedState> StateMachine<S> {
             self.0.checkpoints.save(head_of(meta), content).await?;
             *saved = meta.last_log_id;
         }
+        // Not earlier: an older release refuses this checkpoint before it reads a leaf, but would replay a log.
+        let compact_since = self.with_core(|core| core.compact_since);
+        if compact_since.is_some() && compact_since <= *saved {
+            self.0.leaves.enable_compact_layout();
+        }
         let through = saved.map_or(0, |id| id.index);
         self.0.growth.record_snapshot(through, length);
         Ok(())
@@ -380,6 +391,9 @@ impl<S: ReplicatedState> StateMachine<S> {
         // The log that covers the leaves in memory gives way to the checkpoint.
         self.0.leaves.flush().await?;
         self.save_checkpoint(meta, content).await?;
+        if core.compact_since.is_some() {
+            self.0.leaves.enable_compact_layout();
+        }
         without_blocking_priority_tasks(|| *self.lock_for_writing() = core);
         self.0.leaves.extend_to(size);
         *self.digested() = None;
@@ -421,6 +435,7 @@ impl<S: ReplicatedState> MachineState<S> {
             ));
         }
         Ok(Self {
+            compact_since: applied.filter(|_| state.allows_compact_audit_log()),
             state,
             command_index: content.command_index,
             applied,
@@ -473,6 +488,9 @@ impl<S: ReplicatedState> MachineState<S> {
             EntryPayload::Normal(batch) => self.apply_batch(entry.log_id, &batch)?,
         };
         self.applied = Some(entry.log_id);
+        if self.state.allows_compact_audit_log() {
+            self.compact_since.get_or_insert(entry.log_id);
+        }
         self.whole = true;
         Ok(done)
     }

@@ -11,6 +11,8 @@
 pub mod checkpoint;
 pub mod database;
 pub mod erased;
+mod leaf_blocks;
+mod leaf_tables;
 pub mod leaves;
 mod ranges;
 pub mod record;

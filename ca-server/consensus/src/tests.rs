@@ -16,6 +16,7 @@ mod crashes;
 mod distance;
 mod divergence;
 mod harness;
+mod leaf_blocks;
 mod links;
 mod log;
 mod long_link;

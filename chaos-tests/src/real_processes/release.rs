@@ -12,6 +12,7 @@ use super::binary::target_directory;
 
 const RELEASE_0_1: &str = "887dbe5";
 const RELEASE_0_2: &str = "59d47e4";
+const RELEASE_0_3: &str = "fa99f90";
 
 /// What lies beside the checkout: binaries and data of releases.
 #[must_use]
@@ -40,6 +41,17 @@ pub fn second_release_binary() -> Option<&'static Path> {
     static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
     BINARY
         .get_or_init(|| release_binary(RELEASE_0_2))
+        .as_deref()
+}
+
+/// The same for release 0.3.
+///
+/// # Panics
+/// When it can neither be unpacked nor built.
+pub fn third_release_binary() -> Option<&'static Path> {
+    static BINARY: OnceLock<Option<PathBuf>> = OnceLock::new();
+    BINARY
+        .get_or_init(|| release_binary(RELEASE_0_3))
         .as_deref()
 }
 

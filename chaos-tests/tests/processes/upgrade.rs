@@ -121,6 +121,104 @@ fn a_cluster_of_release_0_2_is_upgraded_under_load_and_goes_back_one_step() {
     upgrade_under_load(old, 4);
 }
 
+/// Appends enough audit events to fill a block, and enough log entries for a checkpoint.
+fn fill_a_block(cluster: &mut DaemonCluster, round: u32) {
+    let (domain, parent) = (
+        &cluster.endpoints().trust_domain,
+        cluster.endpoints().node_alias(),
+    );
+    let entry = |number| {
+        serde_json::json!({
+            "spiffe_id": format!("spiffe://{domain}/bulk/{round}/{number}"),
+            "parent_id": parent,
+            "selectors": ["unix:uid:4243"],
+        })
+    };
+    let entries: Vec<Value> = (0..520).map(entry).collect();
+    let file = cluster.directory().join("entries.json");
+    std::fs::write(&file, serde_json::json!({ "entries": entries }).to_string()).unwrap();
+    cluster.run_json_until_success(None, &["entry", "create", "--file", file.to_str().unwrap()]);
+    for _ in 0..2 * SNAPSHOT_ENTRIES {
+        cluster.append_log_entry(None);
+    }
+}
+
+const SNAPSHOT_ENTRIES: u32 = 10;
+
+/// Whether a server has a table of compressed blocks.
+fn has_blocks(cluster: &DaemonCluster, server: &str) -> bool {
+    let file = format!("data/{server}/raft/leaves.redb");
+    let bytes = std::fs::read(cluster.directory().join(file)).unwrap();
+    bytes.windows(6).any(|name| name == b"blocks")
+}
+
+#[test]
+fn format_6_is_used_only_after_the_way_back_to_release_0_3_is_closed() {
+    let Some(old) = release::third_release_binary() else {
+        eprintln!("skipped: release 0.3 is not at hand; `.ci/full` builds it");
+        return;
+    };
+    let (new, servers) = (binary::mintmark_binary(), ["server-1", "server-2"]);
+    let mut cluster = DaemonCluster::create(old, &["--servers", "2"]);
+    for name in servers {
+        cluster.edit_config(name, |text| {
+            format!("{text}\n[raft]\nsnapshot_entries = {SNAPSHOT_ENTRIES}\n")
+        });
+        cluster.start(name);
+    }
+    cluster.set_command_binary(new);
+    replace(&mut cluster, "server-1", new);
+    let commit = |cluster: &DaemonCluster, server| {
+        let status = cluster.run_json_until_success(Some(server), &["cluster", "status"]);
+        status["commit"]["result"].clone()
+    };
+    wait::wait_until("the old server accepts the probe", WAIT_MAX, || {
+        (commit(&cluster, "server-1") == "committed").then_some(())
+    });
+    assert_eq!(commit(&cluster, "server-2"), "not_tested");
+    let non_voter = ["token", "server", "--non-voter"];
+    for server in servers {
+        let socket = cluster.directory().join(format!("admin/{server}.sock"));
+        let mut command = Command::new(new);
+        let refused = command.args(non_voter).arg("--server-socket").arg(socket);
+        let refused = refused.output().unwrap();
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            said.contains("MM-1219") && refused.stdout.is_empty(),
+            "{said}"
+        );
+    }
+
+    fill_a_block(&mut cluster, 1);
+    replace(&mut cluster, "server-1", old);
+    cluster.check_guarantees(&servers);
+    assert!(!has_blocks(&cluster, "server-1"));
+
+    for name in servers {
+        replace(&mut cluster, name, new);
+    }
+    cluster.run_json_until_success(None, &["cluster", "finish-upgrade"]);
+    assert_eq!(
+        cluster.run_json_until_success(None, &non_voter)["non_voter"],
+        true
+    );
+    fill_a_block(&mut cluster, 2);
+    fill_a_block(&mut cluster, 3);
+    cluster.stop("server-1");
+    assert!(has_blocks(&cluster, "server-1"));
+    cluster.set_daemon_binary("server-1", old);
+    cluster.start("server-1");
+    cluster.wait_until_daemon_ends("server-1", |_| {});
+    cluster.set_daemon_binary("server-1", new);
+    cluster.start("server-1");
+    cluster.check_guarantees(&servers);
+    assert!(
+        !cluster
+            .log_of("server-1")
+            .contains("is damaged on this disk")
+    );
+}
+
 fn upgrade_under_load(old: &Path, old_format: u32) {
     let new = binary::mintmark_binary();
     let mut cluster = DaemonCluster::create(old, &["--servers", "3"]);

@@ -25,6 +25,10 @@ pub type IndexedTable = TableDefinition<'static, u64, &'static [u8]>;
 /// A table from name to sealed record.
 pub type NamedTable = TableDefinition<'static, &'static str, &'static [u8]>;
 
+/// The most content with which a record fits one 4 KiB page. `redb` rounds larger ones up to a power of two, which wastes
+/// up to half of the space.
+pub const PAGE_CONTENT_LEN: usize = 4064;
+
 /// Page cache of one file. A server has three.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 

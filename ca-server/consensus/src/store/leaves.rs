@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -21,16 +22,14 @@ use prost::Message;
 use thiserror::Error;
 
 use super::StoreError;
-use super::database::{
-    ChecksummedDatabase, CommitMode, IndexedTable, NamedTable, PageVerification,
-};
+use super::database::{ChecksummedDatabase, CommitMode, NamedTable, PageVerification};
 use super::erased::{is_lost_leaf_placeholder, stored_hash};
+use super::leaf_tables::{PackedBlocks, StoredRange};
 use super::ranges::RangeSet;
 use super::record::RecordDamage;
 
 /// Name of the leaf database in the data directory.
 pub const LEAVES_FILE: &str = "leaves.redb";
-const LEAVES: IndexedTable = IndexedTable::new("leaves");
 const META: NamedTable = NamedTable::new("meta");
 const MANIFEST: &str = "manifest";
 
@@ -83,6 +82,7 @@ struct Shared {
     leaf_ranges: Mutex<LeafRanges>,
     /// Held while leaves go to disk, so that they get there in order.
     writing: tokio::sync::Mutex<()>,
+    is_compact: AtomicBool,
 }
 
 /// The leaves of one member. A clone shares them.
@@ -118,7 +118,20 @@ impl LeafStore {
                 ..LeafRanges::default()
             }),
             writing: tokio::sync::Mutex::new(()),
+            is_compact: AtomicBool::new(false),
         })))
+    }
+
+    /// Writes compressed blocks from now on. Releases before format 6 would take their leaves for lost, so call this
+    /// only when such a release can no longer start on this directory.
+    pub fn enable_compact_layout(&self) {
+        self.0.is_compact.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`LeafStore::enable_compact_layout`] was called.
+    #[must_use]
+    pub fn has_compact_layout(&self) -> bool {
+        self.0.is_compact.load(Ordering::Relaxed)
     }
 
     /// Number of leaves that the tree has here, absent ones included.
@@ -336,11 +349,15 @@ impl LeafStore {
             (memory.waiting.clone(), memory.manifest.encode())
         };
         let database = Arc::clone(&self.0.database);
+        let is_compact = self.has_compact_layout();
         let waiting = self
             .run(move || {
                 database.write(|writing| {
-                    let leaves = waiting.iter().map(|(index, leaf)| (*index, leaf.as_ref()));
-                    writing.put_all(LEAVES, leaves)?;
+                    let blocks = match is_compact {
+                        true => PackedBlocks::pack(&database.read()?, &waiting)?,
+                        false => PackedBlocks::default(),
+                    };
+                    blocks.write(writing, &waiting)?;
                     writing.put_named(META, MANIFEST, &manifest)
                 })?;
                 Ok(waiting)
@@ -430,7 +447,7 @@ impl LeafStore {
         if (waiting.len() as u64) < end.saturating_sub(start) {
             let database = Arc::clone(&self.0.database);
             stored = self
-                .run(move || StoredRange::read(&database, start, end, bytes_max))
+                .run(move || StoredRange::read(&database.read()?, start..end, bytes_max))
                 .await?;
         }
         stored.leaves.extend(waiting);
@@ -532,41 +549,5 @@ impl Manifest {
             missing: ranges(manifest.missing),
             unverified: ranges(manifest.unverified),
         })
-    }
-}
-
-/// What the disk has of a range.
-#[derive(Default)]
-struct StoredRange {
-    /// The first leaf that was not looked at, because those before it were enough.
-    until: Option<u64>,
-    leaves: BTreeMap<u64, Bytes>,
-    damaged: BTreeMap<u64, StoreError>,
-}
-
-impl StoredRange {
-    fn read(
-        database: &ChecksummedDatabase,
-        start: u64,
-        end: u64,
-        bytes_max: usize,
-    ) -> Result<Self, StoreError> {
-        let mut stored = Self::default();
-        let mut bytes = 0_usize;
-        database
-            .read()?
-            .range_including_damaged(LEAVES, start, end, |index, leaf| {
-                match leaf {
-                    Ok(leaf) => {
-                        bytes = bytes.saturating_add(leaf.len());
-                        stored.leaves.insert(index, leaf.into());
-                    }
-                    Err(damage) => drop(stored.damaged.insert(index, damage)),
-                }
-                let is_enough = bytes >= bytes_max;
-                stored.until = is_enough.then(|| index.saturating_add(1));
-                Ok(!is_enough)
-            })?;
-        Ok(stored)
     }
 }
