@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 use crate::approval_args::ApprovalArgs;
 use crate::command::dev::endpoints::Endpoints;
 use crate::command::dev::existing_cluster::ExistingDevCluster;
+use crate::failover::{HEALTH_CHECK_TIMEOUT, StaggeredProbes, is_frozen};
 use crate::failure::{Exit, Failure};
 use crate::installation::{
     DEFAULT_AGENT_SOCKET, DEFAULT_SERVER_SOCKET, DEFAULT_WORKLOAD_SOCKET, Installation,
@@ -233,14 +234,22 @@ impl ConnectArgs {
         who: &str,
         flag: &str,
     ) -> Result<Channel, Failure> {
-        let mut last = None;
+        let (mut listening, mut last) = (Vec::new(), None);
         for socket in sockets {
             match host.network.connect_unix(socket).await {
-                Ok(_probe) => return Ok(socket_channel(host, socket)),
+                Ok(_probe) => listening.push(socket_channel(host, socket)),
                 Err(e) => last = Some((socket, e)),
             }
         }
         let failure = Failure::new("MM-3021", Exit::Unavailable, format!("cannot reach {who}"));
+        if !listening.is_empty() {
+            return first_responsive(listening).await.ok_or_else(|| {
+                let seconds = HEALTH_CHECK_TIMEOUT.as_secs();
+                failure.with_reason(format!(
+                    "the servers accept connections, but none responded within {seconds} s"
+                ))
+            });
+        }
         let is_missing = |(socket, e): &(&PathBuf, std::io::Error)| {
             let mut usual = SERVER_SOCKETS
                 .iter()
@@ -270,6 +279,20 @@ impl ConnectArgs {
             }),
         }
         .with_next_step(advice))
+    }
+}
+
+/// The first daemon that is not frozen. A single one is not probed, because there is no alternative to it.
+async fn first_responsive(mut channels: Vec<Channel>) -> Option<Channel> {
+    if channels.len() == 1 {
+        return channels.pop();
+    }
+    let probe = |channel: Channel| async { (!is_frozen(channel.clone()).await).then_some(channel) };
+    let mut probes = StaggeredProbes::new(channels.into_iter().map(probe));
+    loop {
+        if let Some(channel) = probes.next().await? {
+            return Some(channel);
+        }
     }
 }
 

@@ -15,7 +15,6 @@ pub mod trust;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use ca_server::config::checked::DEFAULT_API_PORT;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
@@ -31,19 +30,14 @@ use node_agent::grpc_status::{
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::health_client::HealthClient;
 
 use self::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
 use self::identity::{ClientIdentity, IdentitySource, IdentityWithBundle};
 use self::session::SignInSession;
 use crate::connect::{ConnectArgs, channel_options, parse_address_flag};
+use crate::failover::{StaggeredProbes, is_serving};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
-
-/// How long a server may take to say whether it takes work, before the next one is asked.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster with a name.
 pub struct NamedContext {
@@ -194,8 +188,7 @@ impl RemoteCluster {
         let tls = tls.map_err(|e| {
             Failure::new("MM-3000", Exit::Failure, "cannot set up TLS").with_cause(&e)
         })?;
-        let (mut idle, mut problems) = (None, Vec::new());
-        for server in &self.servers {
+        let probes = self.servers.iter().map(|server| {
             let target = DialTarget::tcp(server.clone(), Some(tls.clone()));
             let connected = Arc::new(AtomicBool::new(false));
             let noted = Arc::clone(&connected);
@@ -204,7 +197,19 @@ impl RemoteCluster {
                 ..channel_options()
             };
             let channel = create_channel(Arc::clone(&host.network), target, options);
-            match takes_work(&channel).await {
+            async move {
+                (
+                    is_serving(channel.clone()).await,
+                    server,
+                    channel,
+                    connected,
+                )
+            }
+        });
+        let mut probes = StaggeredProbes::new(probes);
+        let (mut idle, mut problems) = (None, Vec::new());
+        while let Some((serving, server, channel, connected)) = probes.next().await {
+            match serving {
                 Ok(true) => return Ok(channel),
                 Ok(false) => idle = idle.or(Some(channel)),
                 Err(status) => problems.push(ServerFailure {
@@ -238,14 +243,6 @@ impl From<NoServerReached> for Failure {
     fn from(unreached: NoServerReached) -> Self {
         unreached.failure
     }
-}
-
-async fn takes_work(channel: &Channel) -> Result<bool, Status> {
-    let mut client = HealthClient::new(channel.clone());
-    let asked = client.check(HealthCheckRequest::default());
-    let answer = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, asked).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))?;
-    Ok(answer.into_inner().status() == ServingStatus::Serving)
 }
 
 /// Signing in needs a context, where what it gives is kept.

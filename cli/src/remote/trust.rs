@@ -22,6 +22,7 @@ use tonic::transport::Channel;
 use super::contexts::{ContextName, Contexts, SavedTrust};
 use super::{NamedContext, no_answer};
 use crate::connect::channel_options;
+use crate::failover::StaggeredProbes;
 use crate::failure::{Exit, Failure};
 
 /// How long a bundle is used without asking again. At most this long, a revoked authority is still trusted.
@@ -43,9 +44,12 @@ impl BundleStatementRequest<'_> {
     pub async fn send(&self, host: &Host) -> Result<VerifiedStatement, Failure> {
         let mut silent = Vec::new();
         let mut refused = None;
-        for server in self.servers {
-            let asked = self.ask_one(server, host);
-            match asked.await? {
+        let servers = self.servers.iter();
+        let probes =
+            servers.map(|server| async move { (server, self.ask_one(server, host).await) });
+        let mut probes = StaggeredProbes::new(probes);
+        while let Some((server, response)) = probes.next().await {
+            match response? {
                 Ok(statement) => return Ok(statement),
                 Err(StatementError::NoAnswer(status)) => {
                     silent.push((
