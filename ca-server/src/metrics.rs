@@ -138,6 +138,7 @@ pub struct Metrics {
     audit_leaves: Gauge<u64, AtomicU64>,
     audit_checkpoint: Gauge,
     audit_bytes: Gauge<u64, AtomicU64>,
+    audit_disk_full: Gauge,
     backup: Gauge,
     incident_deadlines: Family<DutyLabels, Gauge>,
     grant_review_due: Gauge,
@@ -232,6 +233,8 @@ pub struct GaugeReadings {
     pub audit_leaves: u64,
     /// Bytes that they take on the disk.
     pub audit_bytes: u64,
+    /// When they are expected to fill it, in Unix seconds; 0: no forecast.
+    pub audit_disk_full_at: i64,
     /// When the last checkpoint was signed, in Unix seconds.
     pub checkpoint_signed_at: i64,
     /// When the last backup was made, in Unix seconds.
@@ -308,6 +311,7 @@ impl Metrics {
             audit_leaves: Gauge::default(),
             audit_checkpoint: Gauge::default(),
             audit_bytes: Gauge::default(),
+            audit_disk_full: Gauge::default(),
             backup: Gauge::default(),
             incident_deadlines: Family::default(),
             grant_review_due: Gauge::default(),
@@ -423,6 +427,10 @@ impl Metrics {
             registry.register("audit_leaves", help, self.audit_leaves.clone());
             let help = "Bytes that the audit log takes on this server's disk";
             registry.register("audit_log_bytes", help, self.audit_bytes.clone());
+            let help =
+                "When the audit log is expected to fill the disk, Unix seconds; 0: no forecast";
+            let name = "audit_disk_full_timestamp_seconds";
+            registry.register(name, help, self.audit_disk_full.clone());
             let help = "When the last checkpoint was signed, Unix seconds";
             let name = "audit_last_checkpoint_timestamp_seconds";
             registry.register(name, help, self.audit_checkpoint.clone());
@@ -570,6 +578,7 @@ impl Metrics {
         self.raft_last_log_index.set(readings.last_log_index);
         self.audit_leaves.set(readings.audit_leaves);
         self.audit_bytes.set(readings.audit_bytes);
+        self.audit_disk_full.set(readings.audit_disk_full_at);
         self.audit_checkpoint.set(readings.checkpoint_signed_at);
         self.backup.set(readings.backed_up_at);
         self.incident_deadlines.clear();

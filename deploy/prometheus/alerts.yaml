@@ -120,6 +120,15 @@ groups:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left"
           description: "A server with a full disk stops. Make room in the file system of its data_dir."
 
+      # The server computes the forecast from the audit log itself, so it needs no history in Prometheus.
+      - alert: MintmarkAuditLogFillsDisk
+        expr: (mintmark_audit_disk_full_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit log will fill the disk of {{ $labels.instance }} within two weeks"
+          description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, and whether a retention period would be enough."
+
       # A new sink has ten minutes to take what is there already.
       - alert: MintmarkAuditSinkBehind
         expr: time() - (mintmark_audit_sink_first_missing_timestamp_seconds > 0) > 900

@@ -160,6 +160,24 @@ tests:
               summary: The disk of ca1 has 5% left
               description: A server with a full disk stops. Make room in the file system of its data_dir.
 
+  - name: a disk that the audit log fills in less than two weeks is reported until it is enlarged
+    interval: 1m
+    input_series:
+      # 13 days, then 100 days; 15 days; no forecast.
+      - {series: 'mintmark_audit_disk_full_timestamp_seconds{instance="ca1"}', values: '1123200x40 8640000x20'}
+      - {series: 'mintmark_audit_disk_full_timestamp_seconds{instance="ca2"}', values: '1296000x60'}
+      - {series: 'mintmark_audit_disk_full_timestamp_seconds{instance="ca3"}', values: '0x60'}
+    alert_rule_test:
+      - {eval_time: 29m, alertname: MintmarkAuditLogFillsDisk}
+      - eval_time: 35m
+        alertname: MintmarkAuditLogFillsDisk
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ca1}
+            exp_annotations:
+              summary: The audit log will fill the disk of ca1 within two weeks
+              description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, and whether a retention period would be enough."
+      - {eval_time: 45m, alertname: MintmarkAuditLogFillsDisk}
+
   - name: a copy of the audit log that stands still is reported, and one that is complete or catches up is not
     interval: 1m
     input_series:

@@ -14,6 +14,7 @@ pub mod committed;
 pub mod detection;
 mod disk_usage;
 pub mod document;
+pub mod forecast;
 pub mod hashes;
 pub mod published;
 mod retention;
@@ -25,11 +26,12 @@ pub mod witnesses;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mintmark_consensus::Consensus;
 use mintmark_consensus::store::StoreError;
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::cluster::v1::LogGrowth;
+use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, LogGrowth};
 use mintmark_runtime::Host;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::Tasks;
@@ -169,6 +171,18 @@ impl AuditLog {
         self.room
             .growth(&self.search, size, now.unix_millis())
             .await
+    }
+
+    /// Measures the inputs of [`forecast::time_until_full`], which reads a few hundred leaves. Returns `None` while
+    /// some of them are missing on this server.
+    pub async fn measure_growth(
+        &self,
+        now: Timestamp,
+        retention: Option<Duration>,
+    ) -> Option<AuditGrowth> {
+        let (size, bytes) = (self.leaves.head().size, self.disk_bytes());
+        let measured = forecast::measure(&self.search, size, bytes, now.unix_millis(), retention);
+        measured.await.ok()
     }
 
     /// The log, to be read.

@@ -302,6 +302,7 @@ pub async fn update_gauges(context: ServerContext, data_dir: PathBuf) {
         context.metrics.set_gauges(&GaugeReadings {
             disk_space: space,
             audit_bytes,
+            audit_disk_full_at: crate::health::audit_disk_full_at(&context),
             ..readings
         });
     }

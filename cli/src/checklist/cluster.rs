@@ -38,9 +38,6 @@ pub const CLUSTER_FINDING_IDS: [&str; 19] = [
 
 /// Fewer descriptors than this leave no room for the agents of a middling cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
-/// The disk should have room for the audit log of this many days.
-const DISK_HEADROOM_MIN_DAYS: u64 = 60;
-const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The cluster's time may be this far ahead of a clock.
 const CLOCK_AHEAD_MAX_MS: u64 = 5_000;
 /// What to do about witnesses that are missing.
@@ -67,7 +64,6 @@ pub fn cluster_findings(
         release(DaemonRole::Server, &status.version, restart_command),
         upgrade(status),
         open_files(status, restart_command),
-        audit_log(status),
     ]
 }
 
@@ -279,44 +275,6 @@ fn open_files(status: &Status, restart: &str) -> Finding {
         ))
 }
 
-/// Whether the disk has room for the audit log for the next months.
-fn audit_log(status: &Status) -> Finding {
-    let log = status.audit_log.unwrap_or_default();
-    let leaf = log.bytes.checked_div(log.leaves).unwrap_or_default();
-    let daily = leaf.saturating_mul(log.leaves_last_day);
-    let size = format!("the audit log takes {}", megabytes(log.bytes));
-    let Some(days) = log.free_bytes.checked_div(daily) else {
-        return Finding::ok("audit-log", size);
-    };
-    let what = format!("{size} and grows by {} a day", megabytes(daily));
-    // Issuances are nearly all there is. What is erased makes room for what comes.
-    let kept = status
-        .settings
-        .as_ref()
-        .map(|settings| settings.keep_issuances_seconds);
-    let kept = Duration::from_secs(kept.unwrap_or_default());
-    let total = log.free_bytes.saturating_add(log.bytes);
-    let is_bounded = !kept.is_zero() && daily.saturating_mul(kept.as_secs() / DAY_SECONDS) < total;
-    if is_bounded || days >= DISK_HEADROOM_MIN_DAYS {
-        return Finding::ok("audit-log", what);
-    }
-    let fitting = (total / 2).checked_div(daily).unwrap_or_default().max(1);
-    Finding::new(
-        "audit-log",
-        Severity::Warning,
-        format!("{what}: the disk is full in {days} days"),
-    )
-    .with_reason("a server with a full disk stops")
-    .fix(format!(
-        "get a larger disk, or have the log forget who got which identity after some time: `mintmark cluster \
-         settings` with --audit-keep-issuances {fitting}d"
-    ))
-}
-
-fn megabytes(bytes: u64) -> String {
-    format!("{} MB", bytes.div_ceil(1_000_000))
-}
-
 #[cfg(test)]
 mod tests {
     use mintmark_proto::mintmark::cluster::v1::Member;
@@ -361,31 +319,6 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_nothing_to_say() {
         assert_eq!(found(|_| {}), []);
-    }
-
-    #[test]
-    fn a_disk_that_the_audit_log_will_fill_is_found_until_old_leaves_are_erased() {
-        use mintmark_proto::mintmark::cluster::v1::LogGrowth;
-        use mintmark_proto::mintmark::state::v1::Settings;
-
-        let growing = |status: &mut Status, keep_issuances_seconds| {
-            status.audit_log = Some(LogGrowth {
-                leaves: 10_000_000,
-                leaves_last_day: 1_000_000,
-                bytes: 5_000_000_000,
-                free_bytes: 20_000_000_000,
-            });
-            status.settings = Some(Settings {
-                keep_issuances_seconds,
-                ..Settings::default()
-            });
-        };
-        assert_eq!(found(|s| growing(s, 0)), [("audit-log", Severity::Warning)]);
-        let mut status = healthy();
-        growing(&mut status, 0);
-        let fix = audit_log(&status).fix;
-        assert!(fix.ends_with("--audit-keep-issuances 25d"), "{fix}");
-        assert_eq!(found(|s| growing(s, 25 * DAY_SECONDS)), []);
     }
 
     #[test]

@@ -1,0 +1,209 @@
+//! Forecasts when the audit log will fill a server's disk.
+//!
+//! The growth rate is derived from the timestamps in the log, so it is the same on every server and survives restarts.
+
+use std::time::Duration;
+
+use mintmark_proto::mintmark::cluster::v1::AuditGrowth;
+use mintmark_proto::mintmark::state::v1::Settings;
+
+use super::retention::RetentionClass;
+use super::search::{SearchError, SearchIndex};
+
+const DAY_SECONDS: u64 = 24 * 3_600;
+const HOUR_MS: i64 = 3_600_000;
+/// The higher rate of these two counts. A day follows a growing fleet quickly; a week includes nightly peaks.
+const WINDOW_HOURS: [i64; 2] = [24, 7 * 24];
+/// The window for a log that is younger than a day. A log that is younger than this has no forecast.
+const FIRST_WINDOW_HOURS: i64 = 6;
+/// Equal intervals into which a window is divided.
+const INTERVALS: i64 = 12;
+/// The busiest intervals count as much as the next one. Two, because a burst can straddle a boundary.
+const CAPPED_INTERVALS: usize = 2;
+/// What remains on disk of an erased leaf: its hash, time and action, and its place in the tiles and the search index.
+const ERASED_LEAF_BYTES: u64 = 100;
+/// The files of a small log are mostly preallocated space, which says nothing about further leaves.
+const LEAF_BYTES_MAX: u64 = 700;
+
+/// The retention period that forecasts use: that of issuances, which are nearly all of a large log.
+#[must_use]
+pub fn retention_period(settings: Option<&Settings>) -> Option<Duration> {
+    RetentionClass::Issuances.retention_period(settings?)
+}
+
+/// Measures the growth of a log of `size` leaves that takes `bytes` on disk.
+pub(super) async fn measure(
+    search: &SearchIndex,
+    size: u64,
+    bytes: u64,
+    now_ms: i64,
+    retention: Option<Duration>,
+) -> Result<AuditGrowth, SearchError> {
+    let mut leaves_per_day: Option<u64> = None;
+    for hours in WINDOW_HOURS {
+        leaves_per_day = leaves_per_day.max(daily_rate(search, size, now_ms, hours).await?);
+    }
+    if leaves_per_day.is_none() {
+        leaves_per_day = daily_rate(search, size, now_ms, FIRST_WINDOW_HOURS).await?;
+    }
+    let erased = match retention {
+        Some(retention) => {
+            let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
+            let oldest_kept = now_ms.saturating_sub(retention_ms);
+            search.first_leaf_since(oldest_kept, size).await?
+        }
+        None => 0,
+    };
+    let retained_leaves = size.saturating_sub(erased);
+    let retained_bytes = bytes.saturating_sub(erased.saturating_mul(ERASED_LEAF_BYTES));
+    let bytes_per_leaf = retained_bytes.checked_div(retained_leaves);
+    let bytes_per_leaf = bytes_per_leaf.unwrap_or(LEAF_BYTES_MAX);
+    Ok(AuditGrowth {
+        leaves_per_day: leaves_per_day.unwrap_or(0),
+        bytes_per_leaf: bytes_per_leaf.clamp(ERASED_LEAF_BYTES, LEAF_BYTES_MAX),
+        retained_leaves,
+    })
+}
+
+/// Leaves per day over the last `hours`, without the largest burst. `None` if the log is younger than that.
+async fn daily_rate(
+    search: &SearchIndex,
+    size: u64,
+    now_ms: i64,
+    hours: i64,
+) -> Result<Option<u64>, SearchError> {
+    let window_ms = hours * HOUR_MS;
+    let start_ms = now_ms.saturating_sub(window_ms);
+    let mut first = search.first_leaf_since(start_ms, size).await?;
+    if first == 0 {
+        return Ok(None);
+    }
+    let mut counts = Vec::new();
+    for interval in 1..=INTERVALS {
+        let end_ms = start_ms.saturating_add(window_ms / INTERVALS * interval);
+        let next = search.first_leaf_since(end_ms, size).await?;
+        counts.push(next.saturating_sub(first));
+        first = next;
+    }
+    counts.sort_unstable();
+    let cap = counts.iter().rev().nth(CAPPED_INTERVALS).copied();
+    let total: u64 = counts
+        .iter()
+        .map(|count| cap.unwrap_or(0).min(*count))
+        .sum();
+    Ok(Some(total.saturating_mul(24) / hours.unsigned_abs()))
+}
+
+/// The time until the log has used up `free_bytes`, or `None` if it does not grow.
+///
+/// Retention slows growth but does not end it, because the hash of an erased leaf stays.
+#[must_use]
+pub fn time_until_full(
+    growth: &AuditGrowth,
+    free_bytes: u64,
+    retention: Option<Duration>,
+) -> Option<Duration> {
+    let per_day = u128::from(growth.leaves_per_day);
+    // Leaves that are still to come before each new one is matched by one that is erased.
+    let before_erasure = retention.map_or(u128::MAX, |retention| {
+        let kept = per_day * u128::from(retention.as_secs()) / u128::from(DAY_SECONDS);
+        kept.saturating_sub(growth.retained_leaves.into())
+    });
+    let (free, leaf) = (u128::from(free_bytes), u128::from(growth.bytes_per_leaf));
+    let whole = free.checked_div(leaf)?;
+    let fitting = match whole <= before_erasure {
+        true => whole,
+        false => before_erasure + (free - before_erasure * leaf) / u128::from(ERASED_LEAF_BYTES),
+    };
+    let seconds = (fitting * u128::from(DAY_SECONDS)).checked_div(per_day)?;
+    Some(Duration::from_secs(seconds.try_into().unwrap_or(u64::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use mintmark_proto::mintmark::audit::v1::Leaf;
+    use mintmark_runtime::testing::disk::SimDisk;
+
+    use super::*;
+    use crate::tail::CommittedLeaves;
+    use crate::tail::fake::FakeLog;
+
+    const DAY: Duration = Duration::from_secs(DAY_SECONDS);
+
+    /// The growth of a log that is `hours` old, and got `leaves_in(hour)` leaves in each hour.
+    async fn growth(
+        hours: i64,
+        retention: Option<Duration>,
+        leaves_in: fn(i64) -> i64,
+    ) -> AuditGrowth {
+        let log = FakeLog::new(0);
+        let mut size = 0;
+        for hour in 0..hours {
+            for number in 0..leaves_in(hour) {
+                log.append_leaf(&Leaf {
+                    version: 1,
+                    index: size,
+                    time_ms: hour * HOUR_MS + number * HOUR_MS / leaves_in(hour),
+                    ..Leaf::default()
+                });
+                size += 1;
+            }
+        }
+        let disk = Arc::new(SimDisk::new(1));
+        let log: Arc<dyn CommittedLeaves> = log;
+        let opened = SearchIndex::open_in(disk, log, Path::new("/"), 1_024).await;
+        let (search, keeper) = opened.unwrap();
+        keeper.catch_up_once().await;
+        let measured = measure(&search, size, size * 200, hours * HOUR_MS, retention);
+        measured.await.unwrap()
+    }
+
+    async fn rate(hours: i64, leaves_in: fn(i64) -> i64) -> u64 {
+        growth(hours, None, leaves_in).await.leaves_per_day
+    }
+
+    #[tokio::test]
+    async fn the_rate_follows_steady_and_recurring_load_but_not_one_burst() {
+        assert_eq!(rate(5, |_| 100).await, 0, "too young");
+        assert_eq!(rate(7, |_| 10).await, 240);
+        let enrolment: fn(i64) -> i64 = |hour| if hour == 3 { 2_000 } else { 10 };
+        assert_eq!(rate(7, enrolment).await, 240);
+        assert_eq!(rate(25, enrolment).await, 240);
+        let grown: fn(i64) -> i64 = |hour| if hour < 176 { 1 } else { 20 };
+        assert_eq!(rate(200, grown).await, 480);
+        let nightly: fn(i64) -> i64 = |hour| if hour % 24 == 2 { 100 } else { 1 };
+        assert_eq!(rate(200, nightly).await, 123);
+    }
+
+    #[tokio::test]
+    async fn erased_leaves_do_not_dilute_the_size_of_new_ones() {
+        let kept = growth(48, None, |_| 10).await;
+        assert_eq!((kept.bytes_per_leaf, kept.retained_leaves), (200, 480));
+        let erased = growth(48, Some(DAY), |_| 10).await;
+        assert_eq!((erased.bytes_per_leaf, erased.retained_leaves), (300, 240));
+    }
+
+    #[test]
+    fn retention_slows_growth_once_leaves_reach_their_age() {
+        let growth = AuditGrowth {
+            leaves_per_day: 1_000,
+            bytes_per_leaf: 400,
+            retained_leaves: 5_000,
+        };
+        let until = |retention| time_until_full(&growth, 8_000_000, retention);
+        assert_eq!(until(None), Some(20 * DAY));
+        assert_eq!(until(Some(90 * DAY)), Some(20 * DAY));
+        assert_eq!(until(Some(15 * DAY)), Some(50 * DAY));
+        assert_eq!(until(Some(5 * DAY)), Some(80 * DAY));
+        let idle = AuditGrowth {
+            leaves_per_day: 0,
+            ..growth
+        };
+        assert_eq!(time_until_full(&idle, 1, None), None);
+    }
+}
