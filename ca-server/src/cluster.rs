@@ -7,6 +7,7 @@
 //! here: replication (`mintmark_consensus`), keys at rest (`mintmark_vault`).
 
 pub mod admission;
+pub mod commit_probe;
 pub mod format;
 pub mod join;
 pub mod other_epochs;

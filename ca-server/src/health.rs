@@ -7,15 +7,21 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mintmark_audit::forecast;
 use mintmark_consensus::ClockState;
-use mintmark_proto::mintmark::cluster::v1::{Health, Trouble};
+use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Replication, Trouble};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use tokio::time::Instant;
 
 use crate::limit_monitor::LimitMonitor;
+use crate::request::RequestGuard;
 use crate::server_context::ServerContext;
 
 /// How often it is told.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often the growth of the audit log is measured.
+const GROWTH_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 /// A sink that does not take the audit log, among the troubles.
 const AUDIT_SINK: &str = "audit-sink";
@@ -28,16 +34,86 @@ pub async fn report_health(context: ServerContext, data_dir: PathBuf) {
         context.tasks.cancellation_token(),
     );
     let mut limits = LimitMonitor::default();
+    let mut growth = GrowthMeter::default();
+    let mut was_stale = false;
     while schedule.next().await {
+        let audit_growth = growth.read(&context).await;
         let space = context.host.disk.space(&data_dir).unwrap_or_default();
         let mut health = Health {
             disk_free_bytes: space.free_bytes,
             disk_size_bytes: space.total_bytes,
+            audit_growth,
             ..present(&context)
         };
         health.troubles.extend(limits.check(&context.metrics));
+        let health = with_current_figures(&context.guard, health);
+        // Every start and every election is stale for a moment, and other servers would show that for seconds.
+        let stale = std::mem::replace(&mut was_stale, health.stale) && health.stale;
+        let health = Health { stale, ..health };
         context.consensus.member_health().set_own_health(health);
     }
+}
+
+/// The last measurement of the audit log's growth.
+#[derive(Default)]
+struct GrowthMeter {
+    growth: Option<AuditGrowth>,
+    /// When it was taken, and with which retention period.
+    taken: Option<(Instant, Option<Duration>)>,
+}
+
+impl GrowthMeter {
+    async fn read(&mut self, context: &ServerContext) -> Option<AuditGrowth> {
+        let retention = audit_retention(context);
+        let is_current = |(at, with): (Instant, Option<Duration>)| {
+            at.elapsed() < GROWTH_INTERVAL && with == retention
+        };
+        if !self.taken.is_some_and(is_current) {
+            let now = context.host.clock.now();
+            self.growth = context.audit.measure_growth(now, retention).await;
+            self.taken = Some((Instant::now(), retention));
+        }
+        self.growth
+    }
+}
+
+fn audit_retention(context: &ServerContext) -> Option<Duration> {
+    let consensus = &context.consensus;
+    consensus.read(|state| forecast::retention_period(state.settings()))
+}
+
+/// When the audit log is expected to fill this server's disk, in Unix seconds; 0 if there is no forecast.
+#[must_use]
+pub fn audit_disk_full_at(context: &ServerContext) -> i64 {
+    let health = context.consensus.member_health().own_health();
+    let growth = health.audit_growth.filter(|_| health.disk_size_bytes > 0);
+    let (free, retention) = (health.disk_free_bytes, audit_retention(context));
+    let left = growth.and_then(|growth| forecast::time_until_full(&growth, free, retention));
+    let now = context.host.clock.now();
+    left.map_or(0, |left| now.saturating_add(left).unix_secs())
+}
+
+/// Updates the figures that change from one moment to the next.
+#[must_use]
+pub fn with_current_figures(guard: &RequestGuard, health: Health) -> Health {
+    let links = guard.consensus.link_statistics();
+    let replication = links.replication_lag.iter().map(|(node, lag)| Replication {
+        node_id: *node,
+        round_trip_us: links.round_trips.get(node).copied().map(micros),
+        lag_entries: Some(*lag),
+    });
+    Health {
+        sync_latency_us: links.log_sync_latency.map(micros),
+        replication: replication.collect(),
+        stale: guard.check_fresh().is_err(),
+        ..health
+    }
+}
+
+/// A duration as the wire formats have it.
+#[must_use]
+pub fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 fn present(context: &ServerContext) -> Health {

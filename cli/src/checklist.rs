@@ -8,6 +8,7 @@
 mod agent;
 pub mod agent_files;
 mod agents;
+mod audit_disk;
 mod authorities;
 mod cluster;
 mod denied_agent;
@@ -19,6 +20,7 @@ mod machine;
 mod members;
 mod notices;
 mod quorum;
+mod replication;
 mod server_file;
 pub mod upstream;
 mod workloads;
@@ -37,9 +39,11 @@ use tonic::transport::Channel;
 
 pub use self::server_file::check_server_config;
 pub use self::workloads::check_attestor_dependencies;
+use crate::cluster_probe::probing_status_request;
 use crate::connect::{send_request, socket_channel};
 use crate::consistency::Consistency;
 use crate::context::Context;
+use crate::failover::{HEALTH_CHECK_TIMEOUT, is_frozen};
 use crate::failure::{Exit, Failure};
 use crate::output::TableRow;
 use crate::service::DaemonRole;
@@ -236,8 +240,14 @@ pub async fn check_cluster(
         Some(_) => DaemonRole::Server.restart_command(path),
         None => "restart the server".to_owned(),
     };
+    if is_frozen(channel.clone()).await {
+        let seconds = HEALTH_CHECK_TIMEOUT.as_secs();
+        let what =
+            format!("it does not answer: it accepts connections, but sent nothing for {seconds} s");
+        return vec![Finding::new("running", Severity::Critical, what).fix(restart)];
+    }
     let mut client = ClusterClient::new(channel.clone());
-    let asked = client.get_status(wire::GetStatusRequest {});
+    let asked = client.get_status(probing_status_request());
     let status = match send_request("get the status", asked).await {
         Ok(status) => status,
         Err(failure) => return vec![silent(&failure, &restart)],

@@ -32,8 +32,10 @@ use self::responses::{ExplainQuery, LocalStatus};
 use crate::authority::replacement;
 use crate::authority::rotation::AuthorityRotation;
 use crate::backup::create::BackupSource;
+use crate::cluster::commit_probe::{CommitProber, PROBE_COMMIT_HEADER};
 use crate::cluster::settings::{self, SettingsUpdate};
 use crate::cluster::{admission, format, removal, witnesses};
+use crate::health;
 use crate::job_failures::JobFailures;
 use crate::policy::{Action, Permit};
 use crate::request::error::ApiError;
@@ -57,6 +59,7 @@ pub struct ClusterService {
     pub audit: AuditLog,
     /// What jobs have noticed.
     pub job_failures: JobFailures,
+    commit_prober: CommitProber,
 }
 
 impl From<&ServerContext> for ClusterService {
@@ -70,6 +73,7 @@ impl From<&ServerContext> for ClusterService {
             started_at: context.started_at,
             audit: context.audit.clone(),
             job_failures: context.job_failures.clone(),
+            commit_prober: CommitProber::new(context.consensus.clone(), context.tasks.clone()),
         }
     }
 }
@@ -126,9 +130,8 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::CreateServerToken)
             .await?;
-        let ttl_seconds = request.get_ref().ttl_seconds;
         let actor = permit.actor().clone();
-        let made = admission::create_server_token(&self.guard, actor, ttl_seconds).await?;
+        let made = admission::create_server_token(&self.guard, actor, request.get_ref()).await?;
         Ok(Response::new(made))
     }
 
@@ -165,12 +168,23 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::GetClusterStatus)
             .await?;
+        let commit_probe = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
+            true => Some(self.commit_prober.probe().await),
+            false => None,
+        };
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);
         let mut turn = self.guard.acquire_query_slot(&caller).await;
+        let mut status = turn.run_timed(|| self.status());
+        if commit_probe.as_ref().is_some_and(|probe| !probe.committed) {
+            for member in &mut status.members {
+                member.issuing = false;
+            }
+        }
         Ok(Response::new(wire::Status {
             audit_log,
-            ..turn.run_timed(|| self.status())
+            commit_probe,
+            ..status
         }))
     }
 
@@ -416,7 +430,7 @@ impl ClusterService {
             node_id: consensus.node_id(),
             sealed: self.keyring.vault().is_sealed(),
             clock: consensus.check_clock(),
-            health: healths.own_health(),
+            health: health::with_current_figures(&self.guard, healths.own_health()),
             health_of_others: healths.other_members_health(),
             now: self.guard.host.clock.now(),
             reachable_members: consensus.reachable_members(),

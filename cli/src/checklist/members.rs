@@ -5,7 +5,7 @@
 
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
-use super::{Finding, KEK_LOCATION_HINT, Severity};
+use super::{Finding, KEK_LOCATION_HINT, Severity, audit_disk, replication};
 
 /// With less than this part free, a disk is nearly full; the same holds for the alert `MintmarkDiskNearlyFull`.
 const NEARLY_FULL_DIVISOR: u64 = 10;
@@ -35,6 +35,8 @@ pub fn member_findings(status: &Status) -> Vec<Finding> {
             .map(|health| of_health(health, is_own));
         let found = found.unwrap_or_default().into_iter();
         found
+            .chain(replication::findings(member, status.leader))
+            .chain(audit_disk::finding(member, status))
             .map(|finding| finding.about(&label(member)))
             .collect::<Vec<_>>()
     };

@@ -8,6 +8,7 @@ use std::path::Path;
 use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 
 use super::{Finding, Severity};
+use crate::cluster_probe::CommitOutcome;
 use crate::service::DaemonRole;
 
 /// Both points. `config_path` is the configuration of this machine's server.
@@ -17,41 +18,64 @@ pub fn quorum_findings(status: &Status, config_path: &Path) -> [Finding; 2] {
 
 fn quorum(status: &Status, path: &Path) -> Finding {
     let silent: Vec<&Member> = status.members.iter().filter(|one| one.silent).collect();
-    if silent.is_empty() {
-        let what = format!("all servers answer ({})", status.members.len());
-        return match status.leader {
-            0 => Finding::new("quorum", Severity::Critical, "there is no leader")
-                .with_reason("nothing can be changed or issued")
-                .fix(
-                    "wait ten seconds for the election, then repeat `mintmark doctor`: if there is still none, it says \
-                     which clock is wrong",
-                ),
-            _ => Finding::ok("quorum", what),
-        };
-    }
-    let names: Vec<String> = silent.iter().map(|one| described(one)).collect();
-    let names = names.join(", ");
-    let voters = || status.members.iter().filter(|one| one.voter);
-    let there = voters().filter(|one| !one.silent).count();
+    let names = |members: &[&Member]| {
+        let names: Vec<String> = members.iter().map(|one| described(one)).collect();
+        names.join(", ")
+    };
+    let silent_voters: Vec<&Member> = silent.iter().copied().filter(|one| one.voter).collect();
+    let voters = status.members.iter().filter(|one| one.voter).count();
     // How many can still fail.
-    let spare = there.saturating_sub(voters().count() / 2);
-    if spare == 0 {
+    let spare = (voters - silent_voters.len()).saturating_sub(voters / 2);
+    if spare == 0 && !silent_voters.is_empty() {
+        let names = names(&silent_voters);
         let what = format!("nothing is issued, because most servers do not answer: {names}");
         return Finding::new("quorum", Severity::Critical, what)
             .with_reason("workloads keep their identities until these expire; nothing is lost")
-            .fix(start(&silent, path));
+            .fix(start(&silent_voters, path));
+    }
+    if status.leader == 0 && silent_voters.is_empty() {
+        return Finding::new("quorum", Severity::Critical, "there is no leader")
+            .with_reason("nothing can be changed or issued")
+            .fix(
+                "wait ten seconds for the election, then repeat `mintmark doctor`: if there is still none, it says \
+                 which clock is wrong",
+            );
+    }
+    let commit = CommitOutcome::from_status(status);
+    if matches!(commit, CommitOutcome::Failed { .. }) {
+        return failed_commit(&commit, &silent_voters, path);
+    }
+    if silent.is_empty() {
+        let what = format!("all servers answer ({}); {commit}", status.members.len());
+        return match commit {
+            CommitOutcome::NotTested => Finding::new("quorum", Severity::Info, what),
+            _ => Finding::ok("quorum", what),
+        };
     }
     let why = match spare {
+        _ if silent_voters.is_empty() => {
+            "the quorum is not affected, and agents use the other servers"
+        }
         1 => "when one more fails, nothing is issued any more",
         _ => "the more servers are down, the fewer may still fail",
     };
-    Finding::new(
-        "quorum",
-        Severity::Warning,
-        format!("no answer from {names}"),
-    )
-    .with_reason(why)
-    .fix(start(&silent, path))
+    let what = format!("no answer from {}", names(&silent));
+    Finding::new("quorum", Severity::Warning, what)
+        .with_reason(why)
+        .fix(start(&silent, path))
+}
+
+/// Enough voters are reachable, and yet they do not commit.
+fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path) -> Finding {
+    let fix = match silent_voters {
+        [] => "repeat `mintmark doctor` in ten seconds, in case a leader was being elected; if it fails again, follow the \
+               findings `clock`, `latency` and `sync`"
+            .to_owned(),
+        silent => start(silent, path),
+    };
+    Finding::new("quorum", Severity::Critical, commit.to_string())
+        .with_reason("nothing can be changed or issued through this server")
+        .fix(fix)
 }
 
 /// A server that has stopped may have said before what was wrong.
@@ -75,11 +99,21 @@ fn start(silent: &[&Member], path: &Path) -> String {
     )
 }
 
+/// Non-voters add capacity but no fault tolerance, so they are not counted.
 fn servers(status: &Status) -> Finding {
-    let what = match status.members.len() {
-        1 => "there is only one server",
-        2 => "there are only two servers, and both have to run",
-        count => return Finding::ok("servers", format!("there are {count} servers")),
+    let non_voters = status.members.iter().filter(|one| one.non_voter).count();
+    let voters = status.members.len() - non_voters;
+    let kind = if non_voters == 0 { "" } else { "voting " };
+    let what = match voters {
+        0 | 1 => format!("there is only one {kind}server"),
+        2 => format!("there are only two {kind}servers, and both have to run"),
+        _ => {
+            let mut what = format!("there are {voters} {kind}servers");
+            if non_voters > 0 {
+                what.push_str(&format!(" and {non_voters} non-voting"));
+            }
+            return Finding::ok("servers", what);
+        }
     };
     Finding::new("servers", Severity::Warning, what)
         .with_reason("with three, one may fail, and a damaged disk loses nothing")
@@ -88,25 +122,71 @@ fn servers(status: &Status) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use mintmark_proto::mintmark::cluster::v1::CommitProbe;
+
     use super::*;
 
-    /// The finding for up to five servers when these do not answer.
-    fn found(count: u64, silent: &[u64]) -> Finding {
+    /// A cluster that commits. The non-voters have the highest IDs.
+    fn cluster(voters: u64, non_voters: u64, silent: &[u64]) -> Status {
         let member = |node_id| Member {
             node_id,
             name: format!("ca{node_id}"),
             api_address: format!("ca{node_id}:8081"),
-            voter: true,
+            voter: node_id <= voters,
+            non_voter: node_id > voters,
             silent: silent.contains(&node_id),
             ..Member::default()
         };
-        let status = Status {
+        Status {
             // A leader that has lost contact does not know that it no longer leads.
             leader: 1,
-            members: (1..=count).map(member).collect(),
+            members: (1..=voters + non_voters).map(member).collect(),
+            commit_probe: Some(CommitProbe {
+                committed: true,
+                ..CommitProbe::default()
+            }),
             ..Status::default()
+        }
+    }
+
+    fn quorum_of(status: &Status) -> Finding {
+        quorum(status, Path::new("server.toml"))
+    }
+
+    /// The finding for up to five servers when these do not answer.
+    fn found(count: u64, silent: &[u64]) -> Finding {
+        quorum_of(&cluster(count, 0, silent))
+    }
+
+    #[test]
+    fn the_quorum_is_ok_only_after_a_commit() {
+        let with = |commit_probe| {
+            quorum_of(&Status {
+                commit_probe,
+                ..cluster(3, 0, &[])
+            })
         };
-        quorum(&status, Path::new("server.toml"))
+        assert_eq!(
+            with(Some(CommitProbe::default())).severity,
+            Severity::Critical
+        );
+        let untested = with(None);
+        assert_eq!(untested.severity, Severity::Info);
+        assert!(untested.what.contains("not tested"), "{untested:?}");
+    }
+
+    #[test]
+    fn non_voters_count_neither_for_the_quorum_nor_against_it() {
+        let down = quorum_of(&cluster(1, 3, &[2, 3, 4]));
+        assert_eq!(down.severity, Severity::Warning);
+        assert!(down.why.starts_with("the quorum is not affected"));
+        let lost = quorum_of(&cluster(3, 4, &[2, 3, 7]));
+        assert_eq!(lost.severity, Severity::Critical);
+        assert!(!lost.fix.contains("ca7"), "{lost:?}");
+        let few = servers(&cluster(1, 4, &[]));
+        assert_eq!(few.what, "there is only one voting server");
+        let enough = servers(&cluster(3, 1, &[]));
+        assert_eq!(enough.what, "there are 3 voting servers and 1 non-voting");
     }
 
     #[test]

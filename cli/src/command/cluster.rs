@@ -18,6 +18,7 @@ use self::witnesses::WitnessesArgs;
 use super::authority;
 use super::backup::LostDenialsArgs;
 use crate::approvals::send_with_approval;
+use crate::cluster_probe::{CommitOutcome, ReplicationFigures, probing_status_request};
 use crate::connect::send_request;
 use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
@@ -28,7 +29,7 @@ use crate::upgrade::UpgradeProgress;
 /// Commands about the cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the members of the cluster, and the state of the server that answers.
+    /// Test a commit, and show the members of the cluster and the state of the server that answers.
     #[command(
         after_help = "Examples:\n  mintmark cluster status\n  mintmark cluster status -o json"
     )]
@@ -148,6 +149,7 @@ struct StatusDocument {
     trust_domain_key_outdated: bool,
     trust_domain_key_waits_for: Vec<String>,
     outdated_pins: Vec<String>,
+    commit: CommitOutcome,
     members: Vec<MemberDocument>,
 }
 
@@ -163,12 +165,16 @@ struct MemberDocument {
     peer_address: String,
     api_address: String,
     voter: bool,
+    /// It never votes, unlike a learner that is still to be promoted.
+    non_voter: bool,
     issuing: bool,
     leaving: bool,
     silent: bool,
     /// What keeps it from issuing.
     problems: Vec<&'static str>,
     understood_format: u32,
+    #[serde(flatten)]
+    figures: ReplicationFigures,
 }
 
 #[derive(Serialize)]
@@ -190,7 +196,7 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
         ClusterCommand::Status => {
             let status = send_request(
                 "get the status",
-                client.get_status(wire::GetStatusRequest {}),
+                client.get_status(probing_status_request()),
             )
             .await?;
             let document = status_document(status);
@@ -229,6 +235,7 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
 
 fn status_document(status: wire::Status) -> StatusDocument {
     let upgrade = UpgradeProgress::from_status(&status);
+    let commit = CommitOutcome::from_status(&status);
     let settings = SettingsDocument::from(&status.settings.unwrap_or_default());
     StatusDocument {
         trust_domain: status.trust_domain,
@@ -258,6 +265,7 @@ fn status_document(status: wire::Status) -> StatusDocument {
         backup_problem: status.backup_problem,
         other_parts: status.other_parts.into_iter().map(Into::into).collect(),
         upgrade,
+        commit,
         data_key_version: status.data_key_version,
         data_key_outdated: status.data_key_outdated,
         trust_domain_key_outdated: status.trust_domain_key_outdated,
@@ -270,6 +278,8 @@ fn status_document(status: wire::Status) -> StatusDocument {
             .into_iter()
             .map(|member| MemberDocument {
                 problems: problems(&member),
+                figures: ReplicationFigures::of(&member, status.leader),
+                non_voter: member.non_voter,
                 node_id: member.node_id,
                 name: member.name,
                 peer_address: member.peer_address,
@@ -293,6 +303,7 @@ fn problems(member: &wire::Member) -> Vec<&'static str> {
     let problems = [
         (health.sealed, "sealed"),
         (health.clock == "skewed", "its clock is wrong"),
+        (health.stale, "out of contact with the quorum"),
     ];
     let present = problems.into_iter().filter(|(is_so, _)| *is_so);
     present.map(|(_, words)| words).collect()
@@ -310,7 +321,9 @@ impl From<wire::OtherPart> for OtherPartDocument {
 
 fn status_fields(status: &StatusDocument) -> Vec<(&'static str, String)> {
     let members = status.members.iter();
-    let members: Vec<String> = members.map(|one| member_line(one, status.leader)).collect();
+    let members: Vec<String> = members.map(|one| member_line(one, status)).collect();
+    let figures = |one: &MemberDocument| format!("{} {}: {}", one.node_id, one.name, one.figures);
+    let figures: Vec<String> = status.members.iter().map(figures).collect();
     let mut fields = vec![
         ("trust domain", status.trust_domain.clone()),
         (
@@ -335,6 +348,8 @@ fn status_fields(status: &StatusDocument) -> Vec<(&'static str, String)> {
         ),
         ("join pin", status.trust_domain_key_pin.clone()),
         ("members", members.join("\n")),
+        ("replication", figures.join("\n")),
+        ("commit", status.commit.to_string()),
         ("version", status.version.clone()),
         ("started", status.started_at.clone()),
     ];
@@ -360,14 +375,23 @@ fn status_fields(status: &StatusDocument) -> Vec<(&'static str, String)> {
     fields
 }
 
-fn member_line(member: &MemberDocument, leader: u64) -> String {
-    let leads = if member.node_id == leader {
+fn member_line(member: &MemberDocument, status: &StatusDocument) -> String {
+    let leads = if member.node_id == status.leader {
         ", leader"
     } else {
         ""
     };
-    let votes = if member.voter { "voter" } else { "learner" };
-    let issues = if member.issuing { ", issuing" } else { "" };
+    let votes = match (member.voter, member.non_voter) {
+        (true, _) => "voter",
+        (false, true) => "non-voter",
+        (false, false) => "learner",
+    };
+    let is_proven = matches!(status.commit, CommitOutcome::Committed { .. });
+    let issues = if member.issuing && is_proven {
+        ", issuing"
+    } else {
+        ""
+    };
     let leaves = if member.leaving { ", leaving" } else { "" };
     let problems = member.problems.iter();
     let problems: String = problems.map(|problem| format!(", {problem}")).collect();

@@ -16,12 +16,23 @@ use crate::output::OutputFormat;
 use crate::remote::RemoteCluster;
 use crate::service::DaemonRole;
 
+/// Findings about one server whose text differs slightly each time, or by who reports them.
+const MEASURED_FINDING_IDS: [&str; 6] = [
+    "audit-log",
+    "clock",
+    "latency",
+    "replication",
+    "sync",
+    "vault",
+];
+
 /// Where to look, and what counts as a failure.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 It looks at the server and the agent of this machine, and through the server at all others: which
-are down, sealed, out of room, or have a wrong clock. Each finding names its machine and the command
-that fixes it. The exit code is 8 when a finding is at least as severe as --fail-on.
+are down, slow, sealed, out of room, or have a wrong clock. It commits an empty command to prove that
+the cluster works. Each finding names its machine and the command that fixes it.
+The exit code is 8 when a finding is at least as severe as --fail-on.
 
 Examples:
   mintmark doctor
@@ -146,9 +157,8 @@ fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let mut told: Vec<Finding> = Vec::new();
     for finding in sorted {
-        // A clock is a little further off each time that somebody looks.
         let is_of_one =
-            finding.about == CLUSTER_SUBJECT || ["clock", "vault"].contains(&finding.id);
+            finding.about == CLUSTER_SUBJECT || MEASURED_FINDING_IDS.contains(&finding.id);
         let is_same = |known: &Finding| {
             let is_about_it = (known.id, &known.about) == (finding.id, &finding.about);
             is_about_it && (is_of_one || known.what == finding.what)

@@ -85,6 +85,17 @@ impl LocalStatus {
         })
     }
 
+    /// Replication to a member, as the leader last reported it.
+    fn replication_to(&self, node_id: u64, raft: &RaftStatus) -> Option<wire::Replication> {
+        let leader = raft.leader?;
+        let health = match leader == self.node_id {
+            true => &self.health,
+            false => self.health_of_others.get(&leader)?,
+        };
+        let mut reported = health.replication.iter();
+        reported.find(|one| one.node_id == node_id).copied()
+    }
+
     /// Whether most of the voters answer, itself included.
     fn has_quorum(&self, raft: &RaftStatus) -> bool {
         let there = raft.voters.intersection(&self.reachable_members).count();
@@ -93,7 +104,8 @@ impl LocalStatus {
 
     /// Whether a server that is to issue can. One of an older release does not say what is wrong with it.
     fn can_issue(&self, node_id: u64) -> bool {
-        let is_well = |health: wire::Health| !health.sealed && health.clock != SKEWED;
+        let is_well =
+            |health: wire::Health| !health.sealed && !health.stale && health.clock != SKEWED;
         self.reachable_members.contains(&node_id) && self.health_of(node_id).is_none_or(is_well)
     }
 
@@ -116,6 +128,8 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
         peer_address: server.peer_address.clone(),
         api_address: server.api_address.clone(),
         voter: raft.voters.contains(&node_id),
+        non_voter: server.non_voter,
+        replication: local_status.replication_to(node_id, raft),
         issuing: server.issuing && can_issue,
         leaving: server.leaving,
         silent: !local_status.reachable_members.contains(&node_id),
@@ -150,6 +164,7 @@ pub(super) fn cluster_status(
         applied_index: raft.applied_log_index.unwrap_or(0),
         // Only the disk knows.
         audit_log: None,
+        commit_probe: None,
         epoch: state.epoch(),
         trust_domain: state
             .trust_domain()

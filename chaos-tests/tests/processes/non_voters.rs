@@ -1,0 +1,142 @@
+//! Servers that serve agents and sign, but never vote.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::disallowed_methods,
+    reason = "tests"
+)]
+
+use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX};
+use chaos_tests::real_processes::machine::Machine;
+use chaos_tests::real_processes::{init_cluster, wait};
+use serde_json::{Value, json};
+
+use crate::frozen_servers::Frozen;
+
+const VOTER: &str = "server-1";
+
+fn machine(cluster: &DaemonCluster, name: &str) -> Machine {
+    Machine::at(&init_cluster::machine_folder(cluster, name))
+}
+
+fn status(cluster: &DaemonCluster, server: &str) -> Value {
+    cluster.run_json_until_success(Some(server), &["cluster", "status"])
+}
+
+/// One field of every member, as the voter reports it.
+fn of_members(cluster: &DaemonCluster, field: &str) -> Value {
+    let status = status(cluster, VOTER);
+    let members = status["members"].as_array().unwrap().iter();
+    members.map(|member| member[field].clone()).collect()
+}
+
+fn join(cluster: &mut DaemonCluster, name: &str, flags: &[&str]) {
+    let token =
+        cluster.run_json_until_success(Some(VOTER), &[&["token", "server"], flags].concat());
+    init_cluster::run_join_line(cluster, name, token["command"].as_str().unwrap());
+    cluster.start(name);
+    cluster.wait_until_issuing(Some(name));
+}
+
+#[test]
+fn a_non_voter_issues_to_an_agent_and_leaves_the_quorum_as_it_is() {
+    let mut cluster = init_cluster::start_cluster(&[VOTER]);
+    join(&mut cluster, "edge", &["--non-voter"]);
+
+    // The agent is configured with the non-voter only.
+    let addresses = of_members(&cluster, "api_address");
+    let [voter, edge] = [0, 1].map(|member| addresses[member].as_str().unwrap().to_owned());
+    cluster.stop("agent");
+    cluster.edit_config("agent", |text| text.replace(&voter, &edge));
+    cluster.start("agent");
+    let entry = cluster.create_own_entry(Some(VOTER)).unwrap();
+    cluster.wait_until_entry_served(&entry);
+    let events = machine(&cluster, "edge").runs("mintmark audit tail --from 0 -o json");
+    let events = events
+        .lines()
+        .map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let mut issued = events.filter(|event| event["action"] == "x509.issue");
+    let issued = issued.find(|event| event["subject"].as_str().unwrap().ends_with(&entry));
+    assert_eq!(issued.unwrap()["actor"], "server/2");
+
+    // With two voters, this would stop the cluster.
+    let frozen = Frozen::new(cluster.pid("edge"));
+    cluster.stop(VOTER);
+    cluster.start(VOTER);
+    cluster.wait_until_issuing(Some(VOTER));
+    assert!(
+        machine(&cluster, VOTER)
+            .is_told("quorum", "warning")
+            .starts_with("start edge")
+    );
+    assert_eq!(status(&cluster, VOTER)["commit"]["result"], "committed");
+    drop(frozen);
+    cluster.kill("edge");
+    cluster.start("edge");
+    cluster.wait_until_issuing(Some("edge"));
+
+    // The leader promotes in the order of node IDs, so it has passed over the non-voter when the next server votes.
+    assert_eq!(
+        machine(&cluster, VOTER).is_told("servers", "warning"),
+        "mintmark token server"
+    );
+    let refused = machine(&cluster, VOTER).fails("mintmark cluster remove 1");
+    assert!(
+        refused.contains("none of the remaining servers has a vote"),
+        "{refused}"
+    );
+    join(&mut cluster, "server-3", &[]);
+    wait::wait_until("the third server votes", WAIT_MAX, || {
+        (of_members(&cluster, "voter")[2] == true).then_some(())
+    });
+    assert_eq!(of_members(&cluster, "voter"), json!([true, false, true]));
+    assert_eq!(
+        of_members(&cluster, "non_voter"),
+        json!([false, true, false])
+    );
+    wait::wait_until("the table shows the role", WAIT_MAX, || {
+        let table = machine(&cluster, "edge").runs("mintmark cluster status");
+        table.contains("(non-voter, issuing)").then_some(())
+    });
+
+    wait::wait_until("a follower knows the figures of all", WAIT_MAX, || {
+        let status = status(&cluster, "edge");
+        let is_measured = |member: &Value| {
+            let has_round_trip = member["round_trip_ms"].is_f64();
+            has_round_trip != (member["node_id"] == status["leader"])
+                && member["sync_latency_ms"].is_f64()
+                && member["replication_lag_entries"].is_u64()
+        };
+        let members = status["members"].as_array()?;
+        members.iter().all(is_measured).then_some(())
+    });
+
+    let removed = cluster.run_json_until_success(Some(VOTER), &["cluster", "remove", "2"]);
+    assert_eq!(removed["staying_voters"], 2);
+    cluster.wait_until_daemon_ends("edge", |_| {});
+}
+
+#[test]
+fn a_non_voter_issues_nothing_without_the_voters_and_can_recover_the_cluster() {
+    let mut cluster = init_cluster::start_cluster(&[VOTER]);
+    join(&mut cluster, "edge", &["--non-voter"]);
+    cluster.kill(VOTER);
+    let edge = machine(&cluster, "edge");
+    wait::wait_until("the last probe has expired", WAIT_MAX, || {
+        (status(&cluster, "edge")["commit"]["result"] == "failed").then_some(())
+    });
+    assert!(!edge.runs("mintmark cluster status").contains("issuing"));
+    edge.is_told("quorum", "critical");
+
+    cluster.stop("edge");
+    edge.runs("mintmark cluster recover --config server.toml --accept-lost-denials");
+    cluster.start("edge");
+    cluster.wait_until_issuing(Some("edge"));
+    let recovered = &status(&cluster, "edge")["members"][0];
+    assert_eq!(
+        [&recovered["voter"], &recovered["non_voter"]],
+        [true, false]
+    );
+}
