@@ -1,9 +1,7 @@
-//! Sending a JWT-SVID to another service.
+//! Sends a JWT-SVID in the `authorization` header of HTTP and gRPC requests (JWT-SVID, sections 5.2 and 5.3).
 //!
-//! Responsible for: the `authorization` header of HTTP and of gRPC (JWT-SVID, sections 5.2 and
-//! 5.3). Always holds: a token goes only over a hop that keeps it secret (section 7.3): over TLS,
-//! or to this very machine, unless the caller explicitly allows more; the value is marked as
-//! sensitive, so that no HTTP library logs or indexes it. Not here: opening the connection.
+//! A token is only attached if the hop is confidential (section 7.3), meaning TLS or loopback, unless the caller
+//! explicitly opts out. The header value is marked as sensitive so that HTTP libraries do not log or index it.
 
 use std::net::IpAddr;
 
@@ -13,30 +11,30 @@ use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::client::jwt::JwtToken;
 
-/// Why a token is not sent.
+/// An error attaching a token to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// Anybody on the way could read it, and be this process until it expires.
+    /// The hop is not encrypted. An eavesdropper could impersonate this process until the token expires.
     #[error("a JWT-SVID must not be sent to another machine without TLS")]
     Plaintext,
-    /// The address does not say how it is reached.
+    /// The URI has no scheme or no host.
     #[error("the request has no scheme and host, so the token might not stay secret")]
     Unknown,
-    /// The token has characters that no header may have.
+    /// The token contains characters that are invalid in a header.
     #[error("the token is not a header value")]
     Token,
 }
 
-/// A JWT-SVID on its way.
+/// A JWT-SVID encoded as a bearer credential.
 #[derive(Debug, Clone)]
 pub struct Bearer(HeaderValue);
 
 impl Bearer {
-    /// Prepares a token for sending.
+    /// Encodes a token as a header value.
     ///
     /// # Errors
-    /// [`SendError::Token`] for what cannot be a token.
+    /// [`SendError::Token`] if the token is not a valid header value.
     pub fn new(token: &JwtToken) -> Result<Self, SendError> {
         let value = format!("Bearer {}", token.token);
         let mut value = HeaderValue::try_from(value).map_err(|_| SendError::Token)?;
@@ -44,7 +42,7 @@ impl Bearer {
         Ok(Self(value))
     }
 
-    /// Puts the token on an HTTP request, in place of any other authorization.
+    /// Attaches the token to an HTTP request, replacing any existing `authorization` header.
     ///
     /// ```
     /// # use mintmark_workload_api::authorization::{Bearer, SendError};
@@ -57,32 +55,32 @@ impl Bearer {
     /// ```
     ///
     /// # Errors
-    /// [`SendError::Plaintext`] for a host elsewhere without TLS.
+    /// [`SendError::Plaintext`] if the request goes to a remote host without TLS.
     pub fn attach<B>(&self, request: &mut Request<B>) -> Result<(), SendError> {
         confidential(request.uri())?;
         self.attach_in_plaintext(request);
         Ok(())
     }
 
-    /// The same whatever the address says: for a caller who knows that something else, such as a mesh,
-    /// keeps this hop secret.
+    /// Attaches the token without checking the URI. Use this when another layer, such as a service mesh, encrypts the
+    /// hop.
     pub fn attach_in_plaintext<B>(&self, request: &mut Request<B>) {
         request.headers_mut().insert(AUTHORIZATION, self.0.clone());
     }
 
-    /// An interceptor that puts the token on each gRPC call to `peer`, the address of the channel.
+    /// Returns an interceptor that attaches the token to every gRPC call. `peer` is the address of the channel.
     ///
     /// # Errors
-    /// [`SendError::Plaintext`] for a host elsewhere without TLS.
+    /// [`SendError::Plaintext`] if `peer` is a remote host without TLS.
     pub fn interceptor(&self, peer: &Uri) -> Result<BearerInterceptor, SendError> {
         confidential(peer)?;
         self.interceptor_in_plaintext()
     }
 
-    /// The same whatever the address says; see [`Self::attach_in_plaintext`].
+    /// Returns an interceptor without checking the peer's address; see [`Self::attach_in_plaintext`].
     ///
     /// # Errors
-    /// [`SendError::Token`] for what cannot be a token.
+    /// [`SendError::Token`] if the token is not a valid metadata value.
     pub fn interceptor_in_plaintext(&self) -> Result<BearerInterceptor, SendError> {
         let mut value = MetadataValue::try_from(self.0.as_bytes()).map_err(|_| SendError::Token)?;
         value.set_sensitive(true);
@@ -90,7 +88,7 @@ impl Bearer {
     }
 }
 
-/// Puts `authorization: Bearer …` on each call.
+/// A gRPC interceptor that sets `authorization: Bearer …` on every call.
 #[derive(Debug, Clone)]
 pub struct BearerInterceptor(MetadataValue<Ascii>);
 
@@ -106,7 +104,7 @@ impl tonic::service::Interceptor for BearerInterceptor {
     }
 }
 
-/// TLS, or this machine.
+/// Checks that `peer` uses TLS or is a loopback address.
 fn confidential(peer: &Uri) -> Result<(), SendError> {
     let (Some(scheme), Some(host)) = (peer.scheme_str(), peer.host()) else {
         return Err(SendError::Unknown);

@@ -1,30 +1,29 @@
-//! How long to wait before asking the agent again.
+//! Backoff for reconnecting to the agent (Workload Endpoint, section 6, and decisions ).
 //!
-//! Responsible for: deciding from a failure, and from how often it failed before, whether and when to
-//! call again (Workload Endpoint, section 6, and decisions ). Always holds: pure; the
-//! jitter is drawn by the caller, once per delay; the first reconnection is immediate, and after that no
-//! schedule waits for less than half of its step; after PermissionDenied the pause is at least a second,
-//! and longer than after any other failure. Not here: waiting.
+//! The schedule is a pure function of the error, the number of earlier failures and a jitter seed, which the caller
+//! draws once per delay. The first reconnect is immediate; later delays are at least half of their step.
+//! PermissionDenied has its own schedule, which waits at least one second and by default longer than for other
+//! failures.
 
 use std::time::Duration;
 
 use crate::error::ClientError;
 
-/// A stream that lived this long was a success: what fails after it fails for the first time.
+/// A stream that stays up this long resets the failure count.
 const STEADY: Duration = Duration::from_secs(10);
-/// Whatever is configured, an agent that said no is left alone for this long.
+/// Minimum delay after PermissionDenied, regardless of the configuration.
 const DENIED_MIN: Duration = Duration::from_secs(1);
 
-/// When to try again.
+/// Exponential backoff settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// The second pause after a failure (the first is none); doubled from there on.
+    /// Delay before the second retry; the first is immediate. Doubles with each further failure.
     pub first: Duration,
-    /// Where the doubling ends.
+    /// Maximum delay between retries.
     pub longest: Duration,
-    /// The first pause after PermissionDenied; doubled from there on.
+    /// Initial delay after PermissionDenied. Doubles with each further failure.
     pub denied_first: Duration,
-    /// The longest pause after PermissionDenied.
+    /// Maximum delay after PermissionDenied.
     pub denied_longest: Duration,
 }
 
@@ -39,7 +38,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Where in the schedule a source is.
+/// The backoff state of one source.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetrySchedule {
     policy: RetryPolicy,
@@ -54,14 +53,14 @@ impl RetrySchedule {
         }
     }
 
-    /// A stream ended that had delivered something for this long.
+    /// Records how long a stream was up between its first update and its end.
     pub(crate) fn record_stream_lifetime(&mut self, lifetime: Duration) {
         if lifetime >= STEADY {
             self.failures = 0;
         }
     }
 
-    /// How long to wait after this failure; `None` means for good.
+    /// Returns the delay before the next attempt, or `None` if the error is not retryable.
     pub(crate) fn delay_after(
         &mut self,
         error: &ClientError,
@@ -91,8 +90,7 @@ fn doubled(first: Duration, longest: Duration, times: u32) -> Duration {
         .map_or(longest, |step| step.min(longest))
 }
 
-/// Somewhere between half of the step and the whole, so that the workloads of a node do not come back
-/// together.
+/// Picks a delay between half of the step and the full step, so that a node's workloads do not all reconnect at once.
 fn shortened(step: Duration, jitter_seed: u64) -> Duration {
     let half = step / 2;
     let nanos = half.as_nanos().min(u128::from(u64::MAX));
@@ -146,7 +144,7 @@ mod tests {
             assert!(denied > unavailable, "{denied:?} {unavailable:?}");
         }
         assert_eq!(quickest[39], Duration::from_secs(15));
-        // Not even a configuration of nothing makes it spin.
+        // Even a zero delay in the configuration does not cause a busy loop.
         let policy = RetryPolicy {
             denied_first: Duration::ZERO,
             denied_longest: Duration::ZERO,

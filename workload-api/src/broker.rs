@@ -1,7 +1,7 @@
-//! Identities of other workloads, for a program that acts on their behalf: a node's proxy, or an application platform
-//! (SPIFFE Broker API).
+//! A client of the SPIFFE Broker API, which lets a node proxy or an application platform fetch identities on behalf of
+//! other workloads.
 //!
-//! Each workload has a source of its own, which works as one for this process does:
+//! Each workload gets its own source, which behaves like a source for the current process:
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,9 +17,9 @@
 //! # }
 //! ```
 //!
-//! Always holds: what an agent sends for one workload is held by that workload's source alone, and dropped when the
-//! workload ends; the own identity comes from the Workload API and never from here. Not here: what is done with the
-//! identities: a broker that changes many workloads at once should spread that itself.
+//! A workload's SVIDs are held only by that workload's source and are dropped when the workload exits. The broker's own
+//! identity always comes from the Workload API. A broker that updates many workloads at once should stagger those
+//! updates itself.
 
 use std::io;
 use std::sync::Arc;
@@ -48,10 +48,10 @@ pub use self::endpoint::BrokerEndpoint;
 use self::presented_svid::{LastRefusedSerial, PresentedSvid};
 pub use self::reference::{ReferenceError, WorkloadReference};
 
-/// How long connecting may take, the handshake included.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
-/// A program that fetches identities of workloads from an agent. Clones are the same one.
+/// A client that fetches other workloads' identities from an agent. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Broker {
     own_svid_source: X509Source,
@@ -61,11 +61,13 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// One that shows the identity of this source, and believes these agents only: whoever else answered there could hand
-    /// out identities of its own. Without an address, `SPIFFE_BROKER_SOCKET` counts.
+    /// Creates a broker that authenticates with `own_svid_source` and trusts only `allowed_agents`. Without that
+    /// restriction, any process listening at the address could hand out its own identities.
+    ///
+    /// If `address` is `None`, it is read from `SPIFFE_BROKER_SOCKET`.
     ///
     /// # Errors
-    /// When there is no valid address.
+    /// If the address is missing or invalid.
     pub fn new(
         own_svid_source: X509Source,
         allowed_agents: Peers,
@@ -79,10 +81,10 @@ impl Broker {
         })
     }
 
-    /// Where a source gets the identities of this workload. When the workload has ended, the source drops them and ends.
+    /// Returns a connector for this workload's identities. When the workload exits, its source drops them and stops.
     ///
     /// # Errors
-    /// [`EndpointError::OtherMachine`] for a process when the agent may be on another machine.
+    /// [`EndpointError::OtherMachine`] if the workload is a process and the agent may be on another host.
     pub fn workload(&self, workload: WorkloadReference) -> Result<BrokeredWorkload, EndpointError> {
         if workload.is_local() && !self.endpoint.is_local() {
             return Err(EndpointError::OtherMachine);
@@ -112,7 +114,7 @@ impl Broker {
         ))
     }
 
-    /// Waits until there is another own SVID than the one that was refused (Broker Endpoint, section 6).
+    /// Waits until the broker's SVID differs from the one that was last rejected (Broker Endpoint, section 6).
     async fn acceptable_svid(&self) -> PresentedSvid {
         let mut changes = self.own_svid_source.watch();
         loop {
@@ -130,7 +132,7 @@ impl Broker {
     }
 }
 
-/// A workload as one broker knows it: give it to [`Settings`](crate::source::Settings).
+/// A connector for one brokered workload. Pass it to [`Settings`](crate::source::Settings).
 #[derive(Debug, Clone)]
 pub struct BrokeredWorkload {
     broker: Broker,
@@ -151,7 +153,7 @@ async fn open(
     endpoint: &BrokerEndpoint,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, tonic::transport::Error> {
-    // TLS is ours, and the authority is not used for anything.
+    // The connector handles TLS, and the URI's authority is unused.
     let channel =
         tonic::transport::Endpoint::from_static("http://localhost").connect_timeout(CONNECT_LIMIT);
     match endpoint.clone() {
@@ -176,7 +178,7 @@ async fn secure<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     config: Arc<ClientConfig>,
 ) -> io::Result<TokioIo<TlsStream<S>>> {
-    // A name has to be given. Nobody reads it: SPIFFE IDs count, and it is not sent.
+    // rustls requires a server name. This one is neither sent nor checked: the peer is verified by its SPIFFE ID.
     let name = ServerName::from(std::net::IpAddr::from([127, 0, 0, 1]));
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     Ok(TokioIo::new(stream))

@@ -1,5 +1,7 @@
-//! The Workload API, call by call. Every request carries the security header; every answer is checked
-//! before anything of it is handed on (SPIFFE Workload API, sections 4 and 5).
+//! A low-level client for the Workload API.
+//!
+//! Every request carries the security header, and every response is validated before it is returned (SPIFFE Workload
+//! API, sections 4 and 5).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,29 +23,27 @@ pub mod jwt;
 mod service;
 pub mod x509;
 
-/// What an agent's answers become, for the fuzzer and its seeds alone.
+/// Response parsers, exposed only for the fuzzer and its seeds.
 #[doc(hidden)]
 pub mod answers {
     pub use super::jwt::{claims, jwt_bundles, token};
     pub use super::x509::{update, x509_bundles};
 }
 
-/// How long connecting may take.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// An agent's machine that is gone without a word is noticed within a minute: by TCP, because gRPC's own
-/// probes are taken for abuse by servers that allow one in five minutes.
+/// Detects a dead remote host within a minute. This uses TCP keepalives because gRPC servers that allow one ping every
+/// five minutes treat more frequent pings as abuse.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBES: u32 = 3;
-/// How long the agent may take over a single answer. Streams have no such limit: an agent that has an
-/// identity to issue first says nothing until it has it.
+/// Timeout for unary calls. Streams have none, because an agent sends nothing until it has issued the identity.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
-/// Longest hint, in bytes (Workload API, section 8).
+/// Maximum length of a hint in bytes (Workload API, section 8).
 const HINT_MAX: usize = 1_024;
-/// Largest message accepted: a thousand hybrid SVIDs with their bundles.
+/// Maximum message size, enough for a thousand hybrid SVIDs with their bundles.
 const MESSAGE_MAX: usize = 16 * 1024 * 1024;
 
-/// Puts `workload.spiffe.io: true` on every request (Workload Endpoint, section 3).
+/// An interceptor that sets `workload.spiffe.io: true` on every request (Workload Endpoint, section 3).
 #[derive(Debug, Clone, Copy)]
 pub struct SecurityHeader;
 
@@ -66,20 +66,20 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the agent of this machine.
+    /// Connects to the local agent.
     ///
     /// # Errors
-    /// [`ClientError::NoAgent`] when nobody answers, [`ClientError::NotLocal`] for a `tcp` address on another machine.
+    /// [`ClientError::NoAgent`] if the connection fails, or [`ClientError::NotLocal`] for a remote `tcp` address.
     pub async fn connect(endpoint: &Endpoint) -> Result<Self, ClientError> {
         check_local(endpoint)?;
         Self::connect_unencrypted(endpoint).await
     }
 
-    /// Connects to wherever the address is. Private keys travel unencrypted, so this is for networks that encrypt by
-    /// themselves.
+    /// Connects to any address, including a remote one. Private keys are sent in plaintext, so use this only on a
+    /// network that encrypts its traffic.
     ///
     /// # Errors
-    /// [`ClientError::NoAgent`] when nobody answers.
+    /// [`ClientError::NoAgent`] if the connection fails.
     pub async fn connect_unencrypted(endpoint: &Endpoint) -> Result<Self, ClientError> {
         let channel = connect(endpoint)
             .await
@@ -90,13 +90,13 @@ impl Client {
         Ok(Self::over(channel))
     }
 
-    /// Uses a channel that the caller made, for instance a simulated one.
+    /// Creates a client from an existing channel, such as a simulated one.
     pub fn over(channel: Channel) -> Self {
         let service = Service::workload_api(channel);
         Self { service }
     }
 
-    /// Asks for another workload over a connection to a Broker API.
+    /// Creates a client that acts for another workload over a connection to a Broker API.
     pub(crate) fn for_workload(
         channel: Channel,
         workload: WorkloadReference,
@@ -133,7 +133,7 @@ async fn connect(endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error
         }
         Endpoint::Unix(path) => {
             let path = path.clone();
-            // The authority is not used for anything: the connector knows the path.
+            // The URI's authority is unused: the connector has the socket path.
             tonic::transport::Endpoint::from_static("http://localhost")
                 .connect_timeout(CONNECT_LIMIT)
                 .connect_with_connector(tower::service_fn(move |_: Uri| {
@@ -149,14 +149,13 @@ async fn connect(endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error
     }
 }
 
-/// Waits for a single answer.
+/// Awaits a unary call with a timeout.
 async fn answer<T>(call: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
     let answer = tokio::time::timeout(ANSWER_LIMIT, call).await;
     answer.unwrap_or(Err(ClientError::Timeout(ANSWER_LIMIT)))
 }
 
-/// Of several entries with one hint the first counts (Workload API, sections 5.2.1 and 6.2.1); any
-/// number may have none.
+/// Keeps only the first entry for each hint (Workload API, sections 5.2.1 and 6.2.1), and all entries without a hint.
 fn first_of_each_hint<T>(entries: Vec<T>, hint: impl Fn(&T) -> &str) -> Vec<T> {
     let mut seen = BTreeSet::new();
     entries
@@ -165,7 +164,6 @@ fn first_of_each_hint<T>(entries: Vec<T>, hint: impl Fn(&T) -> &str) -> Vec<T> {
         .collect()
 }
 
-/// A label that is not longer than labels may be.
 fn checked_hint(hint: String) -> Result<String, ClientError> {
     if hint.len() > HINT_MAX {
         let reason = format!("has {} bytes, more than {HINT_MAX}", hint.len());
@@ -174,7 +172,7 @@ fn checked_hint(hint: String) -> Result<String, ClientError> {
     Ok(hint)
 }
 
-/// X.509 authorities of one trust domain, each DER.
+/// The DER-encoded X.509 authorities of one trust domain.
 pub type X509Authorities = Vec<Vec<u8>>;
 
 /// Splits concatenated DER certificates.
@@ -237,7 +235,6 @@ fn trust_domain(field: &'static str, id: &str) -> Result<TrustDomain, ClientErro
     Ok(id.trust_domain().clone())
 }
 
-/// A private key that must be there.
 fn private_key(bytes: Vec<u8>) -> Result<SecretBytes, ClientError> {
     if bytes.is_empty() {
         return Err(ClientError::malformed("x509_svid_key", "is empty"));

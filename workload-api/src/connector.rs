@@ -1,8 +1,7 @@
-//! How a source connects to the agent.
+//! The transport that a source uses to reach the agent.
 //!
-//! Responsible for: the seam [`Connector`], behind which a simulator or a test puts its own
-//! transport; an [`Endpoint`] is the ordinary one. Always holds: each call makes a connection of
-//! its own, so a broken one is never used again. Not here: when to connect.
+//! [`Endpoint`] is the usual [`Connector`]; simulators and tests can supply their own. Each call opens a new
+//! connection, so a broken one is never reused.
 
 use std::fmt;
 use std::pin::Pin;
@@ -11,12 +10,12 @@ use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::ClientError;
 
-/// A connection under way.
+/// A future that resolves to a connected client.
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<Client, ClientError>> + Send + 'a>>;
 
-/// Makes connections to one agent.
+/// Opens connections to one agent.
 pub trait Connector: Send + Sync + fmt::Debug {
-    /// Opens a new connection. Called after each one that was lost.
+    /// Opens a new connection. A source calls this again whenever it loses its connection.
     fn connect(&self) -> Connecting<'_>;
 }
 
@@ -26,8 +25,8 @@ impl Connector for Endpoint {
     }
 }
 
-/// An agent that may be on another machine, although private keys travel unencrypted: for networks that encrypt by
-/// themselves.
+/// A connector that allows the agent to be on another host. Private keys are sent in plaintext, so use this only on a
+/// network that encrypts its traffic.
 ///
 /// ```
 /// use mintmark_workload_api::connector::Unencrypted;

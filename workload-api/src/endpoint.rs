@@ -1,7 +1,7 @@
-//! The address of a Workload API (SPIFFE Workload Endpoint, section 4), and how to reach it.
+//! The address of a Workload API (SPIFFE Workload Endpoint, section 4).
 //!
-//! An address is parsed strictly: what the specification does not allow is refused with the reason,
-//! because a guessed socket could be somebody else's.
+//! Parsing is strict. Anything that the specification does not allow is rejected with a reason, because a guessed
+//! socket could belong to another process.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -9,12 +9,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The variable that names the endpoint when nothing else does.
+/// The environment variable that holds the default Workload API address.
 pub const ENDPOINT_VARIABLE: &str = "SPIFFE_ENDPOINT_SOCKET";
-/// The same for the endpoint of the Broker API.
+/// The environment variable that holds the default Broker API address.
 pub const BROKER_VARIABLE: &str = "SPIFFE_BROKER_SOCKET";
 
-/// Longest path of a Unix socket on Linux, without the closing zero.
+/// Maximum length of a Unix socket path on Linux, excluding the terminating NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
 /// Where a Workload API listens.
@@ -26,20 +26,20 @@ pub enum Endpoint {
     Tcp(SocketAddr),
 }
 
-/// Why an address is not one of a Workload API.
+/// An error resolving or parsing an endpoint address.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EndpointError {
-    /// Neither an address nor the variable was given.
+    /// No address was given and the environment variable is not set.
     #[error(
         "no Workload API address was given and {ENDPOINT_VARIABLE} is not set; set it to the agent's socket, \
          such as unix:///run/mintmark/agent/public/api.sock"
     )]
     Missing,
-    /// The variable holds bytes that are not text.
+    /// The environment variable is not valid UTF-8.
     #[error("{ENDPOINT_VARIABLE} is not valid UTF-8")]
     NotUnicode,
-    /// What a shell reads from a file of Windows.
+    /// The address ends in a carriage return, typically because a shell read it from a file with Windows line endings.
     #[error(
         "the address ends with a carriage return: the file that it comes from has Windows line ends"
     )]
@@ -47,47 +47,47 @@ pub enum EndpointError {
     /// The scheme is neither `unix` nor `tcp`.
     #[error("the address must start with `unix:` or `tcp:`")]
     Scheme,
-    /// `unix` with a host, user or port.
+    /// A `unix` address has a host, user or port.
     #[error("a unix address has no host: write unix:///path")]
     UnixAuthority,
-    /// `unix` without an absolute path.
+    /// A `unix` address has no absolute path.
     #[error("a unix address is an absolute path: write unix:///path")]
     UnixPath,
     /// The path does not fit into a socket address.
     #[error("the socket path has {0} bytes, more than the {SOCKET_PATH_MAX} that Linux allows")]
     UnixPathTooLong(usize),
-    /// A query or fragment.
+    /// The address has a query or a fragment.
     #[error("the address has a query or a fragment")]
     Extra,
-    /// Neither an address of a Broker API nor its variable was given.
+    /// No Broker API address was given and its environment variable is not set.
     #[error(
         "no Broker API address was given and {BROKER_VARIABLE} is not set; set it to the agent's socket for brokers, such \
          as unix:///run/mintmark/agent/broker/broker.sock"
     )]
     BrokerMissing,
-    /// The variable of the Broker API holds bytes that are not text.
+    /// The Broker API's environment variable is not valid UTF-8.
     #[error("{BROKER_VARIABLE} is not valid UTF-8")]
     BrokerNotUnicode,
-    /// `tcp` with something other than a host and a port.
+    /// A Broker API's `tcp` address is not a host and a port.
     #[error(
         "a tcp address of a Broker API is a host and a port: write tcp://agent.example.org:8443"
     )]
     BrokerTcp,
-    /// A process ID would go to an agent that may be on another machine.
+    /// A process ID would be sent to an agent that may be on another host.
     #[error(
         "a process ID means nothing on another machine: use the agent's socket, or name the pod"
     )]
     OtherMachine,
-    /// `tcp` with something other than an IP address and a port.
+    /// A `tcp` address is not an IP address and a port.
     #[error("a tcp address is an IP address and a port: write tcp://127.0.0.1:8000")]
     Tcp,
 }
 
 impl Endpoint {
-    /// The explicit address if there is one, else the value of [`ENDPOINT_VARIABLE`].
+    /// Parses `explicit_address`, falling back to the value of [`ENDPOINT_VARIABLE`].
     ///
     /// # Errors
-    /// When neither is given, or the one that counts is not a valid address.
+    /// If neither is set, or the selected address is invalid.
     pub fn resolve(explicit_address: Option<&str>) -> Result<Self, EndpointError> {
         #[expect(
             clippy::disallowed_methods,
@@ -97,7 +97,7 @@ impl Endpoint {
         Self::choose(explicit_address, variable.as_deref())
     }
 
-    /// Whether what is sent there stays on this machine. The Workload API has no encryption of its own.
+    /// Returns true if traffic to this endpoint stays on this host. The Workload API itself is not encrypted.
     #[must_use]
     pub fn is_local(&self) -> bool {
         match self {

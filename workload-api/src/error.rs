@@ -1,4 +1,4 @@
-//! What can go wrong between an application, its agent and its peers, and what to do about it.
+//! Errors from the agent, from sources and from peer connections, with guidance on handling each.
 
 use std::error::Error as _;
 use std::fmt;
@@ -19,66 +19,64 @@ use crate::peers::Peers;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// Nobody listens at the address, or this user may not connect. Retry with back-off: agents start
-    /// late and restart.
+    /// Nothing is listening at the address, or this user may not connect. Retry with backoff: the agent may be starting
+    /// or restarting.
     #[error("no agent answers at {endpoint}")]
     NoAgent {
         /// The address that was tried.
         endpoint: String,
-        /// Why it failed.
+        /// The underlying transport error.
         #[source]
         cause: tonic::transport::Error,
     },
-    /// The address is on another machine, and private keys would travel there unencrypted. Do not retry: use the agent of
-    /// this machine, or a tunnel that begins here. If the network encrypts by itself, connect with
+    /// The address is remote, so private keys would cross the network in plaintext. Do not retry: use the local agent
+    /// or a local tunnel. If the network encrypts its traffic, connect with
     /// [`Unencrypted`](crate::connector::Unencrypted).
     #[error("{endpoint} is on another machine, and private keys would travel unencrypted")]
     NotLocal {
-        /// The address that was not tried.
+        /// The rejected address.
         endpoint: String,
     },
-    /// The agent has no identity for this process. It may get one: retry with back-off, and drop what
-    /// you hold.
+    /// The agent has no identity for this process, but may have one later. Discard cached SVIDs and retry with backoff.
     #[error("the agent has no identity for this process: {0}")]
     NoIdentity(String),
-    /// The workload for which a [broker](crate::broker) asks has ended, or never was there. Do not retry: its process ID may
-    /// be another one's by now. Drop what you hold for it.
+    /// The workload that a [broker](crate::broker) acts for has exited or never existed. Discard its SVIDs and do not
+    /// retry, because its process ID may have been reused.
     #[error("the workload is gone: {0}")]
     NoWorkload(String),
-    /// The agent is starting, overloaded or cut off. Retry with back-off, and keep what you hold.
+    /// The agent is starting, overloaded or disconnected. Keep cached SVIDs and retry with backoff.
     #[error("the agent cannot answer now: {0}")]
     Unavailable(String),
-    /// The request itself is wrong, or a token was refused. Do not retry.
+    /// The request is invalid, or a token was rejected. Do not retry.
     #[error("the agent refused the request: {0}")]
     Invalid(String),
-    /// The agent does not offer this. Do not retry.
+    /// The agent does not support the call. Do not retry.
     #[error("the agent does not support this: {0}")]
     Unsupported(String),
-    /// No answer in time.
+    /// The call timed out on the client.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    /// The agent gave up on the call. Retry.
+    /// The call's deadline expired on the agent. Retry.
     #[error("the agent did not finish in time: {0}")]
     Late(String),
-    /// The answer lacks something it must have, or holds something it must not: discard it and keep
-    /// what you hold.
+    /// The response has a missing or invalid field. Discard it and keep cached SVIDs.
     #[error("the agent's answer is malformed: {field}: {reason}")]
     Malformed {
-        /// Which field of the answer.
+        /// The offending field.
         field: &'static str,
-        /// What is wrong with it.
+        /// Why the field is invalid.
         reason: String,
     },
-    /// The stream ended without an error. Open it again.
+    /// The stream ended without an error. Reopen it.
     #[error("the agent closed the stream")]
     Closed,
-    /// Anything else the agent said.
+    /// Any other status returned by the agent.
     #[error("the agent failed: {0}")]
     Other(Box<tonic::Status>),
 }
 
 impl ClientError {
-    /// Whether the same call may succeed later.
+    /// Returns true if the same call may succeed later.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         !matches!(
@@ -87,13 +85,14 @@ impl ClientError {
         )
     }
 
-    /// Whether the agent says that the workload is nobody: what it gave before is withdrawn.
+    /// Returns true if the agent reports that the workload has no identity. Any SVIDs that it sent earlier are
+    /// withdrawn.
     #[must_use]
     pub const fn is_no_identity(&self) -> bool {
         matches!(self, Self::NoIdentity(_) | Self::NoWorkload(_))
     }
 
-    /// Whether the stream continues after this one answer is discarded.
+    /// Returns true if only this response must be discarded and the stream stays open.
     #[must_use]
     pub const fn is_malformed(&self) -> bool {
         matches!(self, Self::Malformed { .. })
@@ -129,51 +128,51 @@ impl From<tonic::Status> for ClientError {
     }
 }
 
-/// Why a source cannot give what was asked of it.
+/// An error returned by a source.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// The agent refuses the request itself, or does not offer this. The source has ended: repeating it
-    /// would not help.
+    /// The agent rejected the request or does not support it. The source has stopped, because retrying would not help.
     #[error("the agent refuses")]
     Refused(#[source] Arc<ClientError>),
-    /// The agent gave nothing within the time for the first value.
+    /// The agent did not send a usable first value in time.
     #[error("the agent sent nothing usable within {waited:?}")]
     NotReady {
-        /// How long it was waited.
+        /// How long the source waited.
         waited: Duration,
-        /// What failed last, if anything did.
+        /// The most recent error, if any.
         #[source]
         last: Option<Arc<ClientError>>,
     },
-    /// The agent says that this process no longer has an identity. The source keeps asking: it may get one again.
+    /// The agent reports that this process no longer has an identity. The source keeps retrying in case it gets one
+    /// again.
     #[error("the agent withdrew the identity of this process")]
     Withdrawn(#[source] Arc<ClientError>),
-    /// What is held is out of date, and nothing newer came: the agent is away, or cannot renew.
+    /// The cached SVID has expired without a replacement, because the agent is unavailable or cannot renew it.
     #[error("the SVID expired at {not_after}, and the agent has sent no newer one")]
     Expired {
         /// When the last SVID expired.
         not_after: Timestamp,
     },
-    /// No identity has this label.
+    /// No identity has this hint.
     #[error("no identity has the hint {0:?}")]
     NoSuchHint(String),
-    /// Somebody's chain is not an X.509-SVID that can be believed.
+    /// A peer's certificate chain is not a valid X.509-SVID.
     #[error("the chain is not a valid X.509-SVID")]
     NotAnSvid(#[from] X509SvidError),
-    /// Somebody's token is not a JWT-SVID that can be believed.
+    /// A peer's token is not a valid JWT-SVID.
     #[error("the token is not a valid JWT-SVID")]
     NotAToken(#[from] JwtSvidError),
-    /// A single call failed.
+    /// A unary call failed.
     #[error("the call to the agent failed")]
     Call(#[from] ClientError),
-    /// The source's task has ended with its runtime.
+    /// The source's task stopped because its runtime shut down.
     #[error("the source has stopped")]
     Stopped,
 }
 
 impl SourceError {
-    /// Whether the same may succeed later without anybody changing this program.
+    /// Returns true if the same operation may succeed later without any change to the application.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -183,7 +182,7 @@ impl SourceError {
         }
     }
 
-    /// Whether the agent says that this process is nobody.
+    /// Returns true if the agent reports that this process has no identity.
     #[must_use]
     pub fn is_no_identity(&self) -> bool {
         match self {
@@ -194,54 +193,54 @@ impl SourceError {
         }
     }
 
-    /// Whether the agent will never answer this.
+    /// Returns true if the agent rejected the request permanently.
     #[must_use]
     pub const fn is_refused(&self) -> bool {
         matches!(self, Self::Refused(_))
     }
 }
 
-/// Why there is no identity, or no connection to a peer.
+/// An error obtaining an identity or connecting to a peer.
 ///
-/// `{:?}` prints the causes too, one a line: a `main` that returns this error says all that there is to know.
+/// `{:?}` prints the whole chain of causes, one per line, so returning this error from `main` gives a complete message.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Nothing says where the agent is.
+    /// The agent's address is missing or invalid.
     #[error("cannot look for the agent")]
     Endpoint(#[from] EndpointError),
-    /// There is nothing to show to a peer, and no bundle to judge it by.
+    /// There is no SVID to present to a peer, and no bundle to verify it with.
     #[error("this process (PID {}) has no usable identity", std::process::id())]
     Identity(#[from] SourceError),
-    /// The address cannot be listened on.
+    /// Binding the listener failed.
     #[error("cannot listen on {address}")]
     Listen {
-        /// As it was given.
+        /// The address, as given by the caller.
         address: String,
-        /// What the system or TLS says.
+        /// The underlying I/O or TLS error.
         #[source]
         cause: io::Error,
     },
-    /// Nobody answers there, or nobody who speaks TLS and has a valid SVID.
+    /// The peer is unreachable, does not speak TLS or has no valid SVID.
     #[error("cannot connect to {address}")]
     Connect {
-        /// As it was given.
+        /// The address, as given by the caller.
         address: String,
-        /// What the system or TLS says.
+        /// The underlying I/O or TLS error.
         #[source]
         cause: io::Error,
     },
-    /// Somebody else answers there: a genuine identity, but not one that was named.
+    /// The server has a valid SVID, but is not one of the allowed peers.
     #[error("{address} answers as {found}, but must be {expected}")]
     WrongPeer {
-        /// As it was given.
+        /// The address, as given by the caller.
         address: String,
-        /// Identity of the server that answers.
+        /// The identity that the server presented.
         found: SpiffeId,
         /// Identities that were allowed.
         expected: Peers,
     },
-    /// The TLS library refuses the configuration; never in practice.
+    /// The TLS library rejected the configuration. This does not happen in practice.
     #[error("cannot use TLS")]
     Tls(#[from] TlsConfigError),
 }

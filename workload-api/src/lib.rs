@@ -1,14 +1,15 @@
 #![doc = include_str!("../README.md")]
 //!
-//! ## What is where
+//! ## Overview
 //!
-//! [`X509Source`] and [`JwtSource`] hold the identities; [`MutualTls`] makes connections, and the rustls configurations
-//! that HTTP and gRPC libraries take. Below that, [`client`] makes single calls to the agent, [`source`] keeps its latest
-//! answers, [`authorization`] sends tokens to others, and [`broker`] asks for other workloads. With the feature `testing`, the module of that name has an agent
+//! [`X509Source`] and [`JwtSource`] provide identities. [`MutualTls`] opens connections and builds rustls
+//! configurations for HTTP and gRPC libraries. At a lower level, [`client`] makes individual calls to the agent,
+//! [`source`] caches its latest responses, [`authorization`] attaches tokens to requests, and [`broker`] fetches
+//! identities for other workloads. The `testing` feature enables the module of the same name, which has a fake agent
 //! for your tests.
 //!
-//! Always holds: everything handed out has been checked; timers are tokio's, so a paused clock moves them; tasks end
-//! with the source or listener that started them. Not here: the rules of TLS with SVIDs, which are
+//! Everything that the crate returns has been validated. It uses tokio's timers, so it works with a paused clock, and
+//! its tasks stop with the source or listener that started them. The rules for TLS with SVIDs are implemented in
 //! `mintmark_identity::tls`.
 
 pub mod authorization;

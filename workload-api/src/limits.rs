@@ -1,19 +1,18 @@
-//! How much an agent may make an application hold.
+//! Limits on how much data an agent can make an application hold.
 //!
-//! Responsible for: the numbers, and saying which one an update exceeds. Always holds: an update beyond
-//! a limit is discarded as a whole, so what is held is never a part of one. Not here: the size of a
-//! message in bytes, which the client limits before it decodes it.
+//! An update that exceeds a limit is discarded entirely, never applied in part. The client separately limits the size
+//! of a message before decoding it.
 
 use crate::error::ClientError;
 
-/// Limits of one update. The defaults are far beyond any workload and far below what hurts.
+/// Limits for one update. The defaults are far above the needs of any workload, yet low enough to be harmless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Most identities in one update.
+    /// Maximum number of identities.
     pub identities: usize,
-    /// Most trust domains with a bundle.
+    /// Maximum number of trust domains with a bundle.
     pub bundles: usize,
-    /// Most authorities in one bundle.
+    /// Maximum number of authorities per bundle.
     pub authorities: usize,
 }
 

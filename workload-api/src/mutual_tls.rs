@@ -1,8 +1,8 @@
-//! Mutual TLS in a few lines: both sides show an SVID, and each admits exactly the peers that it names.
+//! Mutual TLS in which both sides present an SVID and accept only the peers that they list.
 //!
-//! Responsible for: [`MutualTls`], which listens, connects, and makes the configurations that other libraries take.
-//! Always holds: each handshake shows the latest SVID and believes the latest bundles, so nothing is to be done when
-//! they rotate; TLS 1.3 only, no resumption. Not here: the rules themselves (`mintmark_identity::tls`).
+//! [`MutualTls`] listens, connects and builds configurations for other libraries. Every handshake uses the latest SVID
+//! and bundles, so rotation needs no action. Only TLS 1.3 is enabled, without session resumption. The verification
+//! rules are in `mintmark_identity::tls`.
 #![expect(
     clippy::disallowed_types,
     reason = "applications link this crate without our runtime"
@@ -32,10 +32,10 @@ mod listener;
 pub use connection::Connection;
 pub use listener::Listener;
 
-/// How long connecting may take, the handshake included.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
-/// TLS between this process and the peers that it names.
+/// Mutual TLS between this process and a set of allowed peers.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -57,7 +57,7 @@ pub struct MutualTls {
 }
 
 impl X509Source {
-    /// TLS with the own identity of this source, and with these peers only.
+    /// Sets up mutual TLS that presents this source's identity and accepts only `peers`.
     #[must_use]
     pub fn mutual_tls(&self, peers: Peers) -> MutualTls {
         MutualTls {
@@ -69,18 +69,18 @@ impl X509Source {
 }
 
 impl MutualTls {
-    /// Names the protocols spoken inside, most wanted first (ALPN): `h2` for gRPC, `http/1.1`. Without it nothing is
-    /// said about them, which suits all peers but some gRPC libraries.
+    /// Sets the ALPN protocols in order of preference, such as `h2` for gRPC or `http/1.1`. By default none are
+    /// offered, which works with all peers except some gRPC libraries.
     #[must_use]
     pub fn protocols<'a>(mut self, names: impl IntoIterator<Item = &'a str>) -> Self {
         self.protocols = names.into_iter().map(|name| name.into()).collect();
         self
     }
 
-    /// The configuration of a server whose clients are the peers. It keeps up with rotations by itself.
+    /// Builds a server configuration that accepts the allowed peers as clients. It picks up rotations automatically.
     ///
     /// # Errors
-    /// [`Error::Tls`], never in practice.
+    /// [`Error::Tls`], which does not happen in practice.
     pub fn server_config(&self) -> Result<ServerConfig, Error> {
         let (clock, source) = (self.source.clock(), Arc::new(self.source.clone()));
         let trust = self.trust(log_refusal(&self.peers));
@@ -89,11 +89,11 @@ impl MutualTls {
         Ok(config)
     }
 
-    /// The configuration of a client whose servers are the peers, whatever their host names are. It keeps up with
-    /// rotations by itself.
+    /// Builds a client configuration that accepts the allowed peers as servers, regardless of their host names. It
+    /// picks up rotations automatically.
     ///
     /// # Errors
-    /// [`Error::Tls`], never in practice.
+    /// [`Error::Tls`], which does not happen in practice.
     pub fn client_config(&self) -> Result<ClientConfig, Error> {
         self.client(log_refusal(&self.peers))
     }
@@ -116,10 +116,10 @@ impl MutualTls {
         }
     }
 
-    /// Listens for the peers on a TCP address. Whoever is not one of them never gets through.
+    /// Listens on a TCP address. Only connections from the allowed peers are accepted.
     ///
     /// # Errors
-    /// [`Error::Listen`] when the address cannot be listened on.
+    /// [`Error::Listen`] if the address cannot be bound.
     pub async fn listen(&self, address: impl ToSocketAddrs + Display) -> Result<Listener, Error> {
         let place = address.to_string();
         Listener::bind(address, self.server_config()?)
@@ -133,8 +133,8 @@ impl MutualTls {
     /// Connects to a peer at a TCP address.
     ///
     /// # Errors
-    /// [`Error::Identity`] without an identity to show, [`Error::WrongPeer`] when somebody else answers there,
-    /// [`Error::Connect`] when nobody does.
+    /// [`Error::Identity`] if this process has no SVID, [`Error::WrongPeer`] if the server is not an allowed peer, or
+    /// [`Error::Connect`] if the connection or the handshake fails.
     pub async fn connect(
         &self,
         address: impl ToSocketAddrs + Display,
@@ -165,7 +165,7 @@ impl MutualTls {
 async fn open(address: impl ToSocketAddrs, config: ClientConfig) -> io::Result<Connection> {
     let tcp = dial(address).await?;
     tcp.set_nodelay(true)?;
-    // A name has to be given. Nobody reads it: SPIFFE IDs count, and it is not sent.
+    // rustls requires a server name. This one is neither sent nor checked: the peer is verified by its SPIFFE ID.
     let name = ServerName::from(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let stream = TlsConnector::from(Arc::new(config))
         .connect(name, tcp)
@@ -173,7 +173,7 @@ async fn open(address: impl ToSocketAddrs, config: ClientConfig) -> io::Result<C
     Connection::from_tls_stream(stream.into())
 }
 
-/// Tries the addresses of a name one after the other. One that does not answer takes its share of the time, not all of it.
+/// Tries each resolved address in turn. An unresponsive address uses up only its share of the timeout.
 async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
     let addresses: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
     let Some((last, others)) = addresses.split_last() else {
@@ -182,7 +182,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
             "the name has no address",
         ));
     };
-    // The handshake needs some as well.
+    // Reserve one share for the handshake.
     let share = CONNECT_LIMIT / u32::try_from(addresses.len() + 1).unwrap_or(u32::MAX);
     for address in others {
         if let Ok(Ok(stream)) = tokio::time::timeout(share, TcpStream::connect(address)).await {
@@ -192,7 +192,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
     TcpStream::connect(last).await
 }
 
-/// For configurations that others use: their errors do not say who was refused.
+/// Logs rejected peers, because the errors of libraries that use our configurations do not identify them.
 fn log_refusal(peers: &Peers) -> impl Fn(&SpiffeId) + Send + Sync + 'static {
     let peers = peers.clone();
     move |id| tracing::warn!(peer = %id, admitted = %peers, "a peer is refused: it has a valid identity that is not admitted")
@@ -206,12 +206,12 @@ mod tests {
 
     use super::*;
 
-    /// Time passes only while nothing else happens.
+    /// The paused clock advances only while the runtime is idle.
     #[tokio::test(start_paused = true)]
     async fn an_address_that_does_not_answer_leaves_time_for_the_next() {
         let silent = TcpSocket::new_v4().unwrap();
         silent.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        // Once its queue is full, the system drops what asks for a place in it.
+        // Once the backlog is full, the kernel drops further connection attempts.
         let silent = silent.listen(0).unwrap();
         let _queued = TcpStream::connect(silent.local_addr().unwrap())
             .await

@@ -1,7 +1,7 @@
-//! Who may be on the other end of a connection.
+//! The allowlist of peers for a connection.
 //!
-//! Responsible for: [`Peers`]. Always holds: who is not named is refused, and a whole trust domain is admitted only
-//! where it is named as one. Not here: whether a certificate is genuine, which is decided before.
+//! [`Peers`] denies by default, and allows a whole trust domain only when told to explicitly. It is consulted after the
+//! peer's certificate has been verified.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::tls::Authorizer;
 use mintmark_identity::trust_domain::TrustDomain;
 
-/// The identities that may be on the other end, and nobody else.
+/// The identities that are allowed on the other end of a connection.
 ///
 /// ```
 /// use mintmark_workload_api::Peers;
@@ -33,25 +33,25 @@ enum AllowedPeers {
 }
 
 impl Peers {
-    /// This identity alone.
+    /// Allows only this identity.
     #[must_use]
     pub fn only(id: SpiffeId) -> Self {
         Self::any_of([id])
     }
 
-    /// Each of these identities. An empty list admits nobody.
+    /// Allows each of these identities. An empty list allows none.
     #[must_use]
     pub fn any_of(ids: impl IntoIterator<Item = SpiffeId>) -> Self {
         Self(AllowedPeers::Ids(ids.into_iter().collect()))
     }
 
-    /// Everybody who has an identity of this trust domain, whatever it is.
+    /// Allows every identity in this trust domain.
     #[must_use]
     pub const fn members_of(trust_domain: TrustDomain) -> Self {
         Self(AllowedPeers::MembersOf(trust_domain))
     }
 
-    /// Whether this identity may be on the other end.
+    /// Returns true if this identity is allowed.
     #[must_use]
     pub fn admits(&self, id: &SpiffeId) -> bool {
         match &self.0 {
@@ -60,7 +60,8 @@ impl Peers {
         }
     }
 
-    /// The same for a TLS configuration. `on_refused` hears of everybody who proved an identity and is not admitted.
+    /// Builds an authorizer for a TLS configuration. `on_refused` is called for each authenticated peer that is not
+    /// allowed.
     pub(crate) fn authorizer(
         &self,
         on_refused: impl Fn(&SpiffeId) + Send + Sync + 'static,

@@ -1,12 +1,12 @@
-//! Sources: identities and bundles that keep themselves current.
+//! Sources, which keep identities and bundles up to date.
 //!
-//! Responsible for: the loop that all sources share. It opens a stream, publishes each checked update as
-//! a whole, and opens the stream again when it ends.
-//! Always holds: what is published was checked as its user would check it; a malformed update, a lost
-//! connection or an agent that cannot answer leaves the last good value in place (decision A-30);
-//! PermissionDenied withdraws it at once; InvalidArgument and Unimplemented end the loop. The task ends
-//! with the last handle of its source.
-//! Not here: what an update is ([`x509`], [`bundles`], [`jwt`]), and how long to wait ([`backoff`]).
+//! All sources share one loop: it opens a stream, publishes each update atomically, and reopens the stream when it
+//! ends. Updates are validated as a relying party would validate them. A malformed update, a lost connection or an
+//! unavailable agent leaves the last good value in place (decision A-30). PermissionDenied withdraws the value
+//! immediately, and InvalidArgument and Unimplemented stop the loop. The task stops when the last handle to its source
+//! is dropped.
+//!
+//! The update types are in [`x509`], [`bundles`] and [`jwt`], and the retry schedule is in [`backoff`].
 //!
 //! [`backoff`]: crate::backoff
 
@@ -32,27 +32,27 @@ pub mod bundles;
 pub mod jwt;
 pub mod x509;
 
-/// What a source needs from outside.
+/// Configuration of a source.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// How to reach the agent.
+    /// Opens connections to the agent.
     pub connector: Arc<dyn Connector>,
-    /// The clock that decides whether SVIDs are valid.
+    /// The clock used to check the validity of SVIDs.
     pub clock: Arc<dyn Clock>,
-    /// Where jitter comes from.
+    /// The source of randomness for jitter.
     pub entropy: Arc<dyn Entropy>,
-    /// How much is held.
+    /// Limits on the size of an update.
     pub limits: Limits,
-    /// When to call again.
+    /// The backoff between reconnects.
     pub retry: RetryPolicy,
-    /// How long starting waits for the first value; `None` is as long as it takes.
+    /// How long starting waits for the first value; `None` waits indefinitely.
     pub first_value: Option<Duration>,
-    /// Where the source's task runs; `None` is the runtime that starts it.
+    /// The runtime for the source's task; `None` uses the current runtime.
     pub runtime: Option<Handle>,
 }
 
 impl Settings {
-    /// Settings that fit everybody, with this way to the agent.
+    /// Returns the default settings with this connector.
     pub fn new(connector: impl Connector + 'static) -> Self {
         Self {
             connector: Arc::new(connector),
@@ -65,10 +65,10 @@ impl Settings {
         }
     }
 
-    /// Settings for this address, or for the one that `SPIFFE_ENDPOINT_SOCKET` holds.
+    /// Returns the default settings for `address`, or for `SPIFFE_ENDPOINT_SOCKET` if it is `None`.
     ///
     /// # Errors
-    /// When there is no address, or it is malformed.
+    /// If the address is missing or malformed.
     pub fn resolve(address: Option<&str>) -> Result<Self, EndpointError> {
         Ok(Self::new(Endpoint::resolve(address)?))
     }
@@ -78,15 +78,15 @@ impl Settings {
     }
 }
 
-/// What happened to a source.
+/// A change in the state of a source.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event<T> {
-    /// There is a new value, and it replaces the last one as a whole.
+    /// A new value, which replaces the previous one entirely.
     Value(Arc<T>),
     /// The agent no longer has an identity for this process, so there is no value.
     Withdrawn(Arc<ClientError>),
-    /// Something failed. The value stays as it was, and the source keeps trying unless it has ended.
+    /// An error occurred. The value is unchanged, and the source keeps retrying unless the error is permanent.
     Trouble(Arc<ClientError>),
 }
 
@@ -100,7 +100,7 @@ pub(crate) trait UpdateFeed: Send + Sync + 'static {
         client: Client,
     ) -> impl Future<Output = Result<Self::Stream, ClientError>> + Send;
 
-    /// The next update, checked.
+    /// Receives and validates the next update.
     fn next(
         &self,
         stream: &mut Self::Stream,
@@ -108,7 +108,7 @@ pub(crate) trait UpdateFeed: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Value, ClientError>> + Send;
 }
 
-/// What a source holds. The counters tell a watcher that comes late what it has not seen.
+/// The shared state of a source. The counters let a lagging watcher detect changes that it has missed.
 #[derive(Debug)]
 struct SourceState<T> {
     value: Option<Arc<T>>,
@@ -141,7 +141,7 @@ impl<T> SourceState<T> {
 }
 
 impl<T: PartialEq> SourceState<T> {
-    /// Takes a new value; says whether anybody needs to hear of it.
+    /// Stores a new value. Returns true if it differs from the previous one, so that watchers must be notified.
     fn take(&mut self, value: T) -> bool {
         self.problem = None;
         if self.value.as_deref() == Some(&value) {
@@ -153,7 +153,7 @@ impl<T: PartialEq> SourceState<T> {
     }
 }
 
-/// A running loop and what it holds; dropped, it ends.
+/// A handle to a running loop and its state. Dropping it stops the loop.
 #[derive(Debug)]
 pub(crate) struct SourceTask<T> {
     held: watch::Receiver<SourceState<T>>,
@@ -169,7 +169,6 @@ impl<T> Drop for SourceTask<T> {
 }
 
 impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
-    /// Starts the loop.
     pub(crate) fn spawn<F: UpdateFeed<Value = T>>(feed: F, settings: Settings) -> Self {
         let (sender, held) = watch::channel(SourceState::new());
         let handle = settings.runtime.clone().unwrap_or_else(Handle::current);
@@ -192,7 +191,7 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
         Ok(running)
     }
 
-    /// Waits for a value that `fits`, for as long as starting waits for the first.
+    /// Waits for a value that satisfies `is_acceptable`, with the same timeout as for the first value.
     pub(crate) async fn wait_for_value(
         &self,
         is_acceptable: impl Fn(&T) -> bool + Send,
@@ -225,7 +224,6 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
         }
     }
 
-    /// The value that counts now.
     pub(crate) fn value(&self) -> Result<Arc<T>, SourceError> {
         let held = self.held.borrow();
         match (&held.value, &held.problem) {
@@ -241,14 +239,14 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
         }
     }
 
-    /// Why the source has ended and will hold nothing newer, if it has.
+    /// Returns the error that stopped the source permanently, if any.
     pub(crate) fn terminal_error(&self) -> Option<SourceError> {
         let held = self.held.borrow();
         let problem = held.problem.as_ref().filter(|_| held.over)?;
         Some(SourceError::Refused(Arc::clone(problem)))
     }
 
-    /// Why the source is not up to date, if it is not.
+    /// Returns the last error if no update has succeeded since.
     pub(crate) fn problem(&self) -> Option<Arc<ClientError>> {
         self.held.borrow().problem.clone()
     }
@@ -266,8 +264,9 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
     }
 }
 
-/// What happens to a source, from its present value on. Level-triggered: who comes late sees the latest
-/// value and not each one between.
+/// A subscription to a source's events, starting with its current value.
+///
+/// It is level-triggered: a lagging watcher sees the latest value and skips the ones in between.
 #[derive(Debug)]
 pub struct Watch<T> {
     held: watch::Receiver<SourceState<T>>,
@@ -276,8 +275,8 @@ pub struct Watch<T> {
 }
 
 impl<T> Watch<T> {
-    /// The next event; `None` when the source has ended and everything of it was seen. The first is the
-    /// present value.
+    /// Waits for the next event. The first event is the current value. Returns `None` once the source has stopped and
+    /// all its events have been seen.
     pub async fn next(&mut self) -> Option<Event<T>> {
         loop {
             let (event, over) = self.unseen();
@@ -290,7 +289,7 @@ impl<T> Watch<T> {
         }
     }
 
-    /// What was not yet seen, and whether nothing will follow it.
+    /// Returns the next unseen event, and whether the source has stopped.
     fn unseen(&mut self) -> (Option<Event<T>>, bool) {
         let held = self.held.borrow_and_update();
         let problem = held.problem.clone();
@@ -316,7 +315,7 @@ async fn run<F: UpdateFeed>(
     held: watch::Sender<SourceState<F::Value>>,
 ) {
     let mut schedule = RetrySchedule::new(settings.retry);
-    // Tells callers who wait for an agent the reason, once.
+    // Warn only once per outage, so that users who are waiting for an agent see the reason.
     let mut is_told = false;
     loop {
         let mut delivering = None;
@@ -340,7 +339,7 @@ async fn run<F: UpdateFeed>(
     }
 }
 
-/// Publishes what one stream brings until it ends; `delivering` is since when it brings something good.
+/// Publishes the updates of one stream until it ends. Sets `delivering` to the time of the first valid update.
 async fn follow<F: UpdateFeed>(
     feed: &F,
     settings: &Settings,

@@ -1,4 +1,4 @@
-//! What the tests of an application need: an agent without a daemon, a cluster or a registration.
+//! A fake agent for application tests, which needs no daemon, cluster or registration entries.
 //!
 //! ```
 //! use mintmark_workload_api::Peers;
@@ -23,12 +23,11 @@
 //! }
 //! ```
 //!
-//! A program in a process of its own finds the agent by [`FakeAgent::address`], in `SPIFFE_ENDPOINT_SOCKET`.
+//! To use the agent from another process, set `SPIFFE_ENDPOINT_SOCKET` to [`FakeAgent::address`].
 //!
-//! Responsible for: [`FakeAgent`], the [`FakeTrustDomain`] that its SVIDs are of, and the [`FakeApi`] below it, for
-//! tests of clients that want to choose each answer. Always holds: it speaks real gRPC, and its SVIDs are as good as a
-//! server's. Not here: anything that a product calls; only the feature `testing` has this module, and it panics where a
-//! test has to fail.
+//! [`FakeAgent`] serves SVIDs issued by a [`FakeTrustDomain`]. It is built on [`FakeApi`], which client tests can use
+//! directly to script each response. The fakes speak real gRPC and issue real SVIDs. This module requires the `testing`
+//! feature and is not for production use: it panics on errors.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

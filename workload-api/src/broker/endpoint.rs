@@ -1,6 +1,6 @@
 //! The address of a Broker API (SPIFFE Broker Endpoint, section 4).
 //!
-//! Always holds: it is as strict as [`Endpoint`], and may name a host besides. Not here: connecting.
+//! Parsing is as strict as for [`Endpoint`], except that a TCP address may use a host name.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -19,10 +19,10 @@ pub enum BrokerEndpoint {
 }
 
 impl BrokerEndpoint {
-    /// The explicit address if there is one, else the value of [`BROKER_VARIABLE`].
+    /// Parses `explicit_address`, falling back to the value of [`BROKER_VARIABLE`].
     ///
     /// # Errors
-    /// When neither is given, or the one that counts is not a valid address.
+    /// If neither is set, or the selected address is invalid.
     pub fn resolve(explicit_address: Option<&str>) -> Result<Self, EndpointError> {
         #[expect(
             clippy::disallowed_methods,
@@ -41,7 +41,7 @@ impl BrokerEndpoint {
             .parse()
     }
 
-    /// Whether it is surely on this machine.
+    /// Returns true if the endpoint is known to be on this host.
     #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
@@ -71,7 +71,7 @@ impl FromStr for BrokerEndpoint {
     }
 }
 
-/// Whether this is a DNS name and a port. A name that ends with a digit would be a damaged IP address.
+/// Returns true for a DNS name with a port. A name that ends in a digit is treated as a malformed IP address.
 fn is_host(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;

@@ -1,15 +1,14 @@
-//! The own SVIDs that a broker shows to agents.
+//! Tracks the SVID that a broker presents to agents.
 //!
-//! Always holds: one that was refused is not shown again, because repeating it does not help (Broker Endpoint, section 6).
-//! Not here: getting another one.
+//! A rejected SVID is not presented again, because retrying with it cannot succeed (Broker Endpoint, section 6).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Serial number of the last one that an agent did not accept.
+/// Serial number of the last SVID that an agent rejected.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LastRefusedSerial(Arc<Mutex<Option<String>>>);
 
-/// The one with which a connection was opened.
+/// The SVID that a connection was opened with.
 #[derive(Debug, Clone)]
 pub(crate) struct PresentedSvid {
     pub(super) serial: Option<String>,
@@ -27,7 +26,6 @@ impl LastRefusedSerial {
 }
 
 impl PresentedSvid {
-    /// Does not show it again.
     pub(crate) fn mark_refused(&self) {
         self.refused.lock().clone_from(&self.serial);
     }

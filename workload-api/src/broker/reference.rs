@@ -1,7 +1,6 @@
-//! The workload that a broker means.
+//! References to the workloads that a broker acts for.
 //!
-//! Always holds: a reference means one process or pod for ever: when its process ID is used by another process, it means
-//! nobody. Not here: sending it (`client`).
+//! A reference always identifies the same process or pod. If its process ID is reused, the reference becomes invalid.
 
 use std::io;
 
@@ -22,7 +21,7 @@ pub struct WorkloadReference(NamedWorkload);
 enum NamedWorkload {
     Process {
         pid: i32,
-        /// In clock ticks since the machine started.
+        /// In clock ticks since boot.
         started_at: u64,
     },
     Pod {
@@ -30,29 +29,30 @@ enum NamedWorkload {
     },
 }
 
-/// Why there is no such workload.
+/// An error creating a workload reference.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReferenceError {
-    /// No process has this ID, or it cannot be seen from here.
+    /// The process does not exist or is not visible to this process.
     #[error("cannot find process {pid}")]
     Process {
         /// The process ID.
         pid: u32,
-        /// What the system says.
+        /// The underlying I/O error.
         #[source]
         cause: io::Error,
     },
-    /// The UID is not one of Kubernetes.
+    /// The string is not a Kubernetes UID.
     #[error("{0:?} is not the UID of a pod")]
     Uid(String),
 }
 
 impl WorkloadReference {
-    /// The process that has this ID now. It is the workload's own, not that of its container's sandbox.
+    /// Refers to the process that currently has this ID. Pass the workload's own PID, not that of its container's
+    /// sandbox.
     ///
     /// # Errors
-    /// When there is no such process.
+    /// If the process does not exist.
     pub fn process(pid: u32) -> Result<Self, ReferenceError> {
         let failed = |cause| ReferenceError::Process { pid, cause };
         let number = i32::try_from(pid).ok().filter(|pid| *pid > 0);
@@ -61,10 +61,10 @@ impl WorkloadReference {
         Ok(Self(NamedWorkload::Process { pid, started_at }))
     }
 
-    /// The pod with this UID, in the cluster of the agent.
+    /// Refers to the pod with this UID in the agent's Kubernetes cluster.
     ///
     /// # Errors
-    /// When Kubernetes writes no UID in this way.
+    /// If `uid` is not a well-formed Kubernetes UID.
     pub fn pod(uid: &str) -> Result<Self, ReferenceError> {
         let uid = uid.to_owned();
         if is_uuid(&uid) {
@@ -74,7 +74,7 @@ impl WorkloadReference {
         }
     }
 
-    /// Whether it means something on the agent's machine only.
+    /// Returns true if the reference is only meaningful on the agent's host.
     pub(super) const fn is_local(&self) -> bool {
         matches!(self.0, NamedWorkload::Process { .. })
     }
@@ -96,8 +96,8 @@ impl WorkloadReference {
         }
     }
 
-    /// Fails if the process has ended. If it has not, its ID has meant no other one since the reference was made, so an
-    /// answer that came meanwhile is about this one.
+    /// Fails if the process has exited. Otherwise its PID cannot have been reused since the reference was created, so
+    /// any response received in the meantime is about this process.
     pub(crate) fn check_unchanged(&self) -> Result<(), ClientError> {
         match &self.0 {
             NamedWorkload::Process {
@@ -111,7 +111,8 @@ impl WorkloadReference {
     }
 }
 
-/// Field 22 of `/proc/PID/stat`, proc_pid_stat(5). The name in parentheses before may hold anything.
+/// Reads field 22 of `/proc/PID/stat`; see proc_pid_stat(5). The parenthesized name before it may contain any
+/// character.
 fn started_at(pid: i32) -> io::Result<u64> {
     #[expect(
         clippy::disallowed_methods,

@@ -1,4 +1,4 @@
-//! JWT-SVIDs.
+//! Workload API calls for JWT-SVIDs and JWT bundles.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,14 @@ use serde_json::json;
 use super::{Client, answer, checked_hint, first_of_each_hint, trust_domain};
 use crate::error::ClientError;
 
-/// A JWT-SVID as the agent sent it.
+/// A JWT-SVID received from the agent.
 #[derive(Clone)]
 pub struct JwtToken {
-    /// Its subject: the agent named it, and the token says the same.
+    /// The SPIFFE ID reported by the agent, checked against the token's subject.
     pub spiffe_id: SpiffeId,
-    /// The compact JWS. Whoever has it can use it until it expires.
+    /// The compact JWS. It is a bearer credential until it expires.
     pub token: String,
-    /// Operator's label; no security meaning.
+    /// A label set by the operator. It has no security meaning.
     pub hint: String,
 }
 
@@ -32,20 +32,20 @@ impl std::fmt::Debug for JwtToken {
     }
 }
 
-/// What the agent says of a token that it found valid.
+/// The contents of a token that the agent has validated.
 #[derive(Debug, Clone)]
 pub struct ValidatedJwt {
-    /// Whom the token is about (`sub`).
+    /// The token's subject (`sub`).
     pub spiffe_id: SpiffeId,
     /// All claims of the token.
     pub claims: serde_json::Map<String, serde_json::Value>,
 }
 
 impl Client {
-    /// Fetches tokens for an audience: one for each identity of this process, or for the one named.
+    /// Fetches a token for each identity of this process, or only for `spiffe_id` if given.
     ///
     /// # Errors
-    /// What the agent answers; see [`ClientError`].
+    /// If the call fails; see [`ClientError`].
     pub async fn fetch_jwt(
         &mut self,
         audience: &[String],
@@ -73,11 +73,11 @@ impl Client {
         Ok(first_of_each_hint(tokens, |token| &token.hint))
     }
 
-    /// Has the agent validate a token for an audience. This is how tokens should be validated: the
-    /// agent knows every bundle and every rule (Workload API, section 6.3).
+    /// Has the agent validate a token for an audience. This is the recommended way to validate tokens, because the
+    /// agent has all bundles and applies all rules (Workload API, section 6.3).
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when the token is not valid.
+    /// [`ClientError::Invalid`] if the token is invalid.
     pub async fn validate_jwt(
         &mut self,
         audience: &str,
@@ -101,10 +101,10 @@ impl Client {
         })
     }
 
-    /// The JWT bundles as they are now: a JWK set for each trust domain.
+    /// Fetches the current JWT bundles, one JWK Set per trust domain.
     ///
     /// # Errors
-    /// What the agent answers; see [`ClientError`].
+    /// If the call fails; see [`ClientError`].
     pub async fn fetch_jwt_bundles(
         &mut self,
     ) -> Result<BTreeMap<TrustDomain, Vec<u8>>, ClientError> {
@@ -114,7 +114,7 @@ impl Client {
     /// Opens the stream of JWT bundles.
     ///
     /// # Errors
-    /// What the agent answers; see [`ClientError`].
+    /// If the call fails; see [`ClientError`].
     pub async fn watch_jwt_bundles(&mut self) -> Result<JwtBundlesStream, ClientError> {
         let messages = self.service.jwt_bundles().await?;
         Ok(JwtBundlesStream { messages })
@@ -128,17 +128,17 @@ pub struct JwtBundlesStream {
 }
 
 impl JwtBundlesStream {
-    /// The next whole state, a JWK set for each trust domain; waits until something changes.
+    /// Waits for the next update, which holds the complete JWK Set of every trust domain.
     ///
     /// # Errors
-    /// [`ClientError::Malformed`] for an answer to discard (the stream stays open), anything else when
-    /// the stream ended.
+    /// [`ClientError::Malformed`] if a response must be discarded; the stream stays open. Any other error means that
+    /// the stream has ended.
     pub async fn next(&mut self) -> Result<BTreeMap<TrustDomain, Vec<u8>>, ClientError> {
         jwt_bundles(self.messages.message().await?.ok_or(ClientError::Closed)?)
     }
 }
 
-/// What a message of bundles says.
+/// Parses a JWT bundles response.
 #[doc(hidden)]
 pub fn jwt_bundles(
     message: wire::JwtBundlesResponse,
@@ -153,7 +153,7 @@ pub fn jwt_bundles(
         .collect()
 }
 
-/// What an issued token says of itself.
+/// Parses an issued JWT-SVID and checks its subject.
 #[doc(hidden)]
 pub fn token(svid: wire::Jwtsvid) -> Result<JwtToken, ClientError> {
     let spiffe_id = svid
@@ -178,7 +178,7 @@ pub fn token(svid: wire::Jwtsvid) -> Result<JwtToken, ClientError> {
     })
 }
 
-/// Claims as JSON.
+/// Converts claims to JSON.
 #[doc(hidden)]
 #[must_use]
 pub fn claims(fields: Struct) -> serde_json::Map<String, serde_json::Value> {
@@ -189,7 +189,7 @@ pub fn claims(fields: Struct) -> serde_json::Map<String, serde_json::Value> {
         .collect()
 }
 
-/// Largest magnitude at which a double still holds every integer.
+/// Largest magnitude up to which an `f64` represents every integer exactly.
 const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 fn json_value(value: Value) -> serde_json::Value {

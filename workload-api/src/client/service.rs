@@ -1,7 +1,6 @@
-//! The methods that answer a client: of the Workload API, or of the Broker API for another workload.
+//! Dispatches client calls to the Workload API, or to the Broker API when acting for another workload.
 //!
-//! Always holds: every request carries the security header of its API; both APIs answer with the same messages. Not here:
-//! what the messages say (`x509`, `jwt`).
+//! Every request carries its API's security header. Both APIs return the same messages, which `x509` and `jwt` parse.
 
 use mintmark_proto::spiffe::broker::api_client::ApiClient;
 use mintmark_proto::spiffe::broker::{
@@ -22,9 +21,9 @@ use crate::error::ClientError;
 
 #[derive(Debug, Clone)]
 pub(super) enum Service {
-    /// For this process.
+    /// Acts for this process.
     Workload(SpiffeWorkloadApiClient<InterceptedService<Channel, SecurityHeader>>),
-    /// For another one.
+    /// Acts for another workload.
     Broker(BrokerService),
 }
 
@@ -35,7 +34,7 @@ pub(super) struct BrokerService {
     presented_svid: PresentedSvid,
 }
 
-/// Puts `broker.spiffe.io: true` on every request (Broker Endpoint, section 3).
+/// Sets `broker.spiffe.io: true` on every request (Broker Endpoint, section 3).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BrokerHeader;
 
@@ -47,7 +46,7 @@ impl tonic::service::Interceptor for BrokerHeader {
     }
 }
 
-/// Calls a method of the Broker API with the reference in its request.
+/// Calls a Broker API method, adding the workload reference to the request.
 macro_rules! call {
     ($broker:ident, $method:ident, $request:ident { $($field:ident),* }) => {{
         let reference = Some($broker.workload.to_wire());
@@ -159,7 +158,7 @@ impl Service {
 }
 
 impl BrokerService {
-    /// What an answer says, if it is about the workload that was meant.
+    /// Unwraps a response after checking that the reference still identifies the same workload.
     fn checked<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, ClientError> {
         if let Err(status) = &answer
             && status.code() == tonic::Code::Unauthenticated

@@ -1,4 +1,4 @@
-//! X.509-SVIDs and bundles.
+//! Workload API calls for X.509-SVIDs and X.509 bundles.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,25 @@ use super::{
 };
 use crate::error::ClientError;
 
-/// One identity as the agent sent it. The certificate is not yet verified.
+/// An identity received from the agent. Its certificate has not been verified yet.
 #[derive(Debug)]
 pub struct X509Identity {
-    /// The SPIFFE ID that the agent named; whoever uses the SVID compares it with the certificate.
+    /// The SPIFFE ID reported by the agent. Compare it with the certificate before using the SVID.
     pub spiffe_id: SpiffeId,
-    /// DER, leaf first.
+    /// The DER-encoded certificate chain, leaf first.
     pub chain: Vec<Vec<u8>>,
-    /// PKCS#8 DER.
+    /// The private key in PKCS#8 DER.
     pub private_key: SecretBytes,
-    /// Authorities of its own trust domain.
+    /// The authorities of the identity's trust domain.
     pub bundle: X509Authorities,
-    /// Operator's label; no security meaning.
+    /// A label set by the operator. It has no security meaning.
     pub hint: String,
 }
 
-/// The whole X.509 state of this process; it replaces the last one.
+/// The complete X.509 state of this process. Each update replaces the previous one.
 #[derive(Debug)]
 pub struct X509Update {
-    /// At least one; the first is the default.
+    /// The identities. There is at least one, and the first is the default.
     pub identities: Vec<X509Identity>,
     /// Authorities of federated trust domains.
     pub federated: BTreeMap<TrustDomain, X509Authorities>,
@@ -43,11 +43,11 @@ pub struct X509Stream {
 }
 
 impl X509Stream {
-    /// The next whole state; waits until something changes.
+    /// Waits for the next update.
     ///
     /// # Errors
-    /// [`ClientError::Malformed`] for an answer to discard (the stream stays open), anything else when
-    /// the stream ended.
+    /// [`ClientError::Malformed`] if a response must be discarded; the stream stays open. Any other error means that
+    /// the stream has ended.
     pub async fn next(&mut self) -> Result<X509Update, ClientError> {
         match self.messages.message().await? {
             Some(message) => update(message),
@@ -63,20 +63,20 @@ pub struct X509BundlesStream {
 }
 
 impl X509BundlesStream {
-    /// The next whole state, the own trust domain included; waits until something changes.
+    /// Waits for the next complete set of bundles, including that of the local trust domain.
     ///
     /// # Errors
-    /// As for [`X509Stream::next`].
+    /// See [`X509Stream::next`].
     pub async fn next(&mut self) -> Result<BTreeMap<TrustDomain, X509Authorities>, ClientError> {
         x509_bundles(&self.messages.message().await?.ok_or(ClientError::Closed)?)
     }
 }
 
 impl Client {
-    /// Opens the stream of X.509 bundles, for those who verify others and are nobody themselves.
+    /// Opens the stream of X.509 bundles, for verifiers that have no identity of their own.
     ///
     /// # Errors
-    /// What the agent answers; see [`ClientError`].
+    /// If the call fails; see [`ClientError`].
     pub async fn watch_x509_bundles(&mut self) -> Result<X509BundlesStream, ClientError> {
         let messages = self.service.x509_bundles().await?;
         Ok(X509BundlesStream { messages })
@@ -85,22 +85,22 @@ impl Client {
     /// Opens the stream of X.509-SVIDs.
     ///
     /// # Errors
-    /// What the agent answers; see [`ClientError`].
+    /// If the call fails; see [`ClientError`].
     pub async fn watch_x509(&mut self) -> Result<X509Stream, ClientError> {
         let messages = self.service.stream_x509_svids().await?;
         Ok(X509Stream { messages })
     }
 
-    /// The X.509 state as it is now.
+    /// Fetches the current X.509-SVIDs and bundles.
     ///
     /// # Errors
-    /// What the agent answers; see [`ClientError`].
+    /// If the call fails; see [`ClientError`].
     pub async fn fetch_x509(&mut self) -> Result<X509Update, ClientError> {
         self.watch_x509().await?.next().await
     }
 }
 
-/// What a message of bundles says.
+/// Parses an X.509 bundles response.
 #[doc(hidden)]
 pub fn x509_bundles(
     message: &wire::X509BundlesResponse,
@@ -111,7 +111,7 @@ pub fn x509_bundles(
     authorities("bundles", &message.bundles)
 }
 
-/// What a message of SVIDs says.
+/// Parses an X.509-SVID response.
 #[doc(hidden)]
 pub fn update(message: wire::X509svidResponse) -> Result<X509Update, ClientError> {
     if message.svids.is_empty() {

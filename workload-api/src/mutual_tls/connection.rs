@@ -1,6 +1,6 @@
-//! A connection whose other end is known.
+//! A TLS connection to an authenticated peer.
 //!
-//! Always holds: [`Connection::peer`] is who proved its identity in the handshake, and was admitted.
+//! [`Connection::peer`] is always the identity that was authenticated and authorized during the handshake.
 
 use std::fmt;
 use std::io;
@@ -20,21 +20,22 @@ use tonic::transport::server::Connected;
 )]
 type Stream = TlsStream<tokio::net::TcpStream>;
 
-/// A TLS connection to a peer that was admitted.
+/// A TLS connection to an authorized peer.
 ///
-/// Served by tonic, it puts the peer's [`SpiffeId`] into the extensions of each request.
+/// When tonic serves the connection, the peer's [`SpiffeId`] is available in the extensions of each request.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
     peer: SpiffeId,
 }
 
-/// In TLS 1.3 a client has finished its handshake before the server judges its certificate.
+/// In TLS 1.3 the client completes its handshake before the server verifies its certificate, so a rejection surfaces on
+/// a later read.
 #[derive(thiserror::Error)]
 #[error("the server refuses this process: is its SPIFFE ID one that the server admits?")]
 struct RefusedByServer(#[source] TlsError);
 
-/// `main` prints errors in this form.
+/// Kept readable, because `main` prints errors with `Debug`.
 impl fmt::Debug for RefusedByServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self} ({})", self.0)
@@ -42,7 +43,7 @@ impl fmt::Debug for RefusedByServer {
 }
 
 impl Connection {
-    /// A connection after its handshake, in which the verifier of the configuration accepted the peer.
+    /// Wraps a stream whose handshake is complete, so the verifier has already accepted the peer.
     pub(super) fn from_tls_stream(stream: Stream) -> io::Result<Self> {
         let (_, session) = stream.get_ref();
         let leaf = session.peer_certificates().and_then(<[_]>::first);
@@ -54,14 +55,14 @@ impl Connection {
         Ok(Self { stream, peer })
     }
 
-    /// Who is on the other end.
+    /// Returns the peer's SPIFFE ID.
     #[must_use]
     pub const fn peer(&self) -> &SpiffeId {
         &self.peer
     }
 }
 
-/// Says in words what an alert about a certificate means.
+/// Turns a certificate-related TLS alert into a descriptive error.
 fn explained(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     match cause {

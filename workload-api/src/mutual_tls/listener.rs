@@ -1,9 +1,8 @@
-//! A listener that hands out finished connections.
+//! A listener that yields connections after their TLS handshake.
 //!
-//! Responsible for: accepting connections and running their handshakes beside each other, so that a client that says
-//! nothing keeps nobody waiting. Always holds: handshakes are limited in number and in time before anything of them
-//! is looked at; when there is no room for another, the host that has most slow ones loses them; one that fails is
-//! logged and concerns nobody else; all of it ends with the [`Listener`].
+//! Handshakes run concurrently, so a stalled client does not block others. Their number and duration are limited before
+//! any input is read. At capacity, the host with the most slow handshakes loses them. A failed handshake is logged and
+//! affects no other client. All tasks stop when the [`Listener`] is dropped.
 #![expect(
     clippy::disallowed_types,
     reason = "applications link this crate without our runtime"
@@ -28,20 +27,20 @@ use tokio_stream::Stream;
 
 use super::Connection;
 
-/// How long a client may take over its handshake.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-/// Most clients in their handshakes or waiting to be accepted. Those beyond it wait in the kernel.
+/// Maximum number of clients that are in a handshake or waiting to be accepted. Further clients wait in the kernel's
+/// backlog.
 const CLIENTS_MAX: usize = 512;
-/// A handshake that takes longer may have to give its place to another client.
+/// A handshake that takes longer than this may be aborted to make room for another client.
 const SLOW: Duration = Duration::from_secs(1);
-/// How often to look for such ones while no place is free.
+/// How often to check for slow handshakes while at capacity.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long to wait when the system has no socket to give. It may have some by then.
+/// Delay before accepting again after the system runs out of sockets.
 const EXHAUSTED_PAUSE: Duration = Duration::from_secs(1);
 
-/// The connections of the peers that a server admits.
+/// Accepts connections from authorized peers.
 ///
-/// It is a stream as well, which tonic's `serve_with_incoming` takes.
+/// It also implements `Stream`, so it can be passed to tonic's `serve_with_incoming`.
 #[derive(Debug)]
 pub struct Listener {
     ready: mpsc::Receiver<Connection>,
@@ -72,12 +71,12 @@ impl Listener {
         })
     }
 
-    /// The next client that was admitted. There is always a next one, until the runtime shuts down.
+    /// Waits for the next authorized client. Returns `None` only when the runtime shuts down.
     pub async fn accept(&mut self) -> Option<Connection> {
         self.ready.recv().await
     }
 
-    /// The address, with the port that the system chose if none was named.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {
         self.address
@@ -92,11 +91,11 @@ impl Stream for Listener {
     }
 }
 
-/// A client in its handshake.
+/// A handshake in progress.
 struct Greeting {
     host: IpAddr,
     since: Instant,
-    /// Ends the handshake when it is dropped; closed once that is over.
+    /// Dropping this aborts the handshake. The channel closes when the handshake is over.
     ends: oneshot::Sender<()>,
 }
 
@@ -140,7 +139,7 @@ async fn accept_all(
                 _ = ended => Err(io::Error::other("too many handshakes at once")),
             };
             match greeted {
-                // It fails when nobody accepts any more.
+                // Sending fails only if the listener was dropped.
                 Ok(connection) => drop(ready.send(connection).await),
                 Err(error) => tracing::debug!(%address, %error, "a TLS handshake failed"),
             }
@@ -149,8 +148,8 @@ async fn accept_all(
     }
 }
 
-/// Ends the slow handshakes of the host that has most of them, so that no host keeps all others out. Quick ones, as in a
-/// rush of good clients, and clients that finished theirs keep their places.
+/// Aborts the slow handshakes of the host that has the most, so that one host cannot lock out the others. Fast
+/// handshakes, as in a burst of legitimate clients, and completed ones are unaffected.
 fn make_room(greetings: &mut Vec<Greeting>) {
     greetings.retain(|greeting| !greeting.ends.is_closed());
     let is_slow = |greeting: &Greeting| greeting.since.elapsed() >= SLOW;
@@ -169,7 +168,7 @@ async fn handshake(client: TcpStream, tls: TlsAcceptor) -> io::Result<Connection
     Connection::from_tls_stream(stream.into())
 }
 
-/// Whether a client went away before it was accepted.
+/// Returns true if the error only means that a client disconnected before it was accepted.
 fn is_of_one_client(error: &io::Error) -> bool {
     matches!(
         error.kind(),

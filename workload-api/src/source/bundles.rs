@@ -1,11 +1,11 @@
-//! Bundles that know what they are for.
+//! Trust bundles, typed by the kind of SVID that they verify.
 //!
-//! Responsible for: [`X509Bundles`] and [`JwtBundles`], and [`BundleSource`], which keeps the former
-//! current for verifiers that have no identity of their own.
-//! Always holds: X.509 authorities verify X.509-SVIDs and nothing else, JWT keys verify JWT-SVIDs and
-//! nothing else (Workload API, sections 5.2.1, 5.2.2 and 6.2.2); the two are different types, so one
-//! cannot be passed for the other. An authority that cannot be used is left out.
-//! Not here: the stream of JWT bundles, which [`JwtSource`](super::jwt::JwtSource) follows.
+//! X.509 authorities verify only X.509-SVIDs, and JWT keys verify only JWT-SVIDs (Workload API, sections 5.2.1, 5.2.2
+//! and 6.2.2). [`X509Bundles`] and [`JwtBundles`] are distinct types so that they cannot be mixed up. Unusable
+//! authorities are skipped.
+//!
+//! [`BundleSource`] keeps X.509 bundles up to date for verifiers that have no identity of their own.
+//! [`JwtSource`](super::jwt::JwtSource) does the same for JWT bundles.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,10 +44,10 @@ impl X509Bundles {
         Ok(Self(Arc::new(bundles?)))
     }
 
-    /// Verifies a chain, leaf first, with the bundle of the trust domain that its leaf names.
+    /// Verifies a chain, leaf first, against the bundle of the leaf's trust domain.
     ///
     /// # Errors
-    /// Why it is nobody's X.509-SVID; without a bundle for its trust domain, that.
+    /// If the chain is not a valid X.509-SVID, or there is no bundle for its trust domain.
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -57,7 +57,7 @@ impl X509Bundles {
         verify_x509_svid(chain, &self.0, now, usage)
     }
 
-    /// The same for an SVID of this process, which may begin in a moment.
+    /// Verifies an SVID of this process, tolerating a validity period that starts slightly in the future.
     pub(super) fn verify_own_svid(
         &self,
         chain: &[CertificateDer<'_>],
@@ -66,7 +66,7 @@ impl X509Bundles {
         verify_own_x509_svid(chain, &self.0, now, Usage::Either)
     }
 
-    /// The certificates of one trust domain's authorities in DER; `None` without a bundle for it.
+    /// Returns the DER certificates of a trust domain's authorities, or `None` if there is no bundle for it.
     #[must_use]
     pub fn authorities(&self, trust_domain: &TrustDomain) -> Option<Vec<&[u8]>> {
         let bundle = self.0.get(trust_domain)?;
@@ -79,13 +79,12 @@ impl X509Bundles {
         )
     }
 
-    /// The trust domains that there is a bundle for.
+    /// Returns the trust domains that have a bundle.
     pub fn trust_domains(&self) -> impl Iterator<Item = &TrustDomain> {
         self.0.iter().map(|bundle| &bundle.trust_domain)
     }
 
-    /// The same for verifiers of this crate's neighbours; there are X.509 authorities in it and no
-    /// others.
+    /// Returns the bundles in the form that other Mintmark crates use. The set contains only X.509 authorities.
     #[must_use]
     pub const fn as_set(&self) -> &Arc<BundleSet> {
         &self.0
@@ -112,7 +111,7 @@ fn x509_bundle(
 
 /// JWT keys by trust domain.
 ///
-/// They verify nothing but tokens, and X.509 bundles verify no token:
+/// These keys verify only tokens, and X.509 bundles cannot be used in their place:
 ///
 /// ```compile_fail,E0308
 /// use mintmark_workload_api::source::bundles::{JwtBundles, X509Bundles};
@@ -137,13 +136,13 @@ impl JwtBundles {
         Ok(Self(bundles?))
     }
 
-    /// Verifies a token for one of the `expected_audience` recipients, with the bundle of the trust domain that
-    /// its subject names. Clocks may differ by `leeway`.
+    /// Verifies a token against the bundle of its subject's trust domain. Its audience must include one of
+    /// `expected_audience`, and `leeway` is the allowed clock skew.
     ///
-    /// Where the agent can be asked, ask it: [`JwtSource::validate`](super::jwt::JwtSource::validate).
+    /// Prefer [`JwtSource::validate`](super::jwt::JwtSource::validate) if the agent is reachable.
     ///
     /// # Errors
-    /// Why the token proves nothing; without a bundle for its trust domain, that.
+    /// If the token is invalid, or there is no bundle for its trust domain.
     pub fn verify(
         &self,
         token: &str,
@@ -154,7 +153,7 @@ impl JwtBundles {
         verify_jwt_svid(token, expected_audience, &self.0, now, leeway)
     }
 
-    /// The trust domains that there is a bundle for.
+    /// Returns the trust domains that have a bundle.
     pub fn trust_domains(&self) -> impl Iterator<Item = &TrustDomain> {
         self.0.iter().map(|bundle| &bundle.trust_domain)
     }
@@ -170,35 +169,34 @@ fn jwt_bundle(domain: &TrustDomain, jwks: &[u8], limits: &Limits) -> Result<Bund
     Ok(bundle)
 }
 
-/// X.509 bundles that keep themselves current, for verifiers without an identity. Clones share it.
+/// Automatically updated X.509 bundles, for verifiers without an identity. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct BundleSource(Arc<SourceTask<X509Bundles>>);
 
 impl BundleSource {
-    /// Starts following the agent, and waits for the first bundles.
+    /// Subscribes to the agent and waits for the first bundles.
     ///
     /// # Errors
-    /// [`SourceError::Refused`] when the agent will never answer this, [`SourceError::NotReady`] when it
-    /// has not in time.
+    /// [`SourceError::Refused`] if the agent rejects the request permanently, or [`SourceError::NotReady`] on timeout.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
         Ok(Self(Arc::new(SourceTask::start(Bundles, settings).await?)))
     }
 
-    /// The bundles that count now.
+    /// Returns the current bundles.
     ///
     /// # Errors
-    /// [`SourceError::Withdrawn`] when the agent withdrew them.
+    /// [`SourceError::Withdrawn`] if the agent has withdrawn them.
     pub fn bundles(&self) -> Result<Arc<X509Bundles>, SourceError> {
         self.0.value()
     }
 
-    /// Why what is held may be out of date; `None` while all is well.
+    /// Returns the reason why the bundles may be stale, or `None` if the source is healthy.
     #[must_use]
     pub fn problem(&self) -> Option<Arc<ClientError>> {
         self.0.problem()
     }
 
-    /// What happens, from now on.
+    /// Subscribes to this source's events.
     #[must_use]
     pub fn watch(&self) -> Watch<X509Bundles> {
         self.0.watch()

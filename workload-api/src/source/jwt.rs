@@ -1,9 +1,7 @@
-//! JWT-SVIDs, and the bundles that verify them.
+//! Fetches and validates JWT-SVIDs, and keeps JWT bundles up to date for local verification.
 //!
-//! Responsible for: fetching tokens, having the agent validate those of others, and JWT bundles that
-//! keep themselves current for whoever must validate without asking.
-//! Always holds: a connection that failed is not used again; bundles that the agent no longer sends are
-//! gone. Not here: a cache of tokens. The agent has one, and it knows when an identity was taken away.
+//! A failed connection is never reused, and bundles that the agent stops sending are dropped. Tokens are not cached
+//! here: the agent has a cache, and it knows when an identity is withdrawn.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,7 +15,9 @@ use crate::client::Client;
 use crate::client::jwt::{JwtBundlesStream, JwtToken, ValidatedJwt};
 use crate::error::{ClientError, Error, SourceError};
 
-/// Tokens of this process, and JWT bundles, always the latest. Clones share it; it ends with the last.
+/// A source of JWT-SVIDs for this process and of up-to-date JWT bundles.
+///
+/// Clones share their state, and the source stops when the last clone is dropped.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -36,45 +36,42 @@ pub struct JwtSource(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     bundles: SourceTask<JwtBundles>,
-    /// The connection for single calls, once there is one.
+    /// The connection for unary calls, opened on first use.
     client: Mutex<Option<Client>>,
 }
 
 impl JwtSource {
-    /// Starts with the agent that `SPIFFE_ENDPOINT_SOCKET` names, and waits for the first JWT bundles, 30 seconds
-    /// at most.
+    /// Connects to the agent at `SPIFFE_ENDPOINT_SOCKET` and waits up to 30 seconds for the first JWT bundles.
     ///
     /// # Errors
-    /// [`Error::Endpoint`] when the variable is missing or wrong, [`Error::Identity`] when the agent gives none.
+    /// [`Error::Endpoint`] if the variable is unset or invalid, or [`Error::Identity`] if the agent sends no bundles.
     pub async fn from_env() -> Result<Self, Error> {
         Ok(Self::start(Settings::resolve(None)?).await?)
     }
 
-    /// Starts following the agent's JWT bundles, and waits for the first.
+    /// Subscribes to the agent's JWT bundles and waits for the first update.
     ///
     /// # Errors
-    /// [`SourceError::Refused`] when the agent will never answer this, [`SourceError::NotReady`] when it
-    /// has not in time.
+    /// [`SourceError::Refused`] if the agent rejects the request permanently, or [`SourceError::NotReady`] on timeout.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
         let bundles = SourceTask::start(Bundles, settings).await?;
         let client = Mutex::new(None);
         Ok(Self(Arc::new(Inner { bundles, client })))
     }
 
-    /// A token of the default identity for `audience`.
+    /// Fetches a token of the default identity for `audience`.
     ///
     /// # Errors
-    /// What the agent answers.
+    /// If the call to the agent fails.
     pub async fn fetch(&self, audience: &Audience) -> Result<JwtToken, SourceError> {
         let tokens = self.fetch_all(audience, None).await?;
         tokens.into_iter().next().ok_or(SourceError::Stopped)
     }
 
-    /// A token of the identity with this label.
+    /// Fetches a token of the identity with this hint. It never falls back to the default identity.
     ///
     /// # Errors
-    /// What the agent answers; [`SourceError::NoSuchHint`] when no identity has the label. The default is
-    /// never a stand-in.
+    /// If the call to the agent fails, or [`SourceError::NoSuchHint`] if no identity has the hint.
     pub async fn fetch_with_hint(
         &self,
         audience: &Audience,
@@ -87,10 +84,10 @@ impl JwtSource {
             .ok_or_else(|| SourceError::NoSuchHint(hint.to_owned()))
     }
 
-    /// A token of each identity, or of the one named; the first is of the default identity.
+    /// Fetches a token for each identity, default first, or only for `spiffe_id` if given.
     ///
     /// # Errors
-    /// What the agent answers.
+    /// If the call to the agent fails.
     pub async fn fetch_all(
         &self,
         audience: &Audience,
@@ -102,21 +99,21 @@ impl JwtSource {
         Ok(self.settle(answer)?)
     }
 
-    /// Has the agent validate somebody's token for `audience`: the default way, since the agent knows
-    /// every rule and every bundle (Workload API, section 6.3).
+    /// Has the agent validate a peer's token for `audience`. This is the recommended way, because the agent has all
+    /// bundles and applies all rules (Workload API, section 6.3).
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when the token is not valid.
+    /// [`ClientError::Invalid`] if the token is invalid.
     pub async fn validate(&self, audience: &str, token: &str) -> Result<ValidatedJwt, SourceError> {
         let mut client = self.client().await?;
         let answer = client.validate_jwt(audience, token).await;
         Ok(self.settle(answer)?)
     }
 
-    /// Validates somebody's token here, with the bundles that count now and no leeway.
+    /// Verifies a peer's token locally against the current bundles, with no allowance for clock skew.
     ///
     /// # Errors
-    /// [`SourceError::NotAToken`] with the rule that the token breaks.
+    /// [`SourceError::NotAToken`] with the rule that the token violates.
     pub fn verify(
         &self,
         token: &str,
@@ -127,21 +124,21 @@ impl JwtSource {
         Ok(bundles.verify(token, expected_audience, now, Duration::ZERO)?)
     }
 
-    /// The bundles that count now.
+    /// Returns the current bundles.
     ///
     /// # Errors
-    /// [`SourceError::Withdrawn`] when the agent says that this process is nobody any more.
+    /// [`SourceError::Withdrawn`] if the agent reports that this process no longer has an identity.
     pub fn bundles(&self) -> Result<Arc<JwtBundles>, SourceError> {
         self.0.bundles.value()
     }
 
-    /// Why the bundles may be out of date; `None` while all is well.
+    /// Returns the reason why the bundles may be stale, or `None` if the source is healthy.
     #[must_use]
     pub fn problem(&self) -> Option<Arc<ClientError>> {
         self.0.bundles.problem()
     }
 
-    /// What happens to the bundles, from now on.
+    /// Subscribes to changes of the bundles.
     #[must_use]
     pub fn watch(&self) -> Watch<JwtBundles> {
         self.0.bundles.watch()
@@ -157,7 +154,7 @@ impl JwtSource {
         Ok(client)
     }
 
-    /// Forgets the connection when the answer says nothing about the question.
+    /// Drops the cached connection unless the result shows that the agent processed the request.
     fn settle<T>(&self, answer: Result<T, ClientError>) -> Result<T, ClientError> {
         let spoke = matches!(
             answer,
@@ -174,7 +171,7 @@ impl JwtSource {
     }
 
     fn held(&self) -> std::sync::MutexGuard<'_, Option<Client>> {
-        // A clone and an assignment cannot leave it half done.
+        // Poisoning is harmless: the lock only guards a clone or an assignment.
         self.0.client.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,10 +1,9 @@
-//! X.509-SVIDs that rotate by themselves.
+//! Automatically rotated X.509-SVIDs.
 //!
-//! Responsible for: checking each update of the agent as a relying party would, holding the last
-//! good one, and handing it to whoever asks, TLS configurations included. Always holds: an identity
-//! is handed out only if the agent's answer, the certificate and the key agree, it is valid now,
-//! and it verified against its own bundle when it came; identities and bundles that the agent no
-//! longer sends are gone (Workload API, section 4.4). Not here: reconnecting ([`source`](super)).
+//! Each update from the agent is validated as a relying party would validate it, and the last good one is served to
+//! callers and TLS configurations. An SVID is returned only if it has not expired, its SPIFFE ID, certificate and key
+//! match, and it verified against its own bundle on arrival. Identities and bundles that the agent stops sending are
+//! dropped (Workload API, section 4.4). Reconnecting is handled by [`source`](super).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,12 +23,12 @@ use crate::client::{Client, X509Authorities};
 use crate::error::{ClientError, Error, SourceError};
 use crate::limits::Limits;
 
-/// One identity of this process, checked.
+/// A validated identity of this process.
 #[derive(Debug, Clone)]
 pub struct HeldIdentity {
     /// The SVID with its key.
     pub svid: Arc<X509Svid>,
-    /// The operator's label; it tells identities apart and has no security meaning.
+    /// A label set by the operator to distinguish identities. It has no security meaning.
     pub hint: String,
 }
 
@@ -44,7 +43,7 @@ impl PartialEq for HeldIdentity {
     }
 }
 
-/// Everything that the agent says about this process, checked; one value replaces the other as a whole.
+/// A validated snapshot of this process's SVIDs and bundles. Each snapshot replaces the previous one entirely.
 #[derive(Debug, Clone, PartialEq)]
 pub struct X509Context {
     identities: Vec<HeldIdentity>,
@@ -52,10 +51,10 @@ pub struct X509Context {
 }
 
 impl X509Context {
-    /// Checks an update.
+    /// Validates an update.
     ///
     /// # Errors
-    /// [`ClientError::Malformed`] naming the first thing wrong with it.
+    /// [`ClientError::Malformed`] with the first problem found.
     pub fn check(update: X509Update, limits: &Limits, now: Timestamp) -> Result<Self, ClientError> {
         limits.check_identities(update.identities.len())?;
         let mut authorities = update.federated;
@@ -83,19 +82,19 @@ impl X509Context {
         })
     }
 
-    /// All identities in the agent's order; there is at least one, and the first is the default.
+    /// Returns all identities in the agent's order. There is at least one, and the first is the default.
     #[must_use]
     pub fn identities(&self) -> &[HeldIdentity] {
         &self.identities
     }
 
-    /// The default identity (Workload API, section 8).
+    /// Returns the default identity (Workload API, section 8).
     #[must_use]
     pub fn default_identity(&self) -> Option<&HeldIdentity> {
         self.identities.first()
     }
 
-    /// The identity with this label. No match is no identity: the default is never a stand-in.
+    /// Returns the identity with this hint. It never falls back to the default identity.
     #[must_use]
     pub fn identity_with_hint(&self, hint: &str) -> Option<&HeldIdentity> {
         self.identities
@@ -103,7 +102,7 @@ impl X509Context {
             .find(|identity| identity.hint == hint)
     }
 
-    /// The same as an agent would send it, for who writes it down.
+    /// Converts the snapshot back to the form that the agent sends, for example to write it to files.
     #[must_use]
     pub fn to_update(&self) -> X509Update {
         let mut federated: BTreeMap<TrustDomain, X509Authorities> = self
@@ -140,7 +139,7 @@ impl X509Context {
         }
     }
 
-    /// The bundles: of the own trust domain, and of those federated with.
+    /// Returns the bundles of the local and the federated trust domains.
     #[must_use]
     pub const fn bundles(&self) -> &X509Bundles {
         &self.bundles
@@ -175,11 +174,13 @@ fn checked(
     })
 }
 
-/// X.509-SVIDs and bundles of this process, always the latest. Clones share it; it ends with the last.
+/// A source of up-to-date X.509-SVIDs and bundles for this process.
 ///
-/// It is a [`SvidSource`](tls::SvidSource) and a [`BundleSource`](tls::BundleSource), so a TLS
-/// configuration made of it presents the latest SVID and believes the latest bundles in each handshake.
-/// [`mutual_tls`](Self::mutual_tls) makes such configurations.
+/// Clones share their state, and the source stops when the last clone is dropped.
+///
+/// It implements [`SvidSource`](tls::SvidSource) and [`BundleSource`](tls::BundleSource), so a TLS configuration built
+/// from it uses the latest SVID and bundles in every handshake. [`mutual_tls`](Self::mutual_tls) builds such
+/// configurations.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -193,31 +194,29 @@ fn checked(
 #[derive(Debug, Clone)]
 pub struct X509Source {
     running: Arc<SourceTask<X509Context>>,
-    /// Which identity is the own one; `None` is the default.
+    /// Selects the identity to present; `None` selects the default.
     hint: Option<Arc<str>>,
 }
 
 impl X509Source {
-    /// Starts with the agent that `SPIFFE_ENDPOINT_SOCKET` names, and waits for the first SVIDs, 30 seconds at
-    /// most.
+    /// Connects to the agent at `SPIFFE_ENDPOINT_SOCKET` and waits up to 30 seconds for the first SVIDs.
     ///
     /// # Errors
-    /// [`Error::Endpoint`] when the variable is missing or wrong, [`Error::Identity`] when the agent gives no SVID.
+    /// [`Error::Endpoint`] if the variable is unset or invalid, or [`Error::Identity`] if the agent sends no SVID.
     pub async fn from_env() -> Result<Self, Error> {
         Ok(Self::start(Settings::resolve(None)?).await?)
     }
 
-    /// Starts following the agent, and waits for the first SVIDs.
+    /// Subscribes to the agent and waits for the first SVIDs.
     ///
     /// # Errors
-    /// [`SourceError::Refused`] when the agent will never answer this, [`SourceError::NotReady`] when it
-    /// has not in time.
+    /// [`SourceError::Refused`] if the agent rejects the request permanently, or [`SourceError::NotReady`] on timeout.
     pub async fn start(settings: Settings) -> Result<Self, SourceError> {
         Ok(Self::over(SourceTask::start(Svids, settings).await?))
     }
 
-    /// Starts following the agent and does not wait: for who [watches](Self::watch) what happens from the
-    /// first connection on.
+    /// Subscribes to the agent without waiting. Use this to [watch](Self::watch) events from the first connection
+    /// attempt.
     #[must_use]
     pub fn spawn(settings: Settings) -> Self {
         Self::over(SourceTask::spawn(Svids, settings))
@@ -230,11 +229,12 @@ impl X509Source {
         }
     }
 
-    /// The same source, for a process with several identities: its own is from now on the one with this label,
-    /// and never another. Waits for it as for the first SVIDs, so an entry may just have been made.
+    /// Returns a handle to this source that always uses the identity with this hint, for a process that has several.
+    ///
+    /// Waits for that identity with the same timeout as for the first SVIDs, in case its entry was only just created.
     ///
     /// # Errors
-    /// [`SourceError::NoSuchHint`] when no identity has the label.
+    /// [`SourceError::NoSuchHint`] if no identity has the hint.
     pub async fn with_hint(&self, hint: &str) -> Result<Self, SourceError> {
         let has_it = |context: &X509Context| context.identity_with_hint(hint).is_some();
         match self.running.wait_for_value(has_it).await {
@@ -248,11 +248,11 @@ impl X509Source {
         }
     }
 
-    /// The own identity: the default one, or that of [`with_hint`](Self::with_hint).
+    /// Returns the current SVID: the default one, or the one selected by [`with_hint`](Self::with_hint).
     ///
     /// # Errors
-    /// [`SourceError::Withdrawn`] when the agent says that this process is nobody any more,
-    /// [`SourceError::Expired`] when no newer one came in time, [`SourceError::Refused`] when none will.
+    /// [`SourceError::Withdrawn`] if the agent reports that this process no longer has an identity,
+    /// [`SourceError::Expired`] if the SVID was not renewed in time, or [`SourceError::Refused`] if it never will be.
     pub fn svid(&self) -> Result<Arc<X509Svid>, SourceError> {
         if let Some(hint) = &self.hint {
             return self.svid_with_hint(hint);
@@ -262,10 +262,10 @@ impl X509Source {
         self.current(identity)
     }
 
-    /// The identity with this label.
+    /// Returns the current SVID with this hint.
     ///
     /// # Errors
-    /// As for [`Self::svid`]; [`SourceError::NoSuchHint`] when no identity has the label.
+    /// The errors of [`Self::svid`], or [`SourceError::NoSuchHint`] if no identity has the hint.
     pub fn svid_with_hint(&self, hint: &str) -> Result<Arc<X509Svid>, SourceError> {
         let context = self.context()?;
         let identity = context.identity_with_hint(hint);
@@ -281,18 +281,18 @@ impl X509Source {
         Ok(Arc::clone(&identity.svid))
     }
 
-    /// Everything that counts now.
+    /// Returns the current snapshot of all SVIDs and bundles.
     ///
     /// # Errors
-    /// [`SourceError::Withdrawn`] when the agent says that this process is nobody any more.
+    /// [`SourceError::Withdrawn`] if the agent reports that this process no longer has an identity.
     pub fn context(&self) -> Result<Arc<X509Context>, SourceError> {
         self.running.value()
     }
 
-    /// Verifies somebody else's chain, leaf first, with the bundles that count now.
+    /// Verifies a peer's chain, leaf first, against the current bundles.
     ///
     /// # Errors
-    /// [`SourceError::NotAnSvid`] with the rule that the chain breaks.
+    /// [`SourceError::NotAnSvid`] with the rule that the chain violates.
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -303,18 +303,17 @@ impl X509Source {
         Ok(context.bundles().verify(chain, now, usage)?)
     }
 
-    /// The clock that decides whether SVIDs are valid.
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.running.settings().clock)
     }
 
-    /// Why what is held may be out of date; `None` while all is well.
+    /// Returns the reason why the cached SVIDs may be stale, or `None` if the source is healthy.
     #[must_use]
     pub fn problem(&self) -> Option<Arc<ClientError>> {
         self.running.problem()
     }
 
-    /// What happens, from now on.
+    /// Subscribes to this source's events.
     ///
     /// ```no_run
     /// # async fn example(source: mintmark_workload_api::source::x509::X509Source) {

@@ -1,6 +1,6 @@
-//! An agent on a Unix socket, for the time of one test.
+//! A fake agent that listens on a Unix socket for the duration of a test.
 //!
-//! Always holds: clients hear of every change on the streams that they have open; the socket is gone with the value.
+//! Every change is pushed to open streams, and the socket is removed when the agent is dropped.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,12 +22,11 @@ use crate::endpoint::Endpoint;
 use crate::source::Settings;
 use crate::source::x509::X509Source;
 
-/// The name of the socket in its folder.
 const SOCKET: &str = "api.sock";
-/// What SVIDs live for, unless the test renews or withdraws them.
+/// TTL of the issued X.509-SVIDs.
 const LIFE: Duration = Duration::from_secs(3_600);
 
-/// An agent that gives the same identities to everybody who asks.
+/// A fake agent that serves the same identities to every caller.
 #[derive(Debug)]
 pub struct FakeAgent {
     api: FakeApi,
@@ -68,7 +67,7 @@ impl FakeAgent {
         agent
     }
 
-    /// The value of `SPIFFE_ENDPOINT_SOCKET` for a program that is to find this agent.
+    /// Returns the agent's address, for use as `SPIFFE_ENDPOINT_SOCKET`.
     #[must_use]
     pub fn address(&self) -> String {
         self.endpoint().to_string()
@@ -78,10 +77,10 @@ impl FakeAgent {
         Endpoint::Unix(self.folder.path().join(SOCKET))
     }
 
-    /// A source that has this agent's identities.
+    /// Starts a source that is connected to this agent.
     ///
     /// # Panics
-    /// When the agent has none.
+    /// If the agent has no identities.
     pub async fn source(&self) -> X509Source {
         let settings = Settings::new(self.endpoint());
         X509Source::start(settings)
@@ -89,8 +88,8 @@ impl FakeAgent {
             .expect("the agent has identities")
     }
 
-    /// Gives these identities, and no others, from now on. Each is a path in the trust domain, such as `/web`; its hint
-    /// is the path without the first slash.
+    /// Replaces the set of identities. Each is a path in the trust domain, such as `/web`, and its hint is the path
+    /// without the leading slash.
     pub fn give(&self, paths: &[&str]) {
         *self.paths.lock().unwrap() = paths.iter().map(|path| (*path).to_owned()).collect();
         self.api.say_x509_bundles(&[&self.domain]);
@@ -99,7 +98,7 @@ impl FakeAgent {
         self.renew();
     }
 
-    /// Replaces each SVID by a new one, with a new key.
+    /// Reissues every SVID with a new key.
     pub fn renew(&self) {
         let paths = self.paths.lock().unwrap().clone();
         if paths.is_empty() {
@@ -111,8 +110,8 @@ impl FakeAgent {
         self.api.say_x509(svids.collect(), &[]);
     }
 
-    /// Takes all identities back, as if no registration entry matched the process any more. [`give`](Self::give) gives
-    /// new ones.
+    /// Withdraws all identities, as if no registration entry matched the process any longer. Call [`give`](Self::give)
+    /// to issue new ones.
     pub fn withdraw(&self) {
         self.paths.lock().unwrap().clear();
         self.api.x509.send_replace(Answer::Failure(nobody()));
@@ -122,7 +121,7 @@ impl FakeAgent {
         self.api.jwt_bundles.send_replace(Answer::Failure(nobody()));
     }
 
-    /// What the agent was asked, and how it answers.
+    /// Returns the underlying API, to inspect requests or script responses.
     #[must_use]
     pub const fn api(&self) -> &FakeApi {
         &self.api

@@ -1,8 +1,7 @@
-//! A Workload API that answers as it is told, and remembers what it was asked.
+//! A scriptable Workload API that records its requests.
 //!
-//! Always holds: it speaks real gRPC; each stream begins with what the method says now and follows every
-//! change; every request is recorded with its path, its security header and its instant, whatever the
-//! path.
+//! It speaks real gRPC. Each stream starts with its method's current response and follows every change. Every request,
+//! even to an unknown path, is recorded with its path, security header and arrival time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,19 +30,19 @@ use crate::client::Client;
 use crate::connector::{Connecting, Connector};
 use crate::error::ClientError;
 
-/// Makes an answer of a question.
+/// Computes a response from a request.
 type Answering<M, Q> = dyn Fn(&Q) -> Result<M, Status> + Send + Sync;
 
-/// What a method says to a question `Q`.
+/// The scripted response of a method to a request `Q`.
 #[derive(Clone)]
 pub enum Answer<M, Q = ()> {
-    /// Nothing yet: the stream is open and silent.
+    /// No response yet; the call stays open.
     Silence,
-    /// This message.
+    /// Responds with this message.
     Message(M),
-    /// This failure.
+    /// Fails with this status.
     Failure(Status),
-    /// What this makes of the question.
+    /// Computes the response from the request.
     Made(Arc<Answering<M, Q>>),
 }
 
@@ -58,41 +57,42 @@ impl<M: Clone, Q> Answer<M, Q> {
     }
 }
 
-/// Where an answer is kept: streams that are open hear of each change.
+/// A shared response. Open streams are notified when it changes.
 type Said<M, Q = ()> = Arc<watch::Sender<Answer<M, Q>>>;
 
-/// A request as it came.
+/// A recorded request.
 #[derive(Clone, Debug)]
 pub struct Call {
     /// The method, such as `/SpiffeWorkloadAPI/FetchX509SVID`.
     pub path: String,
     /// All values of `workload.spiffe.io`.
     pub header: Vec<String>,
-    /// Time of its arrival.
+    /// When the request arrived.
     pub at: Instant,
 }
 
-/// A Workload API that answers as it is told. Clones are the same one.
+/// A scriptable Workload API. Clones share their state.
 ///
-/// It is a [`Connector`] for a client in the same process, over a pipe in memory, and [serves](Self::serve) others.
+/// It is a [`Connector`] for in-process clients, over an in-memory pipe, and can also [serve](Self::serve) other
+/// connections.
 #[derive(Clone)]
 pub struct FakeApi {
-    /// What `FetchX509SVID` says.
+    /// The response to `FetchX509SVID`.
     pub x509: Said<X509svidResponse>,
-    /// What `FetchX509Bundles` says.
+    /// The response to `FetchX509Bundles`.
     pub x509_bundles: Said<X509BundlesResponse>,
-    /// What `FetchJWTSVID` says.
+    /// The response to `FetchJWTSVID`.
     pub jwt: Said<JwtsvidResponse, JwtsvidRequest>,
-    /// What `FetchJWTBundles` says.
+    /// The response to `FetchJWTBundles`.
     pub jwt_bundles: Said<JwtBundlesResponse>,
-    /// What `ValidateJWTSVID` says.
+    /// The response to `ValidateJWTSVID`.
     pub validate: Said<ValidateJwtsvidResponse, ValidateJwtsvidRequest>,
-    /// Raised, it ends all open streams without a word.
+    /// Incrementing this closes all open streams without an error.
     ends: Arc<watch::Sender<u64>>,
-    /// Whether nobody listens at the pipe.
+    /// If true, connections over the in-memory pipe fail.
     pub away: Arc<Mutex<bool>>,
     calls: Arc<Mutex<Vec<Call>>>,
-    /// When each connection over the pipe was asked for.
+    /// The time of each connection attempt over the in-memory pipe.
     pub connections: Arc<Mutex<Vec<Instant>>>,
     changed: Arc<watch::Sender<u64>>,
 }
@@ -110,7 +110,7 @@ impl Default for FakeApi {
 }
 
 impl FakeApi {
-    /// One that says nothing yet.
+    /// Creates an API with no responses scripted.
     #[must_use]
     pub fn new() -> Self {
         fn silence<M, Q>() -> Said<M, Q> {
@@ -130,7 +130,7 @@ impl FakeApi {
         }
     }
 
-    /// Sends these identities, with bundles of these federated domains.
+    /// Sends these identities, with the bundles of these federated trust domains.
     pub fn say_x509(&self, svids: Vec<X509svid>, federated: &[&FakeTrustDomain]) {
         let federated_bundles = federated.iter().map(|d| (d.id(), d.anchor())).collect();
         self.x509.send_replace(Answer::Message(X509svidResponse {
@@ -150,28 +150,28 @@ impl FakeApi {
         self.x509_bundles.send_replace(Answer::Message(message));
     }
 
-    /// Sends these JWK sets, each under the SPIFFE ID of its trust domain.
+    /// Sends these JWK Sets, each keyed by the SPIFFE ID of its trust domain.
     pub fn say_jwt_bundles(&self, bundles: impl IntoIterator<Item = (String, Vec<u8>)>) {
         let bundles: BTreeMap<String, Vec<u8>> = bundles.into_iter().collect();
         let message = JwtBundlesResponse { bundles };
         self.jwt_bundles.send_replace(Answer::Message(message));
     }
 
-    /// Ends all open streams without a word.
+    /// Closes all open streams without an error.
     pub fn end_streams(&self) {
         self.ends.send_modify(|count| *count += 1);
     }
 
-    /// Every request so far.
+    /// Returns all requests so far.
     ///
     /// # Panics
-    /// Never: nobody panics while holding the list.
+    /// If the lock is poisoned, which does not happen in practice.
     #[must_use]
     pub fn calls(&self) -> Vec<Call> {
         self.calls.lock().unwrap().clone()
     }
 
-    /// Every request to this method, such as `FetchX509SVID`.
+    /// Returns all requests to one method, such as `FetchX509SVID`.
     #[must_use]
     pub fn calls_of(&self, method: &str) -> Vec<Call> {
         let path = format!("/SpiffeWorkloadAPI/{method}");
@@ -180,10 +180,10 @@ impl FakeApi {
         calls
     }
 
-    /// Waits until a method was called this often.
+    /// Waits until a method has been called at least `times` times.
     ///
     /// # Panics
-    /// Never: this agent is there while it waits.
+    /// Never, because `self` keeps the notification channel open.
     pub async fn called(&self, method: &str, times: usize) -> Vec<Call> {
         let mut changes = self.changed.subscribe();
         loop {
@@ -206,10 +206,10 @@ impl FakeApi {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Serves connections of any kind until there are no more.
+    /// Serves connections until `incoming` ends.
     ///
     /// # Panics
-    /// When a connection cannot be accepted.
+    /// If a connection cannot be accepted.
     pub async fn serve<I, IO>(&self, incoming: I)
     where
         I: Stream<Item = std::io::Result<IO>>,

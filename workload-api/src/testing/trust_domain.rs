@@ -1,4 +1,4 @@
-//! A trust domain without servers: it signs what a test asks for.
+//! A fake trust domain that signs SVIDs on demand, without a server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,14 +26,14 @@ use super::FakeAgent;
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 const TOKEN_LIFE: Duration = Duration::from_secs(300);
 
-/// A trust domain with its authorities. Clones are the same one.
+/// A trust domain with its own authorities. Clones share the same keys.
 #[derive(Clone)]
 pub struct FakeTrustDomain {
     /// The trust domain of all SVIDs that it issues.
     pub name: TrustDomain,
     /// The key that signs its tokens.
     pub jwt: Arc<SigningKey>,
-    /// The name of that key in its tokens and its bundle.
+    /// The key ID of that key in tokens and in the bundle.
     pub kid: String,
     key: Arc<AuthorityKey>,
     x509: CaCertificate,
@@ -47,19 +47,19 @@ impl fmt::Debug for FakeTrustDomain {
 }
 
 impl FakeTrustDomain {
-    /// A trust domain with new keys.
+    /// Creates a trust domain with fresh keys.
     ///
     /// # Panics
-    /// When this is not a name of a trust domain.
+    /// If `name` is not a valid trust domain name.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self::at(name, Arc::new(SystemClock))
     }
 
-    /// The same, in a time of the test's own.
+    /// Creates a trust domain that uses the given clock.
     ///
     /// # Panics
-    /// When this is not a name of a trust domain.
+    /// If `name` is not a valid trust domain name.
     #[must_use]
     pub fn at(name: &str, clock: Arc<dyn Clock>) -> Self {
         let name = TrustDomain::parse(name).unwrap();
@@ -77,41 +77,40 @@ impl FakeTrustDomain {
         }
     }
 
-    /// An agent that gives the identities with these paths, such as `/web`, to everybody who asks. Call it on a tokio
-    /// runtime.
+    /// Starts an agent that serves the identities with these paths, such as `/web`, to every caller.
     ///
     /// # Panics
-    /// When a path is not one of a SPIFFE ID, or there is no runtime.
+    /// If a path is not a valid SPIFFE ID path, or if called outside a tokio runtime.
     #[must_use]
     pub fn agent(&self, paths: &[&str]) -> FakeAgent {
         FakeAgent::start(self.clone(), paths)
     }
 
-    /// The SPIFFE ID with this path.
+    /// Returns the SPIFFE ID with this path.
     ///
     /// # Panics
-    /// When the path is not one of a SPIFFE ID.
+    /// If `path` is not a valid SPIFFE ID path.
     #[must_use]
     pub fn spiffe_id(&self, path: &str) -> SpiffeId {
         SpiffeId::from_path(&self.name, path).unwrap()
     }
 
-    /// The SPIFFE ID of the trust domain itself, by which bundles are named.
+    /// Returns the SPIFFE ID of the trust domain itself, by which bundles are keyed.
     #[must_use]
     pub fn id(&self) -> String {
         self.name.id().to_string()
     }
 
-    /// The certificate of the authority, DER.
+    /// Returns the DER-encoded CA certificate.
     #[must_use]
     pub fn anchor(&self) -> Vec<u8> {
         self.x509.certificate_der().to_vec()
     }
 
-    /// A certificate for this path and key, DER.
+    /// Issues a DER-encoded leaf certificate for this path and key.
     ///
     /// # Panics
-    /// When the path is not one of a SPIFFE ID.
+    /// If `path` is not a valid SPIFFE ID path.
     #[must_use]
     pub fn leaf(&self, path: &str, key: &SigningKey, life: Duration) -> Vec<u8> {
         let request = LeafRequest {
@@ -126,10 +125,10 @@ impl FakeTrustDomain {
         prepared.sign(&self.key).unwrap()
     }
 
-    /// An SVID with a new key, as the Workload API sends it.
+    /// Issues an X.509-SVID with a new key, as a Workload API message.
     ///
     /// # Panics
-    /// When the path is not one of a SPIFFE ID.
+    /// If `path` is not a valid SPIFFE ID path.
     #[must_use]
     pub fn x509_svid(&self, path: &str, hint: &str, life: Duration) -> X509svid {
         let key = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
@@ -149,16 +148,16 @@ impl FakeTrustDomain {
         bundle
     }
 
-    /// The JWK set that the Workload API sends.
+    /// Returns the JWK Set in the form that the Workload API sends.
     #[must_use]
     pub fn jwks(&self) -> Vec<u8> {
         self.jwt_bundle().jwks_for_workload_api()
     }
 
-    /// A token, as the Workload API sends it.
+    /// Issues a JWT-SVID, as a Workload API message.
     ///
     /// # Panics
-    /// When the path is not one of a SPIFFE ID.
+    /// If `path` is not a valid SPIFFE ID path.
     #[must_use]
     pub fn jwt_svid(&self, path: &str, hint: &str, audience: &Audience) -> Jwtsvid {
         let spiffe_id = self.spiffe_id(path);
@@ -169,10 +168,10 @@ impl FakeTrustDomain {
         }
     }
 
-    /// Whose token this is.
+    /// Verifies a token and returns its subject.
     ///
     /// # Errors
-    /// Why it proves nothing.
+    /// If the token is invalid.
     pub(super) fn subject(
         &self,
         token: &str,
@@ -185,10 +184,10 @@ impl FakeTrustDomain {
     }
 }
 
-/// A token signed by any key, for tests of what must not be believed.
+/// Signs a token with an arbitrary key, to test that untrusted tokens are rejected.
 ///
 /// # Panics
-/// When the key cannot sign it.
+/// If signing fails.
 #[must_use]
 pub fn signed_token(
     key: &SigningKey,
