@@ -1,8 +1,7 @@
-//! API keys: what tools sign in with.
+//! API keys, which tools use to sign in.
 //!
-//! Responsible for: [`ApiKey`], the rules that one must keep, and [`ApiKeySecret`], the text that a tool has.
-//! Always holds: a key knows only hashes of its secrets; each secret has an end, and no more than two are good at a time.
-//! Not here: what a tool may do (`grant`), and giving it an SVID (`ca-server`).
+//! An [`ApiKey`] stores only hashes of its secrets; the tool holds the [`ApiKeySecret`]. Every secret expires, and at
+//! most two are valid at a time. A tool's permissions are defined in `grant`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,59 +14,59 @@ use crate::entropy::{Entropy, draw_bytes};
 use crate::operator::OperatorId;
 use crate::secret::SecretBytes;
 
-/// The longest life of a secret.
+/// Maximum lifetime of a secret.
 pub const SECRET_LIFETIME_MAX: Duration = Duration::from_hours(90 * 24);
-/// Secrets of one key that are good at a time: the new one, and the one that it replaces.
+/// Maximum number of valid secrets per key: the new one and the one that it replaces.
 pub const SECRETS_MAX: usize = 2;
-/// The longest label in bytes.
+/// Maximum length of a label in bytes.
 pub const LABEL_BYTES_MAX: usize = 128;
-/// The kind of the selector that a key shows: `key:id:` and its id.
+/// The kind of an API key's selector, `key:id:<id>`.
 pub const API_KEY_SELECTOR_KIND: &str = "key";
-/// What the text of a key begins with, so that scanners for secrets find it.
+/// A fixed prefix lets secret scanners detect leaked keys.
 const PREFIX: &str = "mmk_";
 
-/// A key, as the cluster knows it.
+/// An API key as stored by the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiKey {
-    /// Names the key, and the operator that signs in with it.
+    /// Identifies both the key and the operator that signs in with it.
     pub id: OperatorId,
-    /// What it is for, in words.
+    /// A description of the key's purpose.
     pub label: String,
-    /// The secrets, the oldest first.
+    /// The secrets, oldest first.
     pub secrets: Vec<HashedSecret>,
 }
 
-/// One secret of a key, as the cluster knows it.
+/// The stored form of one secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HashedSecret {
     /// SHA-256 of the secret.
     pub sha256: [u8; 32],
-    /// When it was made.
+    /// When the secret was created.
     pub created_at: Timestamp,
-    /// When it ends.
+    /// When the secret expires.
     pub expires_at: Timestamp,
 }
 
-/// The rule that a key breaks.
+/// An error validating or rotating an API key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ApiKeyError {
-    /// The label is too long, or not text.
+    /// The label is blank, too long or contains control characters.
     #[error("label must be text of 1 to {LABEL_BYTES_MAX} bytes")]
     InvalidLabel,
-    /// A secret ends too late, or has ended already.
+    /// A secret has already expired, or its lifetime is too long.
     #[error("key must end after now, and within 90 days")]
     InvalidLifetime,
-    /// Both secrets are good still.
+    /// The key already has two valid secrets.
     #[error("two secrets of this key are good; the older one ends at {until}")]
     RotationInProgress {
-        /// When there is room for another.
+        /// When the first of them expires, which makes room for another.
         until: Timestamp,
     },
 }
 
 impl HashedSecret {
-    /// Checks that a new secret has an end, and a near one.
+    /// Checks that a new secret expires after its creation and within the maximum lifetime.
     ///
     /// # Errors
     /// [`ApiKeyError::InvalidLifetime`].
@@ -81,10 +80,10 @@ impl HashedSecret {
 }
 
 impl ApiKey {
-    /// Checks every rule that does not need other state.
+    /// Validates the key without consulting other state.
     ///
     /// # Errors
-    /// The first rule that the key breaks.
+    /// The first violation found.
     pub fn validate(&self) -> Result<(), ApiKeyError> {
         let is_text = !self.label.contains(char::is_control) && !self.label.trim().is_empty();
         if !is_text || self.label.len() > LABEL_BYTES_MAX {
@@ -93,14 +92,14 @@ impl ApiKey {
         self.secrets.iter().try_for_each(HashedSecret::validate)
     }
 
-    /// The secrets that open something at `now`.
+    /// Returns the secrets that are valid at `now`.
     pub fn valid_secrets(&self, now: Timestamp) -> impl Iterator<Item = &HashedSecret> {
         self.secrets
             .iter()
             .filter(move |secret| now < secret.expires_at)
     }
 
-    /// When the last secret ends, if one is good at `now`.
+    /// Returns the latest expiry among the secrets that are valid at `now`.
     #[must_use]
     pub fn valid_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.valid_secrets(now)
@@ -108,10 +107,10 @@ impl ApiKey {
             .max()
     }
 
-    /// Adds a secret. Those before it end at `old_secret_expires_at` at the latest.
+    /// Adds a secret and caps the expiry of the existing ones at `old_secret_expires_at`.
     ///
     /// # Errors
-    /// When there is no room for it, or it breaks a rule.
+    /// If the new secret is invalid, or the key already has two valid secrets.
     pub fn rotate(
         &mut self,
         new_secret: HashedSecret,
@@ -135,7 +134,7 @@ impl ApiKey {
     }
 }
 
-/// A secret as a tool has it: `mmk_<id>_<256 bits>`.
+/// A plaintext secret in the form `mmk_<id>_<256 bits>`.
 #[derive(Clone)]
 pub struct ApiKeySecret {
     /// The key that it belongs to.
@@ -144,20 +143,20 @@ pub struct ApiKeySecret {
 }
 
 impl ApiKeySecret {
-    /// Draws a secret for this key.
+    /// Generates a random secret for this key.
     #[must_use]
     pub fn generate(id: OperatorId, entropy: &dyn Entropy) -> Self {
         let secret = SecretBytes::new(draw_bytes::<32>(entropy).to_vec());
         Self { id, secret }
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the hash that the cluster stores.
     #[must_use]
     pub fn sha256(&self) -> [u8; 32] {
         Sha256::digest(self.secret.expose()).into()
     }
 
-    /// The text to hand out, once.
+    /// Returns the plaintext, which is shown to the user only once.
     #[must_use]
     pub fn expose(&self) -> String {
         format!("{PREFIX}{}_{}", self.id, hex::encode(self.secret.expose()))
@@ -170,7 +169,7 @@ impl fmt::Debug for ApiKeySecret {
     }
 }
 
-/// The text is not an API key.
+/// The string is not an API key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not an API key: one begins with mmk_, and has 101 characters")]
 pub struct ParseApiKeyError;
@@ -265,7 +264,7 @@ mod tests {
             refused,
             Err(ApiKeyError::RotationInProgress { until: at(2 * DAY) })
         );
-        // The old secret has ended, so there is room for another.
+        // The old secret has expired, so there is room for another.
         let now = at(2 * DAY);
         assert_eq!(key.valid_secrets(now).count(), 1);
         key.rotate(secret(2 * DAY, 62 * DAY), now, now).unwrap();

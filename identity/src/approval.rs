@@ -1,9 +1,8 @@
-//! What people sign to approve a critical action.
+//! Signed approvals of critical actions.
 //!
-//! Responsible for: [`ActionStatement`], its hash, and signing and verifying approvals.
-//! Always holds: a signature is for one request of one cluster and epoch, with everything that its approver was shown;
-//! verifying is a function of its inputs alone, so all servers come to the same result.
-//! Not here: what an action does, and who may approve it (`ca-server/state`).
+//! A signature covers the hash of an [`ActionStatement`], which binds it to one request, cluster and epoch and to
+//! everything that the approver was shown. Verification is a pure function, so all servers reach the same result.
+//! `ca-server/state` decides who may approve.
 
 use sha2::{Digest as _, Sha256};
 
@@ -12,44 +11,44 @@ use crate::jose::JwsAlgorithm;
 use crate::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 use crate::random_id::random_id;
 
-/// Begins what is hashed, so that the hash stands for nothing else.
+/// Domain separator for the action hash.
 const ACTION_CONTEXT: &[u8] = b"mintmark action v1";
-/// Begins what is signed. Operators sign other things with the same key, such as TLS handshakes.
+/// Domain separator for the signature. Operators use the same key for other purposes, such as TLS handshakes.
 const APPROVAL_CONTEXT: &[u8] = b"mintmark approval v1\0";
 
 random_id! {
-    /// The id of a request: 128 random bits, written as 32 hexadecimal digits.
+    /// The ID of an approval request: 128 random bits, written as 32 hexadecimal digits.
     RequestId, "a request's id has 32 hexadecimal digits in lower case"
 }
 
-/// Everything that an approval is for.
+/// The data that an approval covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActionStatement<'a> {
     /// Name of the trust domain.
     pub trust_domain: &'a str,
-    /// The cluster's random id.
+    /// The cluster's random ID.
     pub cluster_id: &'a [u8],
-    /// The epoch: a restore begins another one.
+    /// The cluster's epoch, which changes with every restore.
     pub epoch: u64,
-    /// The request that is approved, so that the signature counts for no other.
+    /// The approved request. It prevents reuse of the signature for another request.
     pub request: RequestId,
-    /// SPIFFE ID of who asks.
+    /// SPIFFE ID of the requester.
     pub requester: &'a str,
-    /// Why, in the requester's words.
+    /// The reason given by the requester.
     pub reason: &'a str,
-    /// When the request ends.
+    /// When the request expires.
     pub expires_at: Timestamp,
     /// The encoded command.
     pub action: &'a [u8],
 }
 
-/// The approval does not count.
+/// The approval's signature is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("signature is not one of this key for this action")]
 pub struct ApprovalError;
 
 impl ActionStatement<'_> {
-    /// SHA-256 of all fields, each after its length.
+    /// Returns the SHA-256 of all fields, each prefixed with its length.
     #[must_use]
     pub fn sha256(&self) -> [u8; 32] {
         let epoch = self.epoch.to_be_bytes();
@@ -75,7 +74,7 @@ impl ActionStatement<'_> {
     }
 }
 
-/// What two screens that show the same action have in common, for people to compare.
+/// Returns a short code that users compare to confirm that two screens show the same action.
 #[must_use]
 pub fn short_action_code(action_sha256: &[u8; 32]) -> String {
     let digits = hex::encode(action_sha256);
@@ -84,10 +83,10 @@ pub fn short_action_code(action_sha256: &[u8; 32]) -> String {
     format!("{first}-{second}")
 }
 
-/// Approves the action with this hash.
+/// Signs an approval of the action with this hash.
 ///
 /// # Errors
-/// [`KeyError`], also when the key is not one for ES256.
+/// [`KeyError`] if signing fails or the key is not an ES256 key.
 pub fn sign_approval(key: &SigningKey, action_sha256: &[u8; 32]) -> Result<Vec<u8>, KeyError> {
     if key.algorithm() != KeyAlgorithm::EcP256 {
         return Err(KeyError::Failed("signing with ES256".to_owned()));
@@ -185,7 +184,7 @@ mod tests {
         assert_eq!(hashes.len(), changed.len());
     }
 
-    /// Whoever verifies approvals without this crate needs the form not to change.
+    /// External verifiers depend on this encoding staying stable.
     #[test]
     fn the_hash_stays_what_it_is() {
         let mut bytes = Vec::new();

@@ -1,21 +1,18 @@
-//! The keys of an authority.
+//! The private keys of an authority.
 //!
-//! Responsible for: [`AuthorityKey`], what an X.509 authority or the trust domain itself signs
-//! with, what a JWT authority signs with, and its form for sealing.
-//! Always holds: with hybrid signatures the P-256 and the ML-DSA-65 key are one thing: made,
-//! sealed, activated, tainted and dropped together, and used for nothing else.
-//! Not here: the certificate that goes with the keys (`svid::x509::authority`), sealing itself,
-//! and the life of authorities (the replicated state).
+//! An [`AuthorityKey`] signs for an X.509 authority, a JWT authority or the trust domain itself, and can be serialized
+//! for sealing. With hybrid signatures, the P-256 and ML-DSA-65 keys form a unit: they are generated, sealed,
+//! activated, tainted and dropped together, and have no other use. The matching certificate is in
+//! `svid::x509::authority`.
 
 use zeroize::Zeroizing;
 
 use crate::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 
-/// The form of [`AuthorityKey::to_bytes`] that this version writes.
+/// The format version that [`AuthorityKey::to_bytes`] writes.
 const FORMAT_VERSION: u8 = 1;
 
-/// A P-256 key and, with hybrid signatures, the ML-DSA-65 key that belongs to it. That of a JWT authority may be an RSA
-/// key instead.
+/// A P-256 key, paired with an ML-DSA-65 key for hybrid signatures. A JWT authority may have an RSA key instead.
 #[derive(Debug)]
 pub struct AuthorityKey {
     native: SigningKey,
@@ -23,10 +20,10 @@ pub struct AuthorityKey {
 }
 
 impl AuthorityKey {
-    /// Makes a key, or the pair for `hybrid` signatures.
+    /// Generates a P-256 key, and also an ML-DSA-65 key if `hybrid` is set.
     ///
     /// # Errors
-    /// [`KeyError::Failed`] if the cryptographic library has no randomness.
+    /// [`KeyError::Failed`] if the cryptographic library cannot obtain randomness.
     pub fn generate(hybrid: bool) -> Result<Self, KeyError> {
         let alternative = if hybrid {
             Some(SigningKey::generate(KeyAlgorithm::MlDsa65)?)
@@ -39,10 +36,10 @@ impl AuthorityKey {
         })
     }
 
-    /// Makes an RSA key, for tokens that go to services which accept no other.
+    /// Generates an RSA key, for tokens sent to services that accept only RSA.
     ///
     /// # Errors
-    /// [`KeyError::Failed`] if the cryptographic library has no randomness.
+    /// [`KeyError::Failed`] if the cryptographic library cannot obtain randomness.
     pub fn generate_rsa() -> Result<Self, KeyError> {
         Ok(Self {
             native: SigningKey::generate(KeyAlgorithm::Rsa2048)?,
@@ -50,7 +47,7 @@ impl AuthorityKey {
         })
     }
 
-    /// Puts together what was made or kept apart.
+    /// Combines keys that were generated or stored separately.
     ///
     /// # Errors
     /// [`KeyError::Malformed`] unless the keys are P-256 and ML-DSA-65.
@@ -70,13 +67,13 @@ impl AuthorityKey {
         })
     }
 
-    /// The key whose signatures every verifier understands.
+    /// Returns the classical key, whose signatures every verifier supports.
     #[must_use]
     pub const fn native(&self) -> &SigningKey {
         &self.native
     }
 
-    /// The key of the alternative signatures, with hybrid signatures.
+    /// Returns the key for alternative signatures, if this is a hybrid key.
     #[must_use]
     pub const fn alternative(&self) -> Option<&SigningKey> {
         self.alternative.as_ref()
@@ -88,15 +85,15 @@ impl AuthorityKey {
         self.alternative.is_some()
     }
 
-    /// Both keys as bytes, to be sealed: a version, then each key as PKCS#8 behind its length in
-    /// two bytes, big-endian.
+    /// Serializes the keys for sealing: a version byte, then each key in PKCS#8 with a two-byte big-endian length
+    /// prefix.
     ///
     /// # Errors
     /// [`KeyError::Failed`].
     pub fn to_bytes(&self) -> Result<Zeroizing<Vec<u8>>, KeyError> {
         let keys = std::iter::once(&self.native).chain(&self.alternative);
         let keys: Vec<_> = keys.map(SigningKey::to_pkcs8).collect::<Result<_, _>>()?;
-        // A buffer that grows leaves what it held in memory that nobody wipes.
+        // Allocate once: growing the buffer would leave copies of the key in memory that is never zeroized.
         let length = keys.iter().map(|key| key.len().saturating_add(2)).sum();
         let mut bytes = Zeroizing::new(Vec::with_capacity(1_usize.saturating_add(length)));
         bytes.push(FORMAT_VERSION);
@@ -109,7 +106,7 @@ impl AuthorityKey {
         Ok(bytes)
     }
 
-    /// Reads what [`AuthorityKey::to_bytes`] wrote, in any version so far.
+    /// Parses the output of [`AuthorityKey::to_bytes`] from any release so far.
     ///
     /// # Errors
     /// [`KeyError::Malformed`].
@@ -177,8 +174,7 @@ mod tests {
         let bytes = AuthorityKey::generate(true).unwrap().to_bytes().unwrap();
         for end in 0..bytes.len() {
             let cut = AuthorityKey::from_bytes(&bytes[..end]);
-            // Cut exactly between the halves, it is a key without an alternative: sealing
-            // detects that.
+            // Truncating exactly between the two keys yields a valid non-hybrid key. Sealing detects that case.
             assert!(
                 cut.is_err() || cut.is_ok_and(|key| !key.is_hybrid()),
                 "{end}"

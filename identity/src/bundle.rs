@@ -1,11 +1,8 @@
 //! Trust bundles.
 //!
-//! Responsible for: [`Bundle`], the authorities of one trust domain, and [`BundleSet`], the
-//! bundles that a verifier holds.
-//! Always holds: a bundle knows its trust domain, which its document does not (bundle
-//! specification section 3); an SVID is looked up in the bundle of the trust domain that it
-//! names and nowhere else.
-//! Not here: fetching bundles, and deciding which authority signs.
+//! A [`Bundle`] holds the authorities of one trust domain, and a [`BundleSet`] holds the bundles that a verifier
+//! trusts. Unlike its document, a bundle records its trust domain (bundle specification section 3). An SVID is verified
+//! only against the bundle of its own trust domain.
 
 pub mod document;
 
@@ -21,28 +18,27 @@ use crate::jose::jwk::{Jwk, JwkError};
 use crate::svid::x509::anchor::{self, AnchorError};
 use crate::trust_domain::TrustDomain;
 
-/// How often a bundle is fetched again when it says nothing about it (bundle specification
-/// section 6.1).
+/// The refresh interval of a bundle without a refresh hint (bundle specification section 6.1).
 pub const DEFAULT_REFRESH_PERIOD: Duration = Duration::from_secs(300);
-/// The longest `kid` that is accepted: it names a key, it does not carry data.
+/// Maximum length of a `kid` in bytes. It identifies a key and is not meant to carry data.
 pub const KID_BYTES_MAX: usize = 1_024;
 
-/// A certificate that X.509-SVIDs may chain up to.
+/// A trust anchor for X.509-SVIDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BundleCertificate {
     /// The certificate in DER.
     pub certificate: Vec<u8>,
-    /// Whether the authority is being withdrawn: still trusted, no longer to be used.
+    /// Whether the authority is tainted: still trusted, but no longer to be used.
     pub tainted: bool,
     public_key: Jwk,
     id: String,
 }
 
 impl BundleCertificate {
-    /// Checks that `certificate` is a signing certificate and takes it as an anchor.
+    /// Parses a trust anchor, which must be a signing certificate.
     ///
     /// # Errors
-    /// The rule that the certificate breaks.
+    /// If the certificate is not a valid anchor.
     pub fn parse(certificate: &[u8]) -> Result<Self, AnchorError> {
         let (public_key, id) = anchor::check_anchor(certificate)?;
         Ok(Self {
@@ -53,11 +49,10 @@ impl BundleCertificate {
         })
     }
 
-    /// Takes apart certificates that follow each other without a separator, as the Workload API
-    /// sends them. Nothing at all gives no anchors.
+    /// Parses concatenated DER certificates, as sent by the Workload API. Empty input yields no anchors.
     ///
     /// # Errors
-    /// The rule that the first bad certificate breaks.
+    /// The error of the first invalid certificate.
     pub fn parse_concatenated(certificates: &[u8]) -> Result<Vec<Self>, AnchorError> {
         let mut reader = SliceReader::new(certificates).map_err(AnchorError::Malformed)?;
         let mut anchors = Vec::new();
@@ -86,35 +81,35 @@ impl BundleCertificate {
 /// A key that verifies JWT-SVIDs or WIT-SVIDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtAuthority {
-    /// When the key is of no more use; documents do not say.
+    /// When the key expires. Bundle documents do not carry this.
     pub expires_at: Option<Timestamp>,
-    /// Whether the authority is being withdrawn: still trusted, no longer to be used.
+    /// Whether the authority is tainted: still trusted, but no longer to be used.
     pub tainted: bool,
     kid: String,
     spki: Vec<u8>,
     public_key: Jwk,
 }
 
-/// Why a key cannot verify tokens.
+/// An error parsing a JWT authority.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JwtAuthorityError {
-    /// The key id, by which tokens must name the key, is empty or too long.
+    /// The key ID is empty or too long.
     #[error("kid is missing, empty or longer than 1024 bytes")]
     InvalidKid,
-    /// The key itself is unknown or malformed.
+    /// The public key is malformed or of an unknown type.
     #[error("public key cannot be used")]
     PublicKey(#[source] JwkError),
-    /// JWT-SVID section 2.1 has no signature algorithm for this kind of key.
+    /// JWT-SVID section 2.1 has no signature algorithm for this key type.
     #[error("public key is of a kind that does not sign tokens")]
     UnsupportedKeyType,
 }
 
 impl JwtAuthority {
-    /// Checks a key id and a DER SubjectPublicKeyInfo and takes them as an authority.
+    /// Creates an authority from a key ID and a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// The rule that one of them breaks.
+    /// If either is invalid.
     pub fn parse(kid: &str, spki: &[u8]) -> Result<Self, JwtAuthorityError> {
         if !(1..=KID_BYTES_MAX).contains(&kid.len()) {
             return Err(JwtAuthorityError::InvalidKid);
@@ -133,7 +128,7 @@ impl JwtAuthority {
         })
     }
 
-    /// The name by which tokens refer to the key.
+    /// The key ID by which tokens refer to this key.
     #[must_use]
     pub fn kid(&self) -> &str {
         &self.kid
@@ -155,22 +150,22 @@ impl JwtAuthority {
 /// The authorities of one trust domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bundle {
-    /// Whose authorities these are.
+    /// The trust domain that the authorities belong to.
     pub trust_domain: TrustDomain,
-    /// For X.509-SVIDs.
+    /// Authorities for X.509-SVIDs.
     pub x509: Vec<BundleCertificate>,
-    /// For JWT-SVIDs.
+    /// Authorities for JWT-SVIDs.
     pub jwt: Vec<JwtAuthority>,
-    /// For WIT-SVIDs.
+    /// Authorities for WIT-SVIDs.
     pub wit: Vec<JwtAuthority>,
-    /// Rises with each change.
+    /// A sequence number that increases with every change.
     pub sequence: Option<u64>,
-    /// How often to look for a change.
+    /// How often consumers should poll for changes.
     pub refresh_hint: Option<Duration>,
 }
 
 impl Bundle {
-    /// A bundle without authorities: nothing of this trust domain is valid.
+    /// Creates a bundle without authorities, against which no SVID verifies.
     #[must_use]
     pub const fn empty(trust_domain: TrustDomain) -> Self {
         Self {
@@ -189,8 +184,8 @@ impl Bundle {
         self.x509.is_empty() && self.jwt.is_empty() && self.wit.is_empty()
     }
 
-    /// Whether publishing this instead of `other` needs a new sequence number: anything but the
-    /// number itself differs (bundle specification section 4.1.1).
+    /// Returns true if the bundles differ in anything but their sequence number, so that publishing this one requires a
+    /// new number (bundle specification section 4.1.1).
     #[must_use]
     pub fn differs_from(&self, other: &Self) -> bool {
         self.trust_domain != other.trust_domain
@@ -200,13 +195,13 @@ impl Bundle {
             || self.refresh_hint != other.refresh_hint
     }
 
-    /// The JWT authority that tokens call `kid`.
+    /// Returns the JWT authority with this key ID.
     #[must_use]
     pub fn jwt_authority(&self, kid: &str) -> Option<&JwtAuthority> {
         self.jwt.iter().find(|authority| authority.kid() == kid)
     }
 
-    /// The anchors' certificates, one after the other, as the Workload API sends them.
+    /// Returns the anchors as concatenated DER certificates, as sent by the Workload API.
     #[must_use]
     pub fn x509_der_concat(&self) -> Vec<u8> {
         self.x509
@@ -215,7 +210,7 @@ impl Bundle {
             .collect()
     }
 
-    /// How long to wait before looking for a change.
+    /// Returns the refresh hint, or the default if there is none.
     #[must_use]
     pub fn refresh_period(&self) -> Duration {
         self.refresh_hint.unwrap_or(DEFAULT_REFRESH_PERIOD)
@@ -232,56 +227,56 @@ impl Bundle {
     }
 }
 
-/// The bundles that a verifier trusts, each for its own trust domain.
+/// The bundles that a verifier trusts, keyed by trust domain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BundleSet(BTreeMap<TrustDomain, Arc<Bundle>>);
 
 impl BundleSet {
-    /// A set without bundles: nothing verifies.
+    /// Creates an empty set, against which no SVID verifies.
     #[must_use]
     pub const fn new() -> Self {
         Self(BTreeMap::new())
     }
 
-    /// The bundle of a trust domain.
+    /// Returns the bundle of a trust domain.
     #[must_use]
     pub fn get(&self, trust_domain: &TrustDomain) -> Option<&Arc<Bundle>> {
         self.0.get(trust_domain)
     }
 
-    /// Adds a bundle under the trust domain that it belongs to; returns the one it replaces.
+    /// Inserts a bundle under its trust domain and returns the bundle that it replaces.
     pub fn insert(&mut self, bundle: impl Into<Arc<Bundle>>) -> Option<Arc<Bundle>> {
         let bundle = bundle.into();
         self.0.insert(bundle.trust_domain.clone(), bundle)
     }
 
-    /// Drops the bundle of a trust domain.
+    /// Removes the bundle of a trust domain.
     pub fn remove(&mut self, trust_domain: &TrustDomain) -> Option<Arc<Bundle>> {
         self.0.remove(trust_domain)
     }
 
-    /// All bundles, by the name of their trust domain.
+    /// Iterates over the bundles, ordered by trust domain name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Bundle>> {
         self.0.values()
     }
 
-    /// How many bundles there are.
+    /// Returns the number of bundles.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if the set has no bundles.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Another trust domain that has an authority's key in common with `bundle`.
+    /// Returns another trust domain that shares an authority key with `bundle`, if any.
     ///
-    /// SPIFFE allows it but asks for great care (bundle specification section 6.2): warn whoever
-    /// adds such a bundle. Our own verifiers refuse intermediates that name another trust domain; one
-    /// that names none cannot be told apart.
+    /// SPIFFE allows shared keys but urges great care (bundle specification section 6.2), so warn the user who adds
+    /// such a bundle. Our verifiers reject intermediates that name another trust domain, but cannot attribute one that
+    /// names none.
     #[must_use]
     pub fn domain_sharing_authority_with(&self, bundle: &Bundle) -> Option<&TrustDomain> {
         let others = self

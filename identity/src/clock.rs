@@ -1,10 +1,8 @@
-//! Wall time, and the only place where it enters.
+//! Wall-clock time.
 //!
-//! Responsible for: [`Timestamp`], the instant every other module calculates with, and the
-//! [`Clock`] seam that produces it.
-//! Always holds: arithmetic saturates, so no date from outside can overflow; code below the
-//! composition root takes a `Timestamp`, not a `Clock`.
-//! Not here: monotonic time and timers (`tokio::time`, owned by the runtime crate).
+//! All wall time comes from a [`Clock`] and is represented as a [`Timestamp`]. Arithmetic saturates, so untrusted dates
+//! cannot cause an overflow. Code below the composition root takes a `Timestamp`, not a `Clock`. Monotonic time and
+//! timers use `tokio::time` and belong to the runtime crate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,9 +12,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const MILLIS_PER_SECOND: i64 = 1_000;
 const NANOS_PER_MILLI: i32 = 1_000_000;
 
-/// An instant of wall time in whole milliseconds since the Unix epoch.
+/// A point in wall-clock time, in whole milliseconds since the Unix epoch.
 ///
-/// `Display` writes RFC 3339 in UTC, with milliseconds only where there are any.
+/// `Display` writes RFC 3339 in UTC and omits the milliseconds if they are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(i64);
 
@@ -24,19 +22,19 @@ impl Timestamp {
     /// 1970-01-01T00:00:00Z.
     pub const UNIX_EPOCH: Self = Self(0);
 
-    /// The instant `seconds` after the epoch, clamped to what milliseconds can express.
+    /// Creates a timestamp from seconds since the epoch, saturating on overflow.
     #[must_use]
     pub const fn from_unix_secs(seconds: i64) -> Self {
         Self(seconds.saturating_mul(MILLIS_PER_SECOND))
     }
 
-    /// The instant `millis` after the epoch.
+    /// Creates a timestamp from milliseconds since the epoch.
     #[must_use]
     pub const fn from_unix_millis(millis: i64) -> Self {
         Self(millis)
     }
 
-    /// Whole seconds since the epoch, rounded towards the past.
+    /// Whole seconds since the epoch, rounded down.
     #[must_use]
     pub const fn unix_secs(self) -> i64 {
         self.0.div_euclid(MILLIS_PER_SECOND)
@@ -48,26 +46,26 @@ impl Timestamp {
         self.0
     }
 
-    /// This instant moved into the future, stopping at the end of time.
+    /// Adds a duration, saturating on overflow.
     #[must_use]
     pub fn saturating_add(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(millis(duration)))
     }
 
-    /// This instant moved into the past, stopping at the beginning of time.
+    /// Subtracts a duration, saturating on overflow.
     #[must_use]
     pub fn saturating_sub(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(millis(duration)))
     }
 
-    /// How long after `earlier` this is; zero when it is not after.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         let millis = i128::from(self.0) - i128::from(earlier.0);
         Duration::from_millis(u64::try_from(millis).unwrap_or(0))
     }
 
-    /// This instant without its milliseconds: the precision of X.509 and JWT dates.
+    /// Rounds down to a whole second, the precision of X.509 and JWT dates.
     #[must_use]
     pub const fn floor_to_second(self) -> Self {
         Self(self.0.saturating_sub(self.0.rem_euclid(MILLIS_PER_SECOND)))
@@ -95,7 +93,7 @@ impl fmt::Debug for Timestamp {
     }
 }
 
-/// The text is not a date and time as RFC 3339 writes them.
+/// The string is not an RFC 3339 date and time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not an RFC 3339 date and time, such as 2026-11-24T11:00:00Z")]
 pub struct TimestampError;
@@ -104,13 +102,13 @@ impl FromStr for Timestamp {
     type Err = TimestampError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // Without these, the library would take a date alone, and any time as one in UTC.
+        // Without these checks the library would accept a bare date, and treat a time without an offset as UTC.
         let (_, time) = text.split_once(['T', 't']).ok_or(TimestampError)?;
         if !time.contains(['Z', 'z', '+', '-']) {
             return Err(TimestampError);
         }
         let date: prost_types::Timestamp = text.parse().map_err(|_| TimestampError)?;
-        // In 128 bits: the first second of all does not begin within an i64.
+        // Use 128 bits, because the start of the earliest representable second overflows an i64.
         let millis = i128::from(date.seconds) * i128::from(MILLIS_PER_SECOND)
             + i128::from(date.nanos / NANOS_PER_MILLI);
         i64::try_from(millis).map(Self).map_err(|_| TimestampError)
@@ -119,18 +117,17 @@ impl FromStr for Timestamp {
 
 /// A source of wall time.
 pub trait Clock: Send + Sync + fmt::Debug {
-    /// The present instant. Not monotonic: the machine's clock may be set back.
+    /// Returns the current time. It is not monotonic, because the system clock can be set back.
     fn now(&self) -> Timestamp;
 
-    /// For how long the machine has slept (been suspended) since it was started. Wall time goes on
-    /// meanwhile, monotonic time and timers stand still.
+    /// Returns the total time that the host has been suspended since boot. Wall time advances during suspension, but
+    /// monotonic time and timers do not.
     fn time_suspended(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// The machine's wall clock. It does not know when the machine slept; daemons use the one of the
-/// runtime crate, which does.
+/// The system's wall clock. It does not track suspension; daemons use the runtime crate's clock, which does.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
@@ -147,7 +144,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that moves only when it is told to; for tests and the simulator.
+/// A manually controlled clock for tests and the simulator.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     now: AtomicI64,
@@ -155,7 +152,7 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// A clock that stands at `now`.
+    /// Creates a clock that is set to `now`.
     #[must_use]
     pub fn new(now: Timestamp) -> Self {
         Self {
@@ -164,7 +161,7 @@ impl ManualClock {
         }
     }
 
-    /// Puts the clock to `now`, forwards or backwards.
+    /// Sets the time, forwards or backwards.
     pub fn set(&self, now: Timestamp) {
         self.now.store(now.0, Ordering::SeqCst);
     }
@@ -174,7 +171,7 @@ impl ManualClock {
         self.set(self.now().saturating_add(duration));
     }
 
-    /// Lets the machine sleep.
+    /// Simulates a suspension of the host.
     pub fn sleep(&self, duration: Duration) {
         self.slept_ms.fetch_add(millis(duration), Ordering::SeqCst);
         self.advance(duration);

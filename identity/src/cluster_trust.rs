@@ -1,10 +1,8 @@
-//! The authorities whose SVIDs the cluster accepts for its own servers, agents and operators.
+//! The authorities that the cluster trusts to authenticate its own servers, agents and operators.
 //!
-//! Responsible for: [`ClusterAuthorities`], by which servers, agents and operators' tools decide whom they let in and whom they
-//! believe.
-//! Always holds: what counts is which authority signed the leaf. A [`Bundle`] alone lets nobody in: it tells workloads
-//! whom to trust, and below an upstream authority it has only the root, below which others may have authorities too.
-//! Not here: the rules for certificates (`svid::x509::verify`).
+//! [`ClusterAuthorities`] checks which authority signed the leaf. A [`Bundle`] is not sufficient for that: it is meant
+//! for workloads, and with an upstream CA it contains only the root, which may also have issued intermediates to
+//! others. Certificate validation itself is in `svid::x509::verify`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,22 +21,21 @@ use crate::svid::x509::verify::{verify_allowing_slow_clock, verify_signed_by};
 use crate::svid::x509::{Usage, VerificationPolicy, VerifiedX509Svid, X509SvidError};
 use crate::trust_domain::TrustDomain;
 
-/// The member of a document that lists the authorities. Whoever does not know it reads an ordinary bundle document.
+/// The document member that lists the authorities. A reader that ignores it sees an ordinary bundle document.
 const AUTHORITIES_MEMBER: &str = "mintmark_authorities";
 
-/// SHA-256 of a whole certificate in DER. Key identifiers will not do: whoever makes a certificate chooses them.
+/// SHA-256 of a whole DER certificate. Key identifiers are unsuitable, because the certificate's creator chooses them.
 pub(crate) type CertificateHash = [u8; 32];
 
-/// The hash of this certificate.
 pub(crate) fn certificate_hash(der: &[u8]) -> CertificateHash {
     Sha256::digest(der).into()
 }
 
-/// The authorities whose SVIDs the servers, agents and operators' tools of a trust domain accept from each other.
+/// The authorities whose SVIDs the servers, agents and operator tools of a trust domain accept from each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterAuthorities {
     bundle: Arc<Bundle>,
-    /// `None`: whoever told the bundle did not list them.
+    /// `None` if the source of the bundle did not list them.
     authorities: Option<Arc<BTreeSet<CertificateHash>>>,
 }
 
@@ -51,7 +48,7 @@ struct DocumentWithAuthorities {
 }
 
 impl ClusterAuthorities {
-    /// Accepts what these authorities signed, whose certificates are in DER. The bundle has to lead up to them.
+    /// Trusts SVIDs signed by these DER-encoded authorities, which must chain to the bundle.
     pub fn new<'a>(bundle: Arc<Bundle>, authorities: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let authorities = authorities.into_iter().map(certificate_hash).collect();
         Self {
@@ -60,8 +57,10 @@ impl ClusterAuthorities {
         }
     }
 
-    /// Accepts whatever the bundle verifies: for one from an operator's file or from a server of release 0.2, which does not
-    /// say which authorities are the cluster's own. Below an upstream root, that is everybody who has an authority there.
+    /// Trusts every SVID that verifies against the bundle.
+    ///
+    /// This is for a bundle from an operator's file or from a 0.2 server, neither of which identifies the cluster's own
+    /// authorities. With an upstream root, it trusts every intermediate under that root.
     #[must_use]
     pub const fn trusting_whole_bundle(bundle: Arc<Bundle>) -> Self {
         Self {
@@ -70,13 +69,13 @@ impl ClusterAuthorities {
         }
     }
 
-    /// The bundle that workloads get.
+    /// Returns the bundle that is served to workloads.
     #[must_use]
     pub const fn bundle(&self) -> &Arc<Bundle> {
         &self.bundle
     }
 
-    /// The same authorities with another bundle.
+    /// Returns a copy with the same authorities and another bundle.
     #[must_use]
     pub fn with_bundle(&self, bundle: Arc<Bundle>) -> Self {
         Self {
@@ -85,14 +84,14 @@ impl ClusterAuthorities {
         }
     }
 
-    /// Whether the other one accepts the same authorities, whatever the bundles are.
+    /// Returns true if both trust the same authorities, regardless of their bundles.
     #[must_use]
     pub fn has_same_authorities(&self, other: &Self) -> bool {
         self.authorities == other.authorities
     }
 
-    /// Whether both accept SVIDs of at least one common authority. Two clusters below one upstream authority have no more in
-    /// common than its root.
+    /// Returns true if both trust at least one common authority. Two clusters under the same upstream CA share only its
+    /// root, which is not enough if both list their authorities.
     #[must_use]
     pub fn shares_authority_with(&self, other: &Self) -> bool {
         match (&self.authorities, &other.authorities) {
@@ -109,10 +108,10 @@ impl ClusterAuthorities {
         }
     }
 
-    /// Verifies the certificates of somebody who wants to be let in or believed, leaf first.
+    /// Verifies a peer's certificate chain, leaf first.
     ///
     /// # Errors
-    /// Why it is nobody's X.509-SVID, or not one of this cluster's.
+    /// If the chain is not a valid X.509-SVID or was not issued by this cluster.
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -125,10 +124,11 @@ impl ClusterAuthorities {
         verify_signed_by(authorities, chain, &bundles, now, usage, &policy)
     }
 
-    /// Verifies an SVID that this node was given to show to servers. One that begins in a moment is taken as well.
+    /// Verifies an SVID that this node will present to servers, tolerating a validity period that starts slightly in
+    /// the future.
     ///
     /// # Errors
-    /// Why servers will not accept it.
+    /// If servers would reject the SVID.
     pub fn verify_own_svid(
         &self,
         chain: &[CertificateDer<'_>],
@@ -137,10 +137,10 @@ impl ClusterAuthorities {
         verify_allowing_slow_clock(now, |now| self.verify(chain, now, Usage::Either))
     }
 
-    /// Reads a bundle document that may list the authorities.
+    /// Parses a bundle document with an optional list of authorities.
     ///
     /// # Errors
-    /// When the document as a whole cannot be used.
+    /// If the document as a whole is invalid.
     pub fn from_document(
         trust_domain: &TrustDomain,
         document: &[u8],
@@ -150,7 +150,7 @@ impl ClusterAuthorities {
         let read = |node: &JsonNode| <CertificateHash as hex::FromHex>::from_hex(node.text()?).ok();
         let authorities = object.get(AUTHORITIES_MEMBER).map(|listed| match listed {
             JsonNode::Array(hashes) => Arc::new(hashes.iter().filter_map(read).collect()),
-            // Something that cannot be read names nobody.
+            // Fail closed: a malformed list trusts no authority.
             _ => Arc::default(),
         });
         let bundle = Arc::new(bundle);
@@ -161,7 +161,7 @@ impl ClusterAuthorities {
         Ok((trust, skipped))
     }
 
-    /// Writes the bundle document with one more member, which lists the authorities.
+    /// Writes the bundle document with an extra member that lists the authorities.
     #[must_use]
     pub fn to_document(&self) -> Vec<u8> {
         let listed = self.authorities.as_ref();

@@ -1,14 +1,13 @@
-//! Durations as people write them: `90s`, `1h30m`, `250ms`.
+//! Human-readable durations such as `90s`, `1h30m` and `250ms`.
 //!
-//! Responsible for that text and its meaning. Always holds: a unit is required, because a bare
-//! number says nothing; what is displayed can be read again. Not here: sensible bounds.
+//! A unit is required, because a bare number is ambiguous. Displayed values can be parsed again. Callers enforce their
+//! own bounds.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A duration with its text form: whole numbers with the units `d h m s ms`, largest first, each
-/// at most once.
+/// A duration written as integers with the units `d h m s ms`, in descending order and each at most once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DurationText(pub Duration);
 
@@ -21,13 +20,13 @@ const UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Why a text is not a duration.
+/// An error parsing a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationTextError {
     /// A number without a unit.
     #[error("a duration needs a unit (d, h, m, s or ms), like {0}s")]
     UnitMissing(String),
-    /// Something else than numbers and units, or units in the wrong order.
+    /// The string has something other than numbers and units, or its units are out of order.
     #[error("{0:?} is not a duration: write it like 90s, 1h30m or 250ms")]
     Malformed(String),
     /// More than 2⁶⁴ milliseconds.
@@ -36,10 +35,10 @@ pub enum DurationTextError {
 }
 
 impl DurationText {
-    /// Reads a duration.
+    /// Parses a duration.
     ///
     /// # Errors
-    /// [`DurationTextError`] says what is wrong.
+    /// [`DurationTextError`] if the string is invalid.
     pub fn parse(text: &str) -> Result<Self, DurationTextError> {
         let malformed = || DurationTextError::Malformed(text.to_owned());
         let too_long = || DurationTextError::TooLong(text.to_owned());
@@ -58,7 +57,7 @@ impl DurationText {
             if unit.is_empty() && after.is_empty() {
                 return Err(DurationTextError::UnitMissing(digits.to_owned()));
             }
-            // Units not taken yet are the smaller ones, so order and uniqueness follow.
+            // The iterator holds only the remaining, smaller units, which enforces order and uniqueness.
             let (_, millis) = units
                 .find(|(name, _)| *name == unit)
                 .ok_or_else(malformed)?;
@@ -84,7 +83,7 @@ impl FromStr for DurationText {
     }
 }
 
-/// Without days, because the replicated state may contain such texts: all releases have to write the same.
+/// Never uses days: these strings can end up in the replicated state, so all releases must format them identically.
 impl fmt::Display for DurationText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, millis) = (self.0.as_secs(), self.0.subsec_millis());
@@ -116,7 +115,7 @@ impl<'de> serde::Deserialize<'de> for DurationText {
                 DurationText::parse(text).map_err(E::custom)
             }
         }
-        // A number is refused by the visitor: it has no unit.
+        // The visitor rejects a bare number, because it has no unit.
         deserializer.deserialize_any(Visitor)
     }
 }

@@ -1,10 +1,7 @@
-//! Randomness, and the only place where it enters.
+//! Sources of randomness.
 //!
-//! Responsible for: the [`Entropy`] seam, the operating system's source behind it, and the
-//! shapes that callers draw from it.
-//! Always holds: the same seed gives the same sequence, so a simulated cluster replays.
-//! Not here: the randomness that the cryptographic library uses inside key generation and
-//! signing; it stays the library's own.
+//! All randomness comes from an [`Entropy`] source, except that the cryptographic library uses its own for key
+//! generation and signing. A seeded source always yields the same sequence, so a simulated cluster can be replayed.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,14 +28,14 @@ impl Entropy for SystemEntropy {
     }
 }
 
-/// A reproducible sequence; for tests and the simulator, never for keys that matter.
+/// A deterministic generator for tests and the simulator. Never use it for real keys.
 pub struct SeededEntropy {
     seed: u64,
     drawn: AtomicU64,
 }
 
 impl SeededEntropy {
-    /// The sequence that belongs to `seed`.
+    /// Creates a generator from `seed`.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self {
@@ -47,7 +44,7 @@ impl SeededEntropy {
         }
     }
 
-    /// A sequence of its own for `purpose`, so that one user's draws do not shift another's.
+    /// Derives an independent sequence for `purpose`, so that one consumer's draws do not affect another's.
     #[must_use]
     pub fn fork(&self, purpose: &str) -> Self {
         let seed = purpose
@@ -89,7 +86,7 @@ impl Entropy for SeededEntropy {
     }
 }
 
-/// Draws a fixed number of bytes.
+/// Returns `N` random bytes.
 #[must_use]
 pub fn draw_bytes<const N: usize>(entropy: &dyn Entropy) -> [u8; N] {
     let mut bytes = [0; N];
@@ -97,13 +94,13 @@ pub fn draw_bytes<const N: usize>(entropy: &dyn Entropy) -> [u8; N] {
     bytes
 }
 
-/// Draws a number, uniform over all of `u64`.
+/// Returns a uniformly distributed `u64`.
 #[must_use]
 pub fn draw_u64(entropy: &dyn Entropy) -> u64 {
     u64::from_le_bytes(draw_bytes(entropy))
 }
 
-/// Draws secret bytes that are wiped when they are dropped.
+/// Returns random bytes that are zeroized on drop.
 #[must_use]
 pub fn draw_secret(entropy: &dyn Entropy, length: usize) -> SecretBytes {
     let mut bytes = vec![0; length];
@@ -111,7 +108,7 @@ pub fn draw_secret(entropy: &dyn Entropy, length: usize) -> SecretBytes {
     SecretBytes::new(bytes)
 }
 
-/// Draws a version 4 UUID in its text form.
+/// Generates a version 4 UUID string.
 #[must_use]
 pub fn draw_uuid(entropy: &dyn Entropy) -> String {
     let random = u128::from_be_bytes(draw_bytes(entropy));
@@ -127,7 +124,7 @@ pub fn draw_uuid(entropy: &dyn Entropy) -> String {
     )
 }
 
-/// Whether this is a UUID in its text form, of whatever version.
+/// Returns true if `text` is a UUID of any version.
 #[must_use]
 pub fn is_uuid(text: &str) -> bool {
     let is_allowed = |byte: u8| byte == b'-' || byte.is_ascii_hexdigit();
@@ -135,8 +132,8 @@ pub fn is_uuid(text: &str) -> bool {
     groups.eq([8, 4, 4, 4, 12]) && text.bytes().all(is_allowed)
 }
 
-/// Draws a join token: a bearer secret of 122 random bits in the form of a UUID, as SPIRE's
-/// tools expect it.
+/// Generates a join token: a bearer secret of 122 random bits, formatted as a UUID for compatibility with SPIRE's
+/// tools.
 #[must_use]
 pub fn draw_token(entropy: &dyn Entropy) -> String {
     draw_uuid(entropy)

@@ -1,10 +1,8 @@
-//! Registration entries.
+//! Registration entries and their validation.
 //!
-//! Responsible for: [`RegistrationEntry`], the rule that a workload with these selectors on that
-//! node has this identity, and the checks that an entry must pass before it is stored.
-//! Always holds: an entry that passed [`RegistrationEntry::validate`] names only identities of
-//! its own trust domain, and none of those set aside for servers and agents.
-//! Not here: storing entries and deciding which of them an agent may see.
+//! A [`RegistrationEntry`] assigns an identity to the workloads that match its selectors under a given parent. An entry
+//! that passes [`RegistrationEntry::validate`] refers only to its own trust domain, and does not assign an identity
+//! that is reserved for servers and agents.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,37 +15,38 @@ use crate::selector::{Selector, Selectors};
 use crate::spiffe_id::SpiffeId;
 use crate::trust_domain::TrustDomain;
 
-/// The longest entry id in bytes.
+/// Maximum length of an entry ID in bytes.
 pub const ENTRY_ID_BYTES_MAX: usize = 255;
-/// The longest hint in bytes (SPIFFE Workload API section 5.2.1; bytes, decision A-27).
+/// Maximum length of a hint (SPIFFE Workload API section 5.2.1), measured in bytes (decision A-27).
 pub const HINT_BYTES_MAX: usize = 1_024;
-/// The longest TTL of an entry: what SPIRE's API can carry, an `int32` of seconds.
+/// Maximum TTL of an entry. SPIRE's API represents TTLs as `int32` seconds.
 pub const ENTRY_TTL_MAX: Duration = Duration::from_secs(i32::MAX as u64);
-/// The most selectors, DNS names or federated trust domains of one entry; bounds the work that
-/// one entry can cause at every match, certificate and bundle push.
+/// Maximum number of selectors, DNS names or federated trust domains per entry. It bounds the work that an entry adds
+/// to every match, certificate and bundle push.
 pub const ENTRY_LIST_ITEMS_MAX: usize = 256;
 
-/// DNS names of one certificate, and so of a new entry. Entries that were stored with more get tokens only.
+/// Maximum number of DNS names in a certificate, and therefore in a new entry. Stored entries with more get only
+/// JWT-SVIDs.
 pub const DNS_NAMES_MAX: usize = 64;
 
-/// The id of a registration entry, unique in the trust domain. A clone shares the text.
+/// The ID of a registration entry, unique in the trust domain. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId(Arc<str>);
 
-/// The text cannot be an entry id.
+/// The string is not a valid entry ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("entry id must be 1 to 255 bytes of A-Z, a-z, 0-9, '.', '-' and '_'")]
 pub struct EntryIdError;
 
-/// The entry that gives the user of a development cluster an identity. It matches each of the user's programs, so
-/// agents show it after all others.
+/// The ID of the entry for the user of a development cluster. It matches all of that user's processes, so agents list
+/// it last.
 pub const DEVELOPMENT_USER_ENTRY_ID: &str = "development-user";
 
 impl EntryId {
-    /// Checks `text` and takes it as an id.
+    /// Parses an entry ID.
     ///
     /// # Errors
-    /// When the text is empty, longer than 255 bytes or holds another character.
+    /// If `text` is empty, longer than 255 bytes or contains a disallowed character.
     pub fn parse(text: impl AsRef<str>) -> Result<Self, EntryIdError> {
         let text = text.as_ref();
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
@@ -57,7 +56,7 @@ impl EntryId {
         Ok(Self(text.into()))
     }
 
-    /// The text of the id.
+    /// Returns the ID as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -90,18 +89,18 @@ impl std::borrow::Borrow<str> for EntryId {
     }
 }
 
-/// Which workload, on which node, has which identity.
+/// A rule that assigns an identity to matching workloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationEntry {
-    /// Names the entry itself.
+    /// The ID of the entry.
     pub id: EntryId,
-    /// Rises by one at each change.
+    /// Incremented on every change.
     pub revision: u64,
-    /// The identity that the entry gives.
+    /// The identity that the entry assigns.
     pub spiffe_id: SpiffeId,
     /// The agent, node alias or server that may serve it.
     pub parent_id: SpiffeId,
-    /// All of these must be found on the workload.
+    /// A workload must have all of these selectors to match.
     pub selectors: Selectors,
     /// Lifetime of its X.509-SVIDs; `None` for the trust domain's default.
     pub x509_svid_ttl: Option<Duration>,
@@ -111,72 +110,72 @@ pub struct RegistrationEntry {
     pub federates_with: BTreeSet<TrustDomain>,
     /// Whether the identity may administer the servers.
     pub admin: bool,
-    /// Whether the identity may ask for an intermediate authority.
+    /// Whether the identity may request an intermediate CA certificate.
     pub downstream: bool,
-    /// When the entry may be removed; a matter of tidiness, not of security.
+    /// When the entry may be pruned. This is housekeeping, not a security control.
     pub expires_at: Option<Timestamp>,
     /// DNS names of its X.509-SVIDs; the first also becomes the common name.
     pub dns_names: Vec<String>,
     /// Whether agents hand the SVID to a store instead of the Workload API.
     pub store_svid: bool,
-    /// Operator's text that tells several identities of one workload apart.
+    /// A label set by the operator to distinguish a workload's identities.
     pub hint: String,
-    /// When the entry was made.
+    /// When the entry was created.
     pub created_at: Timestamp,
-    /// Whether agents fetch its X.509-SVID only when asked.
+    /// Whether agents fetch its X.509-SVID only on demand.
     pub disable_x509_svid_prefetch: bool,
     /// Whether its JWT-SVIDs carry a `jti`.
     pub jwt_svid_include_jti: bool,
 }
 
-/// The rule that an entry breaks.
+/// An error validating an entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntryError {
     /// The SPIFFE ID belongs to another trust domain.
     #[error("SPIFFE ID {id} is not in trust domain {trust_domain}")]
     ForeignSpiffeId {
-        /// The ID that was refused.
+        /// The rejected ID.
         id: SpiffeId,
-        /// The domain that stores the entry.
+        /// The entry's own trust domain.
         trust_domain: TrustDomain,
     },
-    /// The SPIFFE ID has no path, which a workload's must have.
+    /// The SPIFFE ID has no path, which a workload's ID requires.
     #[error("SPIFFE ID {id} has no path; a workload's ID needs one")]
     SpiffeIdWithoutPath {
-        /// The ID that was refused.
+        /// The rejected ID.
         id: SpiffeId,
     },
-    /// The SPIFFE ID is set aside for servers and agents.
+    /// The SPIFFE ID is reserved for servers and agents.
     #[error("SPIFFE ID {id} is reserved: /spire and all below it belong to servers and agents")]
     ReservedSpiffeId {
-        /// The ID that was refused.
+        /// The rejected ID.
         id: SpiffeId,
     },
     /// The parent ID belongs to another trust domain.
     #[error("parent ID {id} is not in trust domain {trust_domain}")]
     ForeignParentId {
-        /// The ID that was refused.
+        /// The rejected ID.
         id: SpiffeId,
-        /// The domain that stores the entry.
+        /// The entry's own trust domain.
         trust_domain: TrustDomain,
     },
     /// The parent ID has no path.
     #[error("parent ID {id} has no path; it must be an agent, a node alias or a server")]
     ParentIdWithoutPath {
-        /// The ID that was refused.
+        /// The rejected ID.
         id: SpiffeId,
     },
     /// There is no selector, so the entry would match everything.
     #[error("entry has no selector; at least one is needed")]
     NoSelector,
-    /// The selectors of an entry for a store are of several kinds.
+    /// An entry with `store_svid` has selectors of more than one kind.
     #[error("selectors of an entry with store_svid must all be of one kind")]
     MixedStoreSelectors,
-    /// A list is longer than 256.
+    /// A list has more than 256 items.
     #[error("entry has {count} {list_name}; at most 256 are allowed")]
     TooManyItems {
-        /// The list in words, for the message.
+        /// The name of the list, for the error message.
         list_name: &'static str,
         /// Number of items in the list.
         count: usize,
@@ -190,13 +189,13 @@ pub enum EntryError {
     /// The entry federates with its own trust domain.
     #[error("entry federates with its own trust domain {trust_domain}")]
     FederatesWithSelf {
-        /// The domain that stores the entry.
+        /// The entry's own trust domain.
         trust_domain: TrustDomain,
     },
     /// A DNS name is malformed.
     #[error("{name:?} is not a DNS name")]
     InvalidDnsName {
-        /// The name that was refused.
+        /// The rejected name.
         name: String,
     },
     /// The hint is longer than 1024 bytes.
@@ -208,10 +207,10 @@ pub enum EntryError {
 }
 
 impl RegistrationEntry {
-    /// Checks every rule that does not need other state.
+    /// Validates the entry without consulting other state.
     ///
     /// # Errors
-    /// The first rule that the entry breaks.
+    /// The first violation found.
     pub fn validate(&self, trust_domain: &TrustDomain) -> Result<(), EntryError> {
         self.validate_ids(trust_domain)?;
         self.validate_lists(trust_domain)?;
@@ -288,14 +287,13 @@ impl RegistrationEntry {
         self.expires_at.is_none_or(|end| now < end)
     }
 
-    /// Whether a workload with the selectors `have` gets this identity: all of the entry's are
-    /// among them.
+    /// Returns true if the workload has all of the entry's selectors.
     #[must_use]
     pub fn matches(&self, workload_selectors: &Selectors) -> bool {
         !self.selectors.is_empty() && self.selectors.is_subset(workload_selectors)
     }
 
-    /// The entry's selectors that `have` lacks: why a workload did not match.
+    /// Returns the entry's selectors that the workload lacks, to explain why it does not match.
     #[must_use]
     pub fn missing_selectors(&self, workload_selectors: &Selectors) -> Vec<Selector> {
         self.selectors
@@ -314,12 +312,12 @@ fn validate_ttl(field_name: &'static str, ttl: Option<Duration>) -> Result<(), E
     Err(EntryError::InvalidTtl { field_name })
 }
 
-/// Whether `name` may stand in a certificate as a DNS name: labels of letters, digits, hyphens
-/// and underscores (which Kubernetes and others use), the first perhaps a lone asterisk.
+/// Returns true if `name` is allowed as a DNS name in a certificate. Labels consist of letters, digits, hyphens and
+/// underscores (which Kubernetes and others use), and the first label may be a `*` wildcard.
 #[must_use]
 pub fn is_dns_name(name: &str) -> bool {
     let labels = match name.strip_prefix("*.") {
-        // A wildcard for a whole top-level domain is refused by every verifier.
+        // Every verifier rejects a wildcard for a whole top-level domain.
         Some(rest) if rest.contains('.') => rest,
         Some(_) => return false,
         None => name,

@@ -1,9 +1,9 @@
-//! How trust domains learn each other's bundles.
+//! Bundle endpoints and the rules for refreshing federated bundles.
 //!
-//! Responsible for: [`BundleEndpoint`], where a trust domain offers its bundle and how the server there shows who it is;
-//! whether a fetched bundle replaces the known one; when to fetch the next one.
-//! Always holds: a URL is `https://` and names no user; neither a trust domain nor a profile is ever guessed from it.
-//! Not here: fetching (`ca-server`), and who trusts a bundle.
+//! A [`BundleEndpoint`] is the URL of a trust domain's bundle together with the profile that authenticates its server.
+//! The URL always uses `https://` and has no user information, and neither the trust domain nor the profile is ever
+//! inferred from it. This module decides when to fetch and whether a fetched bundle replaces the stored one;
+//! `ca-server` does the fetching.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,47 +12,47 @@ use std::time::Duration;
 use crate::bundle::{Bundle, DEFAULT_REFRESH_PERIOD};
 use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 
-/// The longest URL of an endpoint.
+/// Maximum length of an endpoint URL in bytes.
 pub const ENDPOINT_URL_BYTES_MAX: usize = 512;
-/// An endpoint is not asked more often, whatever its bundle says.
+/// Minimum refresh period, regardless of the bundle's refresh hint.
 pub const FETCH_PERIOD_MIN: Duration = Duration::from_secs(10);
-/// Nor less often: a key that was withdrawn is trusted until then.
+/// Maximum refresh period. It bounds how long a revoked key stays trusted.
 pub const FETCH_PERIOD_MAX: Duration = Duration::from_hours(24);
-/// After failures, this many periods may pass at most.
+/// Maximum backoff after failures, in refresh periods.
 const PERIODS_AFTER_FAILURES_MAX: u32 = 4;
-/// The part of a period by which fetches are spread.
+/// Jitter is at most the period divided by this.
 const JITTER_DIVISOR: u32 = 10;
 
-/// Where a bundle is fetched: `https://host:port/path`.
+/// The URL of a bundle endpoint: `https://host:port/path`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointUrl(String);
 
-/// Why a text is not an [`EndpointUrl`].
+/// An error parsing an [`EndpointUrl`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointUrlError {
-    /// Longer than any URL that is of use.
+    /// The URL is too long.
     #[error("has more than 512 characters")]
     TooLong,
-    /// Not `https`.
+    /// The scheme is not `https`.
     #[error("does not begin with https://")]
     NotHttps,
-    /// Credentials, which nobody asks for.
+    /// The URL contains credentials, which a bundle endpoint never needs.
     #[error("contains a user name, which a bundle endpoint never needs")]
     HasUserInfo,
-    /// No host that could be called.
+    /// The host or port is invalid.
     #[error("has no host name or address, or no valid port, behind https://")]
     InvalidHostOrPort,
-    /// A character that has to be encoded.
+    /// The URL contains a character that must be percent-encoded.
     #[error("contains a space or another character that a URL cannot have")]
     InvalidCharacter,
 }
 
 impl EndpointUrl {
-    /// Reads a URL. A fragment is left out, because it is never sent.
+    /// Parses a URL. A fragment is dropped, because it is never sent to the server.
     ///
     /// # Errors
-    /// The rule that the text breaks (federation specification sections 5.2.1.1 and 5.2.2.1).
+    /// If the URL violates federation specification section 5.2.1.1 or 5.2.2.1.
     pub fn parse(text: &str) -> Result<Self, EndpointUrlError> {
         if text.len() > ENDPOINT_URL_BYTES_MAX {
             return Err(EndpointUrlError::TooLong);
@@ -78,10 +78,10 @@ impl EndpointUrl {
         Ok(Self(format!("https://{authority}{slash}{path}")))
     }
 
-    /// The URL that a redirect from here leads to.
+    /// Resolves the target of a redirect from this URL.
     ///
     /// # Errors
-    /// When that is no URL of a bundle endpoint.
+    /// If the target is not a valid bundle endpoint URL.
     pub fn resolve_redirect(&self, location: &str) -> Result<Self, EndpointUrlError> {
         if location.starts_with('/') && !location.starts_with("//") {
             return Self::parse(&format!("https://{}{location}", self.authority()));
@@ -89,13 +89,13 @@ impl EndpointUrl {
         Self::parse(location)
     }
 
-    /// As it is written.
+    /// Returns the URL as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Host and port, as they are written.
+    /// Returns the host and optional port, as written in the URL.
     #[must_use]
     pub fn authority(&self) -> &str {
         let rest = self.0.get("https://".len()..).unwrap_or_default();
@@ -103,7 +103,7 @@ impl EndpointUrl {
     }
 }
 
-/// Whether this is a host with or without a port.
+/// Returns true for a host with an optional port.
 fn is_authority(text: &str) -> bool {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
@@ -143,17 +143,17 @@ impl FromStr for EndpointUrl {
     }
 }
 
-/// How a server with a bundle shows who it is.
+/// How the server of a bundle endpoint is authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointProfile {
-    /// By a certificate for its host name, from an authority that browsers know.
+    /// By a Web PKI certificate for its host name.
     HttpsWeb,
     /// By an X.509-SVID with this ID.
     HttpsSpiffe(SpiffeId),
 }
 
 impl EndpointProfile {
-    /// Its name in the specification.
+    /// Returns the profile's name in the specification.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -162,10 +162,10 @@ impl EndpointProfile {
         }
     }
 
-    /// Reads the profile's name and the ID of the server, which only `https_spiffe` has.
+    /// Parses a profile name and the endpoint's SPIFFE ID, which only `https_spiffe` has.
     ///
     /// # Errors
-    /// When they do not fit together. One is never concluded from the other.
+    /// If either is invalid or they are inconsistent. Neither is ever inferred from the other.
     pub fn parse(name: &str, endpoint_id: Option<&str>) -> Result<Self, EndpointProfileError> {
         match (name, endpoint_id) {
             ("https_web", None) => Ok(Self::HttpsWeb),
@@ -183,52 +183,52 @@ impl EndpointProfile {
     }
 }
 
-/// Why there is no such profile.
+/// An error parsing an endpoint profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointProfileError {
-    /// Neither of the two.
+    /// The profile name is unknown.
     #[error("the profile is neither https_web nor https_spiffe")]
     Unknown,
-    /// Who has to answer is not known.
+    /// `https_spiffe` was given without the endpoint's SPIFFE ID.
     #[error("profile https_spiffe needs the SPIFFE ID of the endpoint")]
     MissingId,
-    /// The server has no SVID in this profile.
+    /// `https_web` was given with a SPIFFE ID, but its server has no SVID.
     #[error("profile https_web has no SPIFFE ID of the endpoint")]
     UnexpectedId,
     /// The ID is malformed.
     #[error("the SPIFFE ID of the endpoint is malformed")]
     InvalidId(#[from] SpiffeIdError),
-    /// No SVID has the ID of a trust domain.
+    /// The ID has no path, so no SVID can have it.
     #[error("the SPIFFE ID of the endpoint has no path, so it is nobody's")]
     IdWithoutPath,
 }
 
-/// Where a trust domain offers its bundle.
+/// The endpoint at which a trust domain serves its bundle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BundleEndpoint {
     /// Where the bundle is fetched.
     pub url: EndpointUrl,
-    /// How the server there shows who it is.
+    /// How the server is authenticated.
     pub profile: EndpointProfile,
 }
 
-/// What a fetched bundle is beside the known one.
+/// How a fetched bundle compares with the stored one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BundleFreshness {
     /// Nothing has changed.
     Same,
-    /// It replaces the known one.
+    /// It replaces the stored bundle.
     Newer,
-    /// It replaces the known one, but has the same sequence number, which it must not.
+    /// It replaces the stored bundle, but violates the specification by reusing its sequence number.
     ChangedWithSameSequence,
-    /// It was replaced before: somebody offers old data.
+    /// It has already been superseded, so the endpoint is serving stale data.
     Older,
 }
 
 impl BundleFreshness {
-    /// Compares the bundle that was fetched now. Only sequence numbers can make it an older one (federation specification
-    /// section 4.2).
+    /// Compares a fetched bundle with the stored one. Only a lower sequence number makes it older (federation
+    /// specification section 4.2).
     #[must_use]
     pub fn compare(stored: Option<&Bundle>, fetched: &Bundle) -> Self {
         let Some(stored) = stored else {
@@ -245,8 +245,10 @@ impl BundleFreshness {
     }
 }
 
-/// How long to wait before an endpoint is asked again, after so many failures in a row. `draw` spreads the servers of many
-/// trust domains. A success is followed by the next fetch when the bundle asks for it, a failure never before that.
+/// Returns the delay before the next fetch, given the number of consecutive failures.
+///
+/// After a success the delay is at most the refresh period, and after a failure at least that. `jitter_seed` spreads
+/// out the fetches of different trust domains.
 #[must_use]
 pub fn next_fetch_delay(
     stored: Option<&Bundle>,
@@ -269,7 +271,7 @@ pub fn next_fetch_delay(
     }
 }
 
-/// `whole · draw / 2⁶⁴`.
+/// Computes `whole · jitter_seed / 2⁶⁴`.
 fn part(whole: Duration, jitter_seed: u64) -> Duration {
     let millis = whole.as_millis().min(u128::from(u32::MAX));
     let millis = millis.saturating_mul(u128::from(jitter_seed)) >> 64;

@@ -1,9 +1,7 @@
-//! Grants: who has which role, where, and until when.
+//! Grants, which assign roles to operators.
 //!
-//! Responsible for: [`Grant`], its id, and the rules that one must keep.
-//! Always holds: a grant names at least one selector, and all of them must be shown; nobody is named in it but by
-//! what a sign-in or an SVID shows.
-//! Not here: storing grants, and finding those of a caller (`ca-server/state`).
+//! A [`Grant`] has at least one selector, and a caller must have all of them. Callers are identified only by selectors
+//! from a sign-in or an SVID. `ca-server/state` stores grants and looks them up.
 
 use std::str::FromStr;
 
@@ -14,77 +12,77 @@ use crate::scope::Scope;
 use crate::selector::{Selector, Selectors};
 use crate::spiffe_id::SpiffeId;
 
-/// The most selectors of one grant.
+/// Maximum number of selectors per grant.
 pub const GRANT_SELECTORS_MAX: usize = 16;
-/// The longest basis in bytes.
+/// Maximum length of the basis in bytes.
 pub const GRANT_BASIS_BYTES_MAX: usize = 256;
-/// The kind of the selector that an SVID shows: `spiffe:id:spiffe://example.org/ci`.
+/// The kind of an SVID holder's selector, as in `spiffe:id:spiffe://example.org/ci`.
 pub const SPIFFE_SELECTOR_KIND: &str = "spiffe";
 const SPIFFE_VALUE_PREFIX: &str = "id:";
 
 random_id! {
-    /// The id of a grant: 128 random bits, written as 32 hexadecimal digits.
+    /// The ID of a grant: 128 random bits, written as 32 hexadecimal digits.
     GrantId, "a grant's id has 32 hexadecimal digits in lower case"
 }
 
-/// Who has which role, where, and until when.
+/// An assignment of a role, limited by a scope and optionally in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// Names the grant.
+    /// The ID of the grant.
     pub id: GrantId,
-    /// What has to be shown, all of it.
+    /// The selectors that a caller must all have.
     pub who: Selectors,
-    /// What it allows.
+    /// The granted role.
     pub role: OperatorRole,
     /// Where it applies.
     pub scope: Scope,
-    /// When it ends; `None` if it never does.
+    /// When it expires; `None` if it never does.
     pub until: Option<Timestamp>,
-    /// When it lapses unless somebody has confirmed it.
+    /// When it lapses unless a review confirms it.
     pub review_by: Option<Timestamp>,
-    /// Why it was given, such as the number of a ticket.
+    /// The justification, such as a ticket number.
     pub basis: String,
-    /// When it was made.
+    /// When it was created.
     pub created_at: Timestamp,
 }
 
-/// The rule that a grant breaks.
+/// An error validating a grant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GrantError {
-    /// Anybody would have it.
+    /// The grant has no selector, so it would match every caller.
     #[error("grant names no selector; at least one is needed")]
     NoSelector,
-    /// More selectors than a grant may have.
+    /// The grant has too many selectors.
     #[error("grant has {count} selectors; at most {GRANT_SELECTORS_MAX} are allowed")]
     TooManySelectors {
         /// Number of selectors.
         count: usize,
     },
-    /// A selector of the kind `spiffe` that names no SVID of an operator or a workload.
+    /// A `spiffe` selector does not contain the SPIFFE ID of an operator or a workload.
     #[error(
         "selector {selector} must be spiffe:id: with the SPIFFE ID of a workload or an operator"
     )]
     InvalidSpiffeSelector {
-        /// What was given instead.
+        /// The rejected selector.
         selector: Selector,
     },
-    /// The role sees or takes from everybody, so a part of the trust domain cannot hold it.
+    /// The role reads or revokes across the whole trust domain, so it cannot have a narrower scope.
     #[error("role {role} applies everywhere; its scope must be /")]
     RoleRequiresRootScope {
         /// The role that applies everywhere.
         role: OperatorRole,
     },
-    /// The basis is too long, or not text.
+    /// The basis is too long or contains control characters.
     #[error("basis must be text of at most {GRANT_BASIS_BYTES_MAX} bytes")]
     InvalidBasis,
 }
 
 impl Grant {
-    /// Checks every rule that does not need other state.
+    /// Validates the grant without consulting other state.
     ///
     /// # Errors
-    /// The first rule that the grant breaks.
+    /// The first violation found.
     pub fn validate(&self) -> Result<(), GrantError> {
         let count = self.who.len();
         if count == 0 {
@@ -110,13 +108,13 @@ impl Grant {
         Ok(())
     }
 
-    /// Whether it gives anything at `now`: it has not ended, and no review is overdue.
+    /// Returns true if the grant is in effect at `now`: it has not expired, and no review is overdue.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.end().is_none_or(|end| now < end)
     }
 
-    /// Whether it lasts at least as long as another one.
+    /// Returns true if this grant lasts at least as long as `other`.
     #[must_use]
     pub fn outlasts(&self, other: &Self) -> bool {
         match (self.end(), other.end()) {
@@ -126,7 +124,7 @@ impl Grant {
         }
     }
 
-    /// Whether it gives no more time than another one, even if all reviews confirm both.
+    /// Returns true if this grant ends no later than `other`, even if every review confirms both.
     #[must_use]
     pub fn ends_no_later_than(&self, other: &Self) -> bool {
         let keeps_limit = |limit: Timestamp| self.until.is_some_and(|own| own <= limit);
@@ -137,25 +135,25 @@ impl Grant {
         self.until.into_iter().chain(self.review_by).min()
     }
 
-    /// Whether somebody who shows this has it.
+    /// Returns true if a caller with these selectors holds the grant.
     #[must_use]
     pub fn is_held_by(&self, caller_selectors: &Selectors) -> bool {
         !self.who.is_empty() && self.who.is_subset(caller_selectors)
     }
 
-    /// The SPIFFE IDs that it names.
+    /// Returns the SPIFFE IDs in the grant's selectors.
     pub fn holder_spiffe_ids(&self) -> impl Iterator<Item = SpiffeId> {
         self.who.iter().filter_map(named)
     }
 }
 
-/// The selector that the holder of an SVID with this ID shows. None if the ID is too long for one.
+/// Returns the selector for the holder of an SVID with this ID, or `None` if the ID is too long for a selector.
 #[must_use]
 pub fn spiffe_id_selector(id: &SpiffeId) -> Option<Selector> {
     Selector::new(SPIFFE_SELECTOR_KIND, format!("{SPIFFE_VALUE_PREFIX}{id}")).ok()
 }
 
-/// The SPIFFE ID that a selector names.
+/// Extracts the SPIFFE ID from a `spiffe:id:` selector.
 fn named(selector: &Selector) -> Option<SpiffeId> {
     if selector.kind() != SPIFFE_SELECTOR_KIND {
         return None;

@@ -1,11 +1,9 @@
-//! Hybrid post-quantum signatures on certificates.
+//! Hybrid post-quantum signatures on certificates, using the alternative signature of X.509 (10/2019) clauses 7.2.2 and
+//! 9.8.
 //!
-//! Responsible for: the alternative signature of X.509 (10/2019) clauses 7.2.2 and 9.8: its
-//! three extensions, what it is over, and when it is demanded.
-//! Always holds: both signatures count (AND, never OR); the demand comes from the issuer's
-//! certificate, never from the certificate in question; the extensions are not critical, so
-//! verifiers that know nothing of them see a normal P-256 certificate.
-//! Not here: the keys (`authority`) and the rest of path validation (`svid::x509::verify`).
+//! Both signatures must verify. Whether the alternative signature is required depends on the issuer's certificate,
+//! never on the certificate being verified. Its three extensions are non-critical, so verifiers without hybrid support
+//! see an ordinary P-256 certificate. The rest of path validation is in `svid::x509::verify`.
 
 pub mod pretbs;
 pub mod verify;
@@ -18,15 +16,14 @@ use crate::svid::x509::structure::{encode_extension, encode_sequence, has_algori
 
 pub use verify::HybridError;
 
-/// subjectAltPublicKeyInfo: the key of the alternative signatures, in certificates of those who
-/// make such signatures.
+/// subjectAltPublicKeyInfo: the alternative public key of an issuer that makes alternative signatures.
 pub const SUBJECT_ALT_PUBLIC_KEY_INFO: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.72");
-/// altSignatureAlgorithm: how the alternative signature was made; itself covered by it.
+/// altSignatureAlgorithm: the algorithm of the alternative signature, which also covers this extension.
 pub const ALT_SIGNATURE_ALGORITHM: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.73");
 /// altSignatureValue: the alternative signature.
 pub const ALT_SIGNATURE_VALUE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.74");
 
-/// How an alternative signature is made. We sign with ML-DSA-65 and verify all three.
+/// An algorithm for alternative signatures. We sign with ML-DSA-65 and verify all three.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlternativeAlgorithm {
     /// ML-DSA-44.
@@ -40,7 +37,7 @@ pub enum AlternativeAlgorithm {
 impl AlternativeAlgorithm {
     const ALL: [Self; 3] = [Self::MlDsa44, Self::MlDsa65, Self::MlDsa87];
 
-    /// The name of FIPS 204.
+    /// The algorithm's name in FIPS 204.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -60,8 +57,7 @@ impl AlternativeAlgorithm {
         }
     }
 
-    /// The algorithm that a whole AlgorithmIdentifier names; parameters must be absent
-    /// (RFC 9881 section 2).
+    /// Parses a DER AlgorithmIdentifier, whose parameters must be absent (RFC 9881 section 2).
     #[must_use]
     pub fn from_algorithm_identifier(identifier_der: &[u8]) -> Option<Self> {
         Self::ALL
@@ -69,7 +65,7 @@ impl AlternativeAlgorithm {
             .find(|algorithm| has_algorithm_id(identifier_der, &algorithm.id()))
     }
 
-    /// The algorithm of the alternative signatures that a key of this kind makes.
+    /// Returns the alternative signature algorithm for this key type, if there is one.
     #[must_use]
     pub const fn from_key_algorithm(algorithm: KeyAlgorithm) -> Option<Self> {
         match algorithm {
@@ -98,7 +94,6 @@ impl AlternativeAlgorithm {
     }
 }
 
-/// An extension that is not critical.
 pub(crate) fn non_critical_extension(oid: ObjectIdentifier, value: &[u8]) -> der::Result<Vec<u8>> {
     encode_extension(oid, false, value)
 }

@@ -1,9 +1,7 @@
-//! ID tokens of OpenID Connect: what an identity provider says of somebody who signed in there.
+//! Verification of OpenID Connect ID tokens.
 //!
-//! Responsible for: a provider's keys, and everything between the text of a token and the claims that may be believed.
-//! Always holds: the algorithm is judged before anything else, and is one that needs a private key; what [`IdToken`] says
-//! was signed by a key of the provider, for this client, and is not over.
-//! Not here: fetching keys, and what somebody may do (`ca-server`).
+//! The algorithm is checked first and must be asymmetric. An [`IdToken`] has been signed by one of the provider's keys,
+//! was issued for this client, and has not expired. `ca-server` fetches the keys and authorizes the subject.
 
 use std::time::Duration;
 
@@ -17,21 +15,21 @@ use crate::jose::jwk::Jwk;
 use crate::jose::{CompactJws, CompactJwsError, JwsAlgorithm, parse_numeric_date};
 use crate::json::{JsonError, JsonNode, JsonObject};
 
-/// The largest token that is looked at, in bytes: somebody may be in hundreds of groups.
+/// Maximum size of a token in bytes. It is generous because a user may be in hundreds of groups.
 pub const ID_TOKEN_BYTES_MAX: usize = 64 << 10;
-/// The most that the provider's clock may differ from ours.
+/// Maximum clock skew between the provider and this host.
 pub const ID_TOKEN_LEEWAY: Duration = Duration::from_secs(60);
-/// The most keys of a provider that are kept.
+/// Maximum number of keys kept per provider.
 const KEYS_MAX: usize = 64;
 
-/// The claim `nonce` of a token that is for this key: whoever has only a copy of the token cannot use it.
+/// Returns the `nonce` claim that binds a token to this key, so that a stolen token is useless on its own.
 #[must_use]
 pub fn nonce_for_key(nonce: &[u8], spki: &[u8]) -> String {
     let hash = Sha256::new().chain_update(nonce).chain_update(spki);
     URL_SAFE_NO_PAD.encode(hash.finalize())
 }
 
-/// Who says to have made a token. Nothing is verified, so this only tells which keys to try.
+/// Returns the token's unverified issuer. Use it only to choose which keys to try.
 #[must_use]
 pub fn claimed_issuer(token: &str) -> Option<String> {
     let jws = CompactJws::parse(token).ok()?;
@@ -41,23 +39,23 @@ pub fn claimed_issuer(token: &str) -> Option<String> {
     payload.text("iss").map(str::to_owned)
 }
 
-/// The keys by which a provider signs.
+/// A provider's signing keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProviderKeys(Vec<ProviderKey>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProviderKey {
     kid: Option<String>,
-    /// The only algorithm that it is for, if the provider says so.
+    /// The only algorithm allowed for this key, if the provider specifies one.
     algorithm: Option<JwsAlgorithm>,
     spki: Vec<u8>,
 }
 
-/// The document is not a JWK Set with a key that can verify.
+/// An error parsing a provider's JWK Set.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProviderKeysError {
-    /// Not JSON, or not an object without duplicates.
+    /// The document is not a JSON object, or has duplicate members.
     #[error("not a JWK Set")]
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// No key can verify a signature.
@@ -66,10 +64,10 @@ pub enum ProviderKeysError {
 }
 
 impl ProviderKeys {
-    /// Reads a JWK Set. Keys of other kinds and uses are left out.
+    /// Parses a JWK Set, skipping keys of unsupported types and uses.
     ///
     /// # Errors
-    /// When no key is left.
+    /// If the document is malformed or has no usable key.
     pub fn parse(document: &[u8]) -> Result<Self, ProviderKeysError> {
         let malformed = |error: JsonError| ProviderKeysError::Malformed(Box::new(error));
         let document = JsonObject::parse(document).map_err(malformed)?;
@@ -83,7 +81,7 @@ impl ProviderKeys {
         Ok(Self(keys.into_iter().take(KEYS_MAX).collect()))
     }
 
-    /// The keys that a token of this header may be signed by.
+    /// Returns the keys that match the header's key ID and algorithm.
     fn candidates(&self, header: &Header) -> impl Iterator<Item = &ProviderKey> {
         let is_named = |key: &ProviderKey| header.kid.is_none() || key.kid == header.kid;
         let is_for = |only| only == header.algorithm;
@@ -116,27 +114,27 @@ impl ProviderKey {
 /// The issuer and the audience that a token must have.
 #[derive(Debug, Clone, Copy)]
 pub struct ExpectedClaims<'a> {
-    /// The provider, letter by letter as in its own configuration document.
+    /// The issuer, exactly as in the provider's discovery document.
     pub issuer: &'a str,
-    /// The client that asked for it.
+    /// The client that requested the token.
     pub client_id: &'a str,
 }
 
-/// Claims of a provider that were found good.
+/// The verified claims of an ID token.
 #[derive(Debug, Clone, PartialEq)]
 pub struct IdToken {
-    /// What the provider calls the person; never given to another one.
+    /// The provider's identifier for the user, which is never reassigned.
     pub subject: String,
-    /// The value that whoever asked for the token bound it to.
+    /// The value that the client bound the token to.
     pub nonce: Option<String>,
-    /// When the provider made it.
+    /// When the token was issued.
     pub issued_at: Timestamp,
-    /// From when on it is worthless.
+    /// When the token expires.
     pub expires_at: Timestamp,
     claims: Map<String, Value>,
 }
 
-/// Why a token was refused.
+/// An error verifying an ID token.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdTokenError {
@@ -149,53 +147,53 @@ pub enum IdTokenError {
     /// It is not a signed token.
     #[error("ID token is not a signed JWT")]
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// `alg` is `none`, one with a shared secret, or unknown.
+    /// `alg` is `none`, symmetric or unknown.
     #[error("ID token is signed with {found:?}, not with one of RS, ES or PS with 256, 384 or 512")]
     UnsupportedAlgorithm {
         /// Algorithm that the token names.
         found: String,
     },
-    /// The token is of another kind, or demands an extension.
+    /// The token has another type, or requires a critical extension.
     #[error("token is not an ID token: its header says {found}")]
     WrongTokenType {
-        /// What is wrong with it.
+        /// The offending header.
         found: String,
     },
-    /// The provider has no such key, as far as is known.
+    /// None of the provider's known keys matches the token.
     #[error("ID token is signed by the key {kid:?}, which the provider does not publish")]
     UnknownKey {
-        /// The key that it names.
+        /// The token's key ID.
         kid: String,
     },
-    /// The signature is not the provider's.
+    /// The signature does not verify with the provider's keys.
     #[error("ID token's signature does not verify, so it was altered or forged")]
     InvalidSignature,
-    /// A claim that must be there is missing, or of the wrong type.
+    /// A required claim is missing or has the wrong type.
     #[error("claim {claim:?} of the ID token is missing or malformed")]
     InvalidClaim {
         /// Name of the claim, such as `aud`.
         claim: &'static str,
     },
-    /// Another provider made it.
+    /// The token is from another issuer.
     #[error("ID token is from the issuer {found:?}, not from {expected:?}")]
     IssuerMismatch {
-        /// The issuer that it names.
+        /// The token's issuer.
         found: String,
-        /// Issuer that the token should name.
+        /// The expected issuer.
         expected: String,
     },
-    /// It was made for another client.
+    /// The token was issued for another client.
     #[error("ID token is for another client than {expected:?}")]
     ClientIdMismatch {
-        /// The client that it should be for.
+        /// The expected client ID.
         expected: String,
     },
-    /// It was made for another service.
+    /// The token's audience is not exactly the expected one.
     #[error("ID token is for {found}, not for the audience {expected:?} alone")]
     AudienceMismatch {
-        /// The audiences that it names.
+        /// The token's audiences.
         found: String,
-        /// The only one that it should name.
+        /// The expected audience.
         expected: String,
     },
     /// It has expired.
@@ -203,15 +201,15 @@ pub enum IdTokenError {
     Expired {
         /// Its `exp`.
         at: Timestamp,
-        /// Time on this machine.
+        /// The current time on this host.
         now: Timestamp,
     },
-    /// Its time has not come.
+    /// The token is not valid yet.
     #[error("ID token was issued at {at}, and it is only {now} here: one of the clocks is wrong")]
     NotYetValid {
-        /// When it was made.
+        /// The later of its `iat` and `nbf`.
         at: Timestamp,
-        /// Time on this machine.
+        /// The current time on this host.
         now: Timestamp,
     },
 }
@@ -232,8 +230,8 @@ impl IdToken {
     /// Verifies a token with the provider's keys.
     ///
     /// # Errors
-    /// The first rule that it breaks; newer keys may help against [`IdTokenError::UnknownKey`], and against
-    /// [`IdTokenError::InvalidSignature`] if the provider gave another key the same name.
+    /// The first violation found. Refreshing the keys may resolve [`IdTokenError::UnknownKey`], and also
+    /// [`IdTokenError::InvalidSignature`] if the provider has reused a key ID.
     pub fn verify(
         token: &str,
         keys: &ProviderKeys,
@@ -243,11 +241,11 @@ impl IdToken {
         Self::verify_for(token, keys, now, |payload| check_parties(payload, expected))
     }
 
-    /// Verifies a token that was made for a program, such as a CI job: it names this audience and no other, so nobody who got
-    /// it for himself can use it here.
+    /// Verifies a token issued to a workload, such as a CI job. `audience` must be its only audience, so that another
+    /// recipient cannot replay the token here.
     ///
     /// # Errors
-    /// As [`Self::verify`].
+    /// See [`Self::verify`].
     pub fn verify_machine_token(
         token: &str,
         keys: &ProviderKeys,
@@ -305,13 +303,13 @@ impl IdToken {
         })
     }
 
-    /// A claim that is text.
+    /// Returns a claim if it is a string.
     #[must_use]
     pub fn string_claim(&self, claim: &str) -> Option<&str> {
         self.claims.get(claim)?.as_str()
     }
 
-    /// When the person last showed the provider who they are, if it says that.
+    /// Returns when the user last authenticated with the provider, if the token has `auth_time`.
     #[must_use]
     pub fn authenticated_at(&self) -> Option<Timestamp> {
         let seconds = self.claims.get("auth_time")?.as_f64()?;
@@ -320,8 +318,8 @@ impl IdToken {
         Some(Timestamp::from_unix_millis(millis))
     }
 
-    /// A claim that is one text or several. What is not text in it is left out. It may stand below others, as
-    /// `realm_access.roles` does.
+    /// Returns a claim that is a string or an array of strings, skipping other values. The claim may be nested, as in
+    /// `realm_access.roles`.
     #[must_use]
     pub fn string_list_claim(&self, claim: &str) -> Vec<&str> {
         match find(&self.claims, claim) {
@@ -331,7 +329,7 @@ impl IdToken {
         }
     }
 
-    /// A claim that is one value or several, as text: numbers and truth values too.
+    /// Returns the values of a scalar or array claim as strings, including numbers and booleans.
     #[must_use]
     pub fn claim_values_as_strings(&self, claim: &str) -> Vec<String> {
         let text = |value: &Value| match value {
@@ -347,8 +345,8 @@ impl IdToken {
         }
     }
 
-    /// Whether the provider left a claim out because it was too long, and names another place for it
-    /// (OpenID Connect Core section 5.6.2).
+    /// Returns true if the provider omitted the claim because of its size and refers to another source for it (OpenID
+    /// Connect Core section 5.6.2).
     #[must_use]
     pub fn is_distributed_claim(&self, claim: &str) -> bool {
         let names = self.claims.get("_claim_names").and_then(Value::as_object);
@@ -356,7 +354,7 @@ impl IdToken {
     }
 }
 
-/// The claim of this name, or the one to which its parts lead. Names may contain dots themselves, as URLs do.
+/// Looks up a claim by name or by dotted path. Names may themselves contain dots, as URLs do.
 fn find<'a>(claims: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     let below = |at| {
         let (first, rest) = name.split_at_checked(at)?;
@@ -394,18 +392,18 @@ impl Header {
     }
 }
 
-/// As much of a text from outside as an error may repeat.
+/// Truncates untrusted text for use in an error.
 fn shown(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-/// Issuer, audience and authorized party (OpenID Connect Core section 3.1.3.7).
+/// Checks the issuer, audience and authorized party (OpenID Connect Core section 3.1.3.7).
 fn check_parties(payload: &JsonObject, expected: ExpectedClaims<'_>) -> Result<(), IdTokenError> {
     check_issuer(payload, expected.issuer)?;
     let audience = audiences(payload)?;
     let is_ours = |party: &str| party == expected.client_id;
     let is_for_us = audience.iter().any(|party| is_ours(party));
-    // A token for several has to say who asked for it.
+    // A token with several audiences must name its authorized party.
     let is_by_us = match payload.get("azp") {
         None => audience.len() == 1,
         Some(party) => party.text().is_some_and(is_ours),
@@ -430,7 +428,7 @@ fn check_issuer(payload: &JsonObject, expected: &str) -> Result<(), IdTokenError
     }
 }
 
-/// For whom the token is. One text is a list of one.
+/// Returns the `aud` claim, treating a single string as a list of one.
 fn audiences(payload: &JsonObject) -> Result<Vec<&str>, IdTokenError> {
     let audiences = match payload.get("aud") {
         Some(JsonNode::String(one)) => Some(vec![one.as_str()]),
@@ -440,7 +438,7 @@ fn audiences(payload: &JsonObject) -> Result<Vec<&str>, IdTokenError> {
     audiences.ok_or(IdTokenError::InvalidClaim { claim: "aud" })
 }
 
-/// Returns when the token was made, and when it ends.
+/// Checks the token's dates and returns its issue and expiry times.
 fn check_dates(
     payload: &JsonObject,
     now: Timestamp,

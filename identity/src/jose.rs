@@ -1,11 +1,8 @@
-//! JSON Web Signatures, as far as SPIFFE uses them.
+//! The subset of JSON Web Signature that SPIFFE uses: the compact serialisation and the nine algorithms of JWT-SVID
+//! section 2.1.
 //!
-//! Responsible for: the nine signature algorithms that JWT-SVID section 2.1 allows, and the
-//! compact serialisation.
-//! Always holds: an algorithm is used only with a key of the kind that it names, so a token
-//! cannot choose how its own key is understood; nothing is parsed leniently.
-//! Not here: claims (`svid::jwt`), and headers that would fetch or carry a key (`jku`, `jwk`,
-//! `x5u`, `x5c`): they are never acted on.
+//! An algorithm is used only with a key of the matching type, which prevents algorithm confusion. Parsing is strict.
+//! Headers that reference or embed a key (`jku`, `jwk`, `x5u`, `x5c`) are ignored. Claims are handled in `svid::jwt`.
 
 pub mod jwk;
 
@@ -40,23 +37,23 @@ pub enum JwsAlgorithm {
     Ps512,
 }
 
-/// The signature does not belong to the message and the key.
+/// An error verifying a JWS signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JwsError {
-    /// The key is of another kind than the algorithm needs.
+    /// The key type does not match the algorithm.
     #[error("key is not of the kind that {} needs", .algorithm.name())]
     KeyMismatch {
-        /// The algorithm named.
+        /// The requested algorithm.
         algorithm: JwsAlgorithm,
     },
-    /// The signature is not the key's over this message.
+    /// The signature does not verify.
     #[error("signature does not verify")]
     InvalidSignature,
 }
 
 impl JwsAlgorithm {
-    /// All of them, in the order of the specification.
+    /// All algorithms, in the order of the specification.
     pub const ALL: [Self; 9] = [
         Self::Rs256,
         Self::Rs384,
@@ -69,7 +66,7 @@ impl JwsAlgorithm {
         Self::Ps512,
     ];
 
-    /// The algorithm with this registered name; case matters.
+    /// Looks up an algorithm by its case-sensitive registered name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
@@ -93,8 +90,8 @@ impl JwsAlgorithm {
         }
     }
 
-    /// The algorithm in which a key signs tokens: the one of its curve, RS256 for RSA; none for
-    /// a key that JWT-SVID has no algorithm for, such as Ed25519.
+    /// Returns the algorithm that a key signs tokens with: the one for its curve, or RS256 for RSA. Returns `None` for
+    /// key types that JWT-SVID does not support, such as Ed25519.
     #[must_use]
     pub const fn for_key(key: &Jwk) -> Option<Self> {
         match key.curve() {
@@ -129,11 +126,11 @@ impl JwsAlgorithm {
         }
     }
 
-    /// Checks a JWS signature (for ECDSA `r || s`) by the key in `spki`.
+    /// Verifies a JWS signature (`r || s` for ECDSA) with the key in `spki`.
     ///
     /// # Errors
-    /// [`JwsError::KeyMismatch`] when the key is of another kind than the algorithm's,
-    /// [`JwsError::InvalidSignature`] when the signature is not good.
+    /// [`JwsError::KeyMismatch`] if the key type does not match the algorithm, or [`JwsError::InvalidSignature`] if the
+    /// signature does not verify.
     pub fn verify(self, spki: &[u8], message: &[u8], signature: &[u8]) -> Result<(), JwsError> {
         let mismatch = JwsError::KeyMismatch { algorithm: self };
         let key = Jwk::from_spki(spki).map_err(|_| mismatch)?;
@@ -150,7 +147,6 @@ impl JwsAlgorithm {
     }
 }
 
-/// Why a text is not a JWS in compact serialisation.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CompactJwsError {
     #[error("not three base64url parts joined by dots")]
@@ -165,7 +161,7 @@ pub(crate) enum CompactJwsError {
     },
 }
 
-/// A JWS taken apart but not verified; the parts are decoded when they are asked for.
+/// An unverified JWS, split into parts that are decoded on demand.
 #[derive(Debug)]
 pub(crate) struct CompactJws<'a> {
     signing_input: &'a str,
@@ -215,8 +211,7 @@ impl<'a> CompactJws<'a> {
     }
 }
 
-/// base64url without padding, and without stray bits in the last character: a token has one
-/// spelling only.
+/// Decodes canonical base64url, with no padding or trailing bits, so that a token has only one encoding.
 fn decode(part: &'static str, text: &str) -> Result<Vec<u8>, CompactJwsError> {
     URL_SAFE_NO_PAD
         .decode(text)
@@ -232,7 +227,7 @@ fn object(part: &'static str, text: &str) -> Result<JsonObject, CompactJwsError>
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NumericDateError;
 
-/// A NumericDate (RFC 7519 section 2): a number of seconds, perhaps with a fraction.
+/// Parses a NumericDate (RFC 7519 section 2): a number of seconds with an optional fraction.
 pub(crate) fn parse_numeric_date(
     payload: &JsonObject,
     claim: &str,
@@ -254,7 +249,7 @@ pub(crate) fn parse_numeric_date(
     Ok(Some(Timestamp::from_unix_millis(millis)))
 }
 
-/// Joins a signing input and a raw signature to a compact JWS.
+/// Joins a signing input and a raw signature into a compact JWS.
 pub(crate) fn attach_signature(signing_input: &str, signature: &[u8]) -> String {
     format!("{signing_input}.{}", URL_SAFE_NO_PAD.encode(signature))
 }

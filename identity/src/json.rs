@@ -1,11 +1,8 @@
-//! JSON that notices duplicate names.
+//! A JSON parser for untrusted input that detects duplicate member names.
 //!
-//! Responsible for: parsing JSON from outside without losing sight of a member that occurs
-//! twice. Two parsers that keep different ones of them see two different documents, so whoever
-//! signed or checked the one has said nothing about the other.
-//! Always holds: a [`JsonNode`] never panics or recurses without bound (`serde_json` stops at 128
-//! levels); an object that had a duplicate says so and cannot become a plain value.
-//! Not here: writing JSON, and what the members mean.
+//! Parsers that resolve duplicates differently see different documents, so a signature or check on one says nothing
+//! about the other. An object with a duplicate records it and cannot be converted to a plain value. A [`JsonNode`]
+//! never panics, and its recursion is bounded by `serde_json`'s limit of 128 levels.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,7 +12,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-/// A parsed value, duplicates still visible.
+/// A parsed value that keeps track of duplicate members.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum JsonNode {
     Null,
@@ -26,14 +23,13 @@ pub(crate) enum JsonNode {
     Object(JsonObject),
 }
 
-/// An object and the first name that it holds twice.
+/// An object and its first duplicated member name, if any.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct JsonObject {
     members: BTreeMap<String, JsonNode>,
     duplicate_name: Option<String>,
 }
 
-/// Why bytes are not the JSON that is wanted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
     #[error("not well-formed JSON")]
@@ -45,8 +41,7 @@ pub(crate) enum JsonError {
 }
 
 impl JsonObject {
-    /// Parses a document that must be an object without a duplicate name at its top; what lies
-    /// below is left to the caller.
+    /// Parses an object that has no duplicate members at the top level. The caller must check nested objects.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, JsonError> {
         match serde_json::from_slice(bytes).map_err(JsonError::Syntax)? {
             JsonNode::Object(Self {
@@ -62,7 +57,7 @@ impl JsonObject {
         self.members.get(name)
     }
 
-    /// The member as text; `None` when it is absent or something else.
+    /// Returns the member if it is present and a string.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.get(name).and_then(JsonNode::text)
     }
@@ -71,7 +66,7 @@ impl JsonObject {
         self.duplicate_name.as_deref()
     }
 
-    /// The same as a plain map, provided that no object at any level has a duplicate.
+    /// Converts the object to a plain map. Fails if there is a duplicate at any level.
     pub(crate) fn into_map(self) -> Result<Map<String, Value>, JsonError> {
         if let Some(name) = self.duplicate_name {
             return Err(JsonError::DuplicateMember { name });
@@ -84,7 +79,6 @@ impl JsonObject {
 }
 
 impl JsonNode {
-    /// The value as text; `None` when it is something else.
     pub(crate) fn text(&self) -> Option<&str> {
         if let Self::String(text) = self {
             Some(text)
@@ -142,7 +136,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<JsonNode, E> {
-        // JSON has no infinities; serde_json refuses what would overflow to one.
+        // JSON has no infinities, and serde_json rejects numbers that would overflow to one.
         Ok(Number::from_f64(number).map_or(JsonNode::Null, JsonNode::Number))
     }
 

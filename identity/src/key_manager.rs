@@ -1,8 +1,7 @@
-//! Keys that sign, and their signatures.
+//! Signing keys and signature verification.
 //!
-//! Responsible for: [`SigningKey`], its [`KeyAlgorithm`], and [`verify_signature`].
-//! Always holds: a signature counts only if the kind of its key is one that we make.
-//! Not here: which key is used when (`rotation`, the state machine), and sealing keys at rest.
+//! [`verify_signature`] accepts only a [`KeyAlgorithm`] that we also generate a [`SigningKey`] for. `rotation` and the
+//! state machine decide which key is in use.
 
 mod signing_key;
 
@@ -15,7 +14,7 @@ use crate::svid::x509::structure::PublicKeyParts;
 
 pub use signing_key::SigningKey;
 
-/// The kinds of keys that we make.
+/// The key types that Mintmark generates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyAlgorithm {
     /// ECDSA on P-256 with SHA-256, the default everywhere.
@@ -26,13 +25,12 @@ pub enum KeyAlgorithm {
     Ed25519,
     /// ML-DSA-65 (FIPS 204), pure, with an empty context.
     MlDsa65,
-    /// RSA with 2048 bits, PKCS #1 v1.5 and SHA-256: for tokens that go to services outside, some of which accept no
-    /// other.
+    /// RSA-2048 with PKCS #1 v1.5 and SHA-256, for tokens sent to external services, some of which accept only RSA.
     Rsa2048,
 }
 
 impl KeyAlgorithm {
-    /// Those that certificates, servers and agents have: all but RSA, which is for tokens alone.
+    /// The algorithms for certificates, servers and agents. RSA is excluded because it is only used for tokens.
     pub const ALL: [Self; 4] = [Self::EcP256, Self::EcP384, Self::Ed25519, Self::MlDsa65];
 
     /// The name used in configuration and messages.
@@ -47,7 +45,7 @@ impl KeyAlgorithm {
         }
     }
 
-    /// How signatures of this kind are made and verified.
+    /// Returns the verification algorithm for signatures by this key type.
     #[must_use]
     pub fn verification_algorithm(self) -> &'static dyn SignatureVerificationAlgorithm {
         match self {
@@ -59,7 +57,7 @@ impl KeyAlgorithm {
         }
     }
 
-    /// The kind of key that a DER SubjectPublicKeyInfo holds; `None` if it is not one of ours.
+    /// Returns the key type of a DER SubjectPublicKeyInfo, or `None` if it is unsupported.
     #[must_use]
     pub fn from_spki(spki: &[u8]) -> Option<Self> {
         let parts = PublicKeyParts::parse(spki).ok()?;
@@ -75,11 +73,11 @@ impl fmt::Display for KeyAlgorithm {
     }
 }
 
-/// Why a key could not be made, read or used.
+/// An error generating, parsing or using a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The bytes are not a private key of the expected kind.
+    /// The bytes are not a private key of the expected type.
     #[error("private key is malformed or of another kind")]
     Malformed,
     /// The cryptographic library failed.
@@ -87,19 +85,19 @@ pub enum KeyError {
     Failed(String),
 }
 
-/// Why a signature does not count.
+/// An error verifying a signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SignatureError {
-    /// The public key is malformed or not of a kind that we make.
+    /// The public key is malformed or of an unsupported type.
     #[error("public key is malformed or of an unknown kind")]
     InvalidPublicKey,
-    /// The key did not make this signature over this message.
+    /// The signature does not match the key and message.
     #[error("signature does not match")]
     Mismatch,
 }
 
-/// Verifies what [`SigningKey::sign`] made. `spki` is a DER SubjectPublicKeyInfo.
+/// Verifies a signature made by [`SigningKey::sign`]. `spki` is a DER SubjectPublicKeyInfo.
 ///
 /// # Errors
 /// See [`SignatureError`].
@@ -115,7 +113,7 @@ pub fn verify_signature(
         .map_err(|_| SignatureError::Mismatch)
 }
 
-/// SHA-256 of a DER SubjectPublicKeyInfo: how keys are named in records and logs.
+/// Returns the SHA-256 of a DER SubjectPublicKeyInfo, which identifies the key in records and logs.
 #[must_use]
 pub fn spki_sha256(spki: &[u8]) -> [u8; 32] {
     Sha256::digest(spki).into()

@@ -1,14 +1,11 @@
-//! The words and rules of a SPIFFE trust domain.
+//! The core types and rules of a SPIFFE trust domain.
 //!
-//! Responsible for: SPIFFE IDs, selectors, registration entries, trust bundles, authorities,
-//! X.509- and JWT-SVIDs, hybrid signatures, rotation arithmetic, and the seams through which
-//! time, randomness and keys enter the rest of the system.
+//! This crate defines SPIFFE IDs, selectors, registration entries, trust bundles, authorities, X.509- and JWT-SVIDs,
+//! hybrid signatures and rotation schedules, as well as the interfaces for time, randomness and keys.
 //!
-//! Always holds: nothing here performs I/O, spawns a task or reads a global; every value that
-//! came from outside is checked once, when it is parsed, and its type says so afterwards.
-//!
-//! Not here: wire formats (`mintmark-proto`), sockets and files (`mintmark-runtime`), and the
-//! decision who may have which identity (`ca-server`).
+//! It performs no I/O, spawns no tasks and reads no global state. External input is validated once, when it is parsed
+//! into a type. Wire formats are in `mintmark-proto`, sockets and files in `mintmark-runtime`, and the authorization of
+//! identities in `ca-server`.
 
 pub mod api_key;
 pub mod approval;

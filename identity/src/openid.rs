@@ -1,9 +1,8 @@
-//! What services outside read of a trust domain, to verify its JWT-SVIDs like the tokens of any OpenID provider.
+//! The OpenID Connect discovery document and key set, which let external services verify JWT-SVIDs like the tokens of
+//! any OpenID provider.
 //!
-//! Responsible for: the discovery document, the key set, and which issuers all such services accept.
-//! Always holds: a key says what it is, what it is for, and nothing else, because some services refuse whatever they do not
-//! expect; a key that is being withdrawn is not listed.
-//! Not here: the SPIFFE bundle, which workloads read (`bundle`), and serving the documents (`ca-server`).
+//! Each key has only the essential members, because some services reject any that they do not expect. Tainted keys are
+//! not listed. Workloads use the SPIFFE bundle (`bundle`) instead, and `ca-server` serves the documents.
 
 use serde::Serialize;
 
@@ -12,36 +11,36 @@ use crate::entry::is_dns_name;
 use crate::jose::JwsAlgorithm;
 use crate::jose::jwk::JwkMembers;
 
-/// Where a provider describes itself, below its issuer (OpenID Connect Discovery section 4).
+/// The path of the discovery document, relative to the issuer (OpenID Connect Discovery section 4).
 pub const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
-/// Where we have the keys, below the issuer.
+/// The path of the key set, relative to the issuer.
 pub const KEYS_PATH: &str = "/keys";
 
-/// An issuer that some services refuse.
+/// A reason why some services would reject an issuer URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssuerError {
-    /// It is no address that is encrypted.
+    /// The scheme is not `https`.
     #[error("does not begin with https://")]
     NotHttps,
-    /// The part behind `https://` is not a host.
+    /// The host is not a lower-case DNS name.
     #[error("has no DNS name of a host in lower-case letters behind https://")]
     InvalidHost,
-    /// It names a port.
+    /// The URL has a port.
     #[error("names a port; AWS accepts none")]
     HasPort,
-    /// It has more than a path.
+    /// The URL has whitespace, user information, a query or a fragment.
     #[error("contains a space, a user name, a query or a fragment")]
     ForbiddenUrlComponent,
-    /// There is a slash at the end.
+    /// The URL ends with a slash.
     #[error("ends with a slash, which some services drop and others do not")]
     TrailingSlash,
 }
 
-/// Checks an issuer by the strictest rules of the services that trust one.
+/// Validates an issuer URL against the strictest rules among relying services.
 ///
 /// # Errors
-/// The first rule that it breaks.
+/// The first violation found.
 pub fn check_issuer(issuer: &str) -> Result<(), IssuerError> {
     let rest = issuer
         .strip_prefix("https://")
@@ -66,7 +65,7 @@ pub fn check_issuer(issuer: &str) -> Result<(), IssuerError> {
     Ok(())
 }
 
-/// The keys by which services verify tokens: a plain JWK Set.
+/// The plain JWK Set that external services verify tokens with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OpenIdKeySet {
     keys: Vec<OpenIdKey>,
@@ -94,7 +93,7 @@ impl OpenIdKey {
 }
 
 impl From<&Bundle> for OpenIdKeySet {
-    /// The keys of this bundle that sign tokens, did so lately, or will.
+    /// Lists the bundle's untainted JWT keys: the active, recently active and prepared ones.
     fn from(bundle: &Bundle) -> Self {
         let trusted = bundle.jwt.iter().filter(|authority| !authority.tainted);
         Self {
@@ -104,18 +103,18 @@ impl From<&Bundle> for OpenIdKeySet {
 }
 
 impl OpenIdKeySet {
-    /// Whether no token can be verified with it.
+    /// Returns true if the set has no keys.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// What the keys are called in tokens.
+    /// Returns the key IDs.
     pub fn key_ids(&self) -> impl Iterator<Item = &str> {
         self.keys.iter().map(|key| key.kid.as_str())
     }
 
-    /// The algorithms in which the keys sign, each once.
+    /// Returns the distinct signature algorithms of the keys.
     #[must_use]
     pub fn algorithms(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.keys.iter().map(|key| key.alg).collect();
@@ -125,12 +124,13 @@ impl OpenIdKeySet {
     }
 }
 
-/// What a provider says of itself, as far as verifiers of tokens need it.
+/// The subset of OpenID provider metadata that token verifiers need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
-    /// Nobody signs in here. Some readers insist on the member, which the specification demands.
+    /// Empty, because this provider has no sign-in. The specification requires the member, and some clients enforce
+    /// that.
     authorization_endpoint: &'static str,
     response_types_supported: [&'static str; 1],
     subject_types_supported: [&'static str; 1],
@@ -138,7 +138,7 @@ pub struct DiscoveryDocument {
 }
 
 impl DiscoveryDocument {
-    /// The document of this issuer. Its keys are below it.
+    /// Builds the document for this issuer. The key set's URL is under the issuer's.
     #[must_use]
     pub fn new(issuer: &str, keys: &OpenIdKeySet) -> Self {
         Self {
@@ -166,7 +166,7 @@ mod tests {
         JwtAuthority::parse(kid, key.spki_der()).unwrap()
     }
 
-    /// What the strictest services check: AWS refuses other uses and `key_ops`, Google every member that it does not know.
+    /// Applies the strictest known checks: AWS rejects other uses and `key_ops`, and Google rejects any unknown member.
     fn is_strict(key: &Value) -> bool {
         let names: Vec<_> = key
             .as_object()

@@ -1,8 +1,7 @@
-//! Operators: people and tools that signed in.
+//! Operators: the users and tools that have signed in.
 //!
-//! Responsible for: [`Operator`], its id, and the rules that one must keep.
-//! Always holds: an operator is named by random digits, never by a name.
-//! Not here: how somebody signs in (`ca-server`), and what an operator may do (`grant`).
+//! An [`Operator`] is identified by a random ID, never by a name. Sign-in is implemented in `ca-server`, and
+//! permissions in `grant`.
 
 use std::time::Duration;
 
@@ -11,63 +10,63 @@ use crate::grant::SPIFFE_SELECTOR_KIND;
 pub use crate::random_id::OperatorId;
 use crate::selector::{Selector, Selectors};
 
-/// The most selectors that a sign-in may show: a person is in many groups.
+/// Maximum number of selectors from one sign-in. A user can be in many groups.
 pub const OPERATOR_SELECTORS_MAX: usize = 512;
-/// The kind of the selector that tells a person from all others.
+/// The kind of the selector that uniquely identifies a user.
 pub const PERSON_SELECTOR_KIND: &str = "oidc";
-/// How its value begins.
+/// The prefix of that selector's value.
 pub const PERSON_SELECTOR_PREFIX: &str = "sub:";
-/// What a sign-in shows for which the provider did not ask who sits there, because it remembered.
+/// The selector of a silent sign-in, in which the provider reused its session instead of authenticating the user.
 pub const SILENT_SIGN_IN_SELECTOR: (&str, &str) = ("flow", "remembered");
-/// So long after a sign-in its key approves critical actions.
+/// How long after a sign-in its key can approve critical actions.
 pub const FRESH_SIGN_IN_AGE_MAX: Duration = Duration::from_mins(10);
-/// The longest time between a sign-in and the next.
+/// Maximum length of a session.
 pub const SESSION_LENGTH_MAX: Duration = Duration::from_hours(12);
 
-/// Somebody who signed in.
+/// A user or tool that has signed in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operator {
-    /// Names the operator, as the last segment of the SPIFFE ID does.
+    /// The operator's ID, which is also the last segment of its SPIFFE ID.
     pub id: OperatorId,
-    /// What the last sign-in showed.
+    /// The selectors from the last sign-in.
     pub selectors: Selectors,
-    /// Whether nothing is granted until an admin lets the operator back in.
+    /// Whether all access is denied until an admin reinstates the operator.
     pub suspended: bool,
-    /// When the last sign-in was.
+    /// The time of the last sign-in.
     pub signed_in_at: Timestamp,
-    /// When the next one is due.
+    /// When the session expires.
     pub session_until: Timestamp,
-    /// SHA-256 of the key that the session is for. A person has one session at a time, so that what one sign-in showed
-    /// says nothing of another. A tool may have several: `None`.
+    /// SHA-256 of the session's key. A user has one session at a time, so the selectors of one sign-in never apply to
+    /// another. It is `None` for a tool, which may have several sessions.
     pub session_key_sha256: Option<[u8; 32]>,
 }
 
-/// The rule that an operator breaks.
+/// An error validating an operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperatorError {
-    /// More selectors than a sign-in may show.
+    /// The sign-in has too many selectors.
     #[error("sign-in shows {count} selectors; at most {OPERATOR_SELECTORS_MAX} are allowed")]
     TooManySelectors {
         /// Number of selectors.
         count: usize,
     },
-    /// A selector that only an SVID can show.
+    /// The sign-in has a selector that can only come from an SVID.
     #[error("sign-in shows {selector}, which only an SVID can show")]
     SpiffeSelector {
-        /// The one that is not allowed.
+        /// The rejected selector.
         selector: Selector,
     },
-    /// The session is too long, or ends before it begins.
+    /// The session is too long, or expires before it starts.
     #[error("session must end after the sign-in, and within 12 hours")]
     InvalidSessionLength,
 }
 
 impl Operator {
-    /// Checks every rule that does not need other state.
+    /// Validates the operator without consulting other state.
     ///
     /// # Errors
-    /// The first rule that the operator breaks.
+    /// The first violation found.
     pub fn validate(&self) -> Result<(), OperatorError> {
         let count = self.selectors.len();
         if count > OPERATOR_SELECTORS_MAX {
@@ -85,7 +84,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Whether an SVID for the key with this hash is one of the session.
+    /// Returns true if an SVID for the key with this hash belongs to the current session.
     #[must_use]
     pub fn is_session_key(&self, key_sha256: Option<&[u8; 32]>) -> bool {
         self.session_key_sha256
@@ -93,7 +92,7 @@ impl Operator {
             .is_none_or(|own| Some(own) == key_sha256)
     }
 
-    /// What tells a person from all others, whatever else a sign-in shows.
+    /// Returns the selector that uniquely identifies the user.
     #[must_use]
     pub fn person_selector(&self) -> Option<&Selector> {
         let is_person = |one: &&Selector| {
@@ -102,7 +101,7 @@ impl Operator {
         self.selectors.iter().find(is_person)
     }
 
-    /// Whether the person showed the provider a moment ago who they are.
+    /// Returns true if the user authenticated with the provider recently, and not silently.
     #[must_use]
     pub fn is_sign_in_fresh(&self, now: Timestamp) -> bool {
         let was_remembered = |one: &Selector| (one.kind(), one.value()) == SILENT_SIGN_IN_SELECTOR;
@@ -110,7 +109,7 @@ impl Operator {
             && !self.selectors.iter().any(was_remembered)
     }
 
-    /// Whether the operator may do anything at `now`.
+    /// Returns true if the operator is not suspended and the session has not expired at `now`.
     #[must_use]
     pub fn is_active(&self, now: Timestamp) -> bool {
         !self.suspended && now < self.session_until

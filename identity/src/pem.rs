@@ -1,9 +1,7 @@
-//! PEM (RFC 7468): how certificates and keys stand in files.
+//! PEM encoding and lenient parsing of certificates (RFC 7468).
 //!
-//! Responsible for: writing one block, and reading the certificates of a text as people save, join and paste them.
-//! Always holds: what is written has lines of 64 characters and is read back to the same bytes; a certificate is read
-//! or the text is refused with the line, and never left out.
-//! Not here: what the bytes mean (`svid::x509`, `bundle`), and files (`mintmark-runtime`).
+//! Output has 64-character lines and round-trips. The parser tolerates the damage typical of saving, concatenating and
+//! pasting files. It never skips a certificate silently: it either reads it or fails with the line number.
 
 use std::borrow::Cow;
 
@@ -24,35 +22,35 @@ pub const PRIVATE_KEY_LABEL: &str = "PRIVATE KEY";
 /// Characters per line (RFC 7468 section 2).
 const LINE_LENGTH: usize = 64;
 
-/// What begins and ends the first and the last line of a block.
+/// The delimiter around the first and last line of a block.
 const DASHES: &str = "-----";
-/// One of them, also as word processors and web pages write it.
+/// The hyphen, and the dashes that word processors and web pages substitute for it.
 const DASH: [char; 3] = ['-', '–', '—'];
 
-/// How base64 is read: also where the padding was lost.
+/// A base64 decoder that tolerates missing padding.
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The text is not PEM.
+/// An error parsing PEM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
-    /// Not even a text.
+    /// The input is not text.
     #[error(transparent)]
     Text(#[from] TextError),
-    /// A block is damaged.
+    /// A block is malformed.
     #[error("the PEM block that begins in line {line} {problem}")]
     MalformedBlock {
-        /// Where it begins, counted from 1.
+        /// The 1-based line on which the block starts.
         line: usize,
-        /// What is wrong with it.
+        /// A description of the problem.
         problem: &'static str,
     },
 }
 
-/// One block with this label around DER bytes.
+/// Encodes DER bytes as one PEM block with this label.
 #[must_use]
 pub fn encode(label: &str, der: &[u8]) -> String {
     let body = STANDARD.encode(der);
@@ -70,7 +68,7 @@ pub fn encode(label: &str, der: &[u8]) -> String {
     text
 }
 
-/// Blocks of certificates, one after the other.
+/// Encodes certificates as consecutive PEM blocks.
 #[must_use]
 pub fn encode_certificates<C: AsRef<[u8]>>(chain: impl IntoIterator<Item = C>) -> String {
     chain
@@ -79,17 +77,17 @@ pub fn encode_certificates<C: AsRef<[u8]>>(chain: impl IntoIterator<Item = C>) -
         .collect()
 }
 
-/// The certificates of a text, in order; blocks of other kinds are passed over.
+/// Parses all certificates in order, skipping blocks with other labels.
 ///
 /// # Errors
-/// [`PemError`] when any block is damaged.
+/// [`PemError`] if any block is malformed.
 pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let text = text::decode_text(text)?;
     let mut found = Vec::new();
     let mut rest = text.as_ref();
     while let Some(at) = rest.find("BEGIN ") {
         let here = rest;
-        // The line is counted only for an error: counting it for each block would take the square of the time.
+        // Compute the line number only on error; doing so for every block would take quadratic time.
         let damaged = |problem| PemError::MalformedBlock {
             line: line_of(&text, here, at),
             problem,
@@ -117,7 +115,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         let der = LENIENT_BASE64
             .decode(bare(body).as_bytes())
             .map_err(|_| damaged("is not base64"))?;
-        // OpenSSL puts what it trusts the certificate for behind it.
+        // OpenSSL appends its trust settings to the certificate.
         let der = match first_element(&der).filter(|_| is_trusted) {
             Some(first) => first.to_vec(),
             None => der,
@@ -127,27 +125,28 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
     Ok(found)
 }
 
-/// Whether these words begin a certificate whose dashes were not copied, or not as they were. In a comment they have none.
+/// Detects a certificate header whose dashes were mangled in copying. The same words in a comment have no dashes at
+/// all.
 fn has_lost_dashes(before: &str, after: &str) -> bool {
     let rest = after.strip_prefix("BEGIN CERTIFICATE");
     rest.is_some_and(|rest| before.ends_with(DASH) || rest.starts_with(DASH))
 }
 
-/// The label of a block whose first line goes on with `after`, and what follows that line.
+/// Parses a `BEGIN` line and returns its label and the text that follows.
 fn label<'a>(before: &str, after: &'a str) -> Option<(&'a str, &'a str)> {
     before.ends_with(DASHES).then_some(())?;
     let (label, body) = after.strip_prefix("BEGIN ")?.split_once(DASHES)?;
     (!label.contains('\n')).then_some((label, body))
 }
 
-/// The line in which `rest`, a part of `text` up to its end, has this byte.
+/// Returns the line number of byte `at` in `rest`, which is a suffix of `text`.
 fn line_of(text: &str, rest: &str, at: usize) -> usize {
     let before = text.len().saturating_sub(rest.len()).saturating_add(at);
     let before = text.get(..before).unwrap_or_default();
     before.matches('\n').count().saturating_add(1)
 }
 
-/// Base64 without what stands between its lines: white space, also as programs write it into one line.
+/// Strips whitespace from base64, including the escaped line breaks of single-line encodings.
 fn bare(body: &str) -> Cow<'_, str> {
     let body = if body.contains('\\') {
         Cow::Owned(body.replace("\\r", "").replace("\\n", ""))
@@ -196,7 +195,7 @@ mod tests {
         assert_eq!(found, [CertificateDer::from(b"leaf".to_vec())]);
     }
 
-    /// Two certificates, as people join, indent and paste them.
+    /// Covers the ways in which users concatenate, indent and paste two certificates.
     #[test]
     fn no_certificate_is_left_out_however_the_text_was_saved() {
         let (one, two) = (
@@ -243,7 +242,7 @@ mod tests {
         }
     }
 
-    /// As `>>` of Windows PowerShell does it.
+    /// Windows PowerShell's `>>` produces such files.
     #[test]
     fn two_certificates_in_two_encodings_are_refused() {
         let whole = encode(CERTIFICATE_LABEL, b"a certificate");

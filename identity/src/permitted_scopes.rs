@@ -1,22 +1,20 @@
-//! Where an operator's roles apply.
+//! The scopes in which an operator's roles apply.
 //!
-//! Responsible for: [`ScopedRoles`], all roles that somebody has, and [`PermittedScopes`], the scopes in which they allow one kind
-//! of act.
-//! Always holds: a thing with two names, such as an entry with its parent, is in reach only if one scope holds both:
-//! who has two scopes cannot join them.
-//! Not here: what a role allows (`role`), and who has which (`grant`).
+//! [`ScopedRoles`] holds all of an operator's roles, and [`PermittedScopes`] the scopes in which they allow one
+//! permission. A resource with two IDs, such as an entry and its parent, is covered only if a single scope contains
+//! both, so an operator cannot bridge two scopes. See also `role` and `grant`.
 
 use crate::entry::RegistrationEntry;
 use crate::role::{OperatorRole, Permission, ScopedRole};
 use crate::scope::Scope;
 use crate::spiffe_id::SpiffeId;
 
-/// All roles that somebody has, each with its scope.
+/// All roles of an operator, each with its scope.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScopedRoles(Vec<ScopedRole>);
 
 impl ScopedRoles {
-    /// Those of an admin, who may do everything everywhere.
+    /// Returns the roles of an admin, who has every permission everywhere.
     #[must_use]
     pub fn admin() -> Self {
         Self(vec![ScopedRole {
@@ -25,7 +23,7 @@ impl ScopedRoles {
         }])
     }
 
-    /// Where they allow this.
+    /// Returns the scopes in which the roles allow `permission`.
     #[must_use]
     pub fn scopes_for(&self, permission: Permission) -> PermittedScopes {
         let allowing = self.0.iter().filter(|power| power.role.allows(permission));
@@ -33,14 +31,14 @@ impl ScopedRoles {
         PermittedScopes(scopes)
     }
 
-    /// Each role with its scope.
+    /// Iterates over the roles and their scopes.
     pub fn iter(&self) -> impl Iterator<Item = &ScopedRole> {
         self.0.iter()
     }
 }
 
 impl FromIterator<ScopedRole> for ScopedRoles {
-    /// Each role and scope counts once.
+    /// Removes duplicates.
     fn from_iter<T: IntoIterator<Item = ScopedRole>>(powers: T) -> Self {
         let mut powers: Vec<_> = powers.into_iter().collect();
         powers.sort();
@@ -49,7 +47,7 @@ impl FromIterator<ScopedRole> for ScopedRoles {
     }
 }
 
-/// Where somebody may do something: in each of these scopes.
+/// The scopes in which an operator has a permission.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PermittedScopes(Vec<Scope>);
 
@@ -60,37 +58,38 @@ impl PermittedScopes {
         Self(vec![Scope::whole_trust_domain()])
     }
 
-    /// Whether it is everywhere.
+    /// Returns true if the permission covers the whole trust domain.
     #[must_use]
     pub fn is_everywhere(&self) -> bool {
         self.0.iter().any(Scope::is_whole_trust_domain)
     }
 
-    /// Whether it is nowhere.
+    /// Returns true if there are no scopes.
     #[must_use]
     pub fn is_nowhere(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each scope includes everything below it.
+    /// Returns the scopes. Each includes all paths under it.
     #[must_use]
     pub fn scopes(&self) -> &[Scope] {
         &self.0
     }
 
-    /// Whether an identity is in reach.
+    /// Returns true if any scope contains the identity.
     #[must_use]
     pub fn contains_id(&self, id: &SpiffeId) -> bool {
         self.0.iter().any(|scope| scope.contains_id(id))
     }
 
-    /// Whether all of a scope is in reach.
+    /// Returns true if any scope contains all of `other`.
     #[must_use]
     pub fn contains_scope(&self, other: &Scope) -> bool {
         self.0.iter().any(|scope| scope.contains_scope(other))
     }
 
-    /// Whether an entry with these names can be made or changed: both lie in one scope.
+    /// Returns true if one scope contains both the entry's SPIFFE ID and its parent ID, as creating or updating it
+    /// requires.
     #[must_use]
     pub fn allows_entry(&self, entry: &RegistrationEntry) -> bool {
         let covers = |scope: &Scope| {
@@ -99,8 +98,8 @@ impl PermittedScopes {
         self.0.iter().any(covers)
     }
 
-    /// Whether an entry with this identity under this parent is in sight. A node, which belongs to no scope itself,
-    /// is in sight where it serves something that is.
+    /// Returns true if an entry with this SPIFFE ID and parent is visible. Nodes belong to no scope, so an entry whose
+    /// parent is a node only needs its SPIFFE ID to be in scope.
     #[must_use]
     pub fn can_see_entry(&self, spiffe_id: &SpiffeId, parent: &SpiffeId) -> bool {
         let shows = |scope: &Scope| {

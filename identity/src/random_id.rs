@@ -1,10 +1,9 @@
 //! Randomly generated IDs.
 //!
-//! Responsible for: `random_id!`, which makes a type for ids of one kind of thing, and the id that is part of a SPIFFE ID.
-//! Always holds: an id is 128 random bits and says nothing of what it names; it has one spelling.
-//! Not here: drawing the bits (`entropy`).
+//! `random_id!` defines a distinct ID type for each kind of resource. An ID is 128 random bits, reveals nothing about
+//! its resource, and has exactly one string form.
 
-/// Makes the type of an id, and the error for a text that is none.
+/// Defines an ID type. The literal is the message of its parse error.
 macro_rules! random_id {
     ($(#[$doc:meta])* $name:ident, $rule:literal) => {
         $(#[$doc])*
@@ -12,13 +11,13 @@ macro_rules! random_id {
         pub struct $name([u8; 16]);
 
         impl $name {
-            /// The id with these bits.
+            /// Creates an ID from its bytes.
             #[must_use]
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(bytes)
             }
 
-            /// Draws an id.
+            /// Generates a random ID.
             #[must_use]
             pub fn draw(entropy: &dyn $crate::entropy::Entropy) -> Self {
                 Self($crate::entropy::draw_bytes(entropy))
@@ -55,11 +54,11 @@ macro_rules! random_id {
 pub(crate) use random_id;
 
 random_id! {
-    /// The id of an operator: 128 random bits, written as 32 hexadecimal digits.
+    /// The ID of an operator: 128 random bits, written as 32 hexadecimal digits.
     OperatorId, "an operator's id has 32 hexadecimal digits in lower case"
 }
 
-/// The text is not such an id.
+/// The string is not a valid ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RandomIdError(pub(crate) &'static str);

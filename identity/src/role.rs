@@ -1,8 +1,7 @@
-//! The roles of operators, and what each may do.
+//! Operator roles and their permissions.
 //!
-//! Responsible for: [`OperatorRole`], [`Permission`], and the table of the two.
-//! Always holds: what is not in the table is denied; a role that sees or takes from everybody has no narrower scope.
-//! Not here: where a role applies (`scope`), and who has one (`grant`).
+//! An [`OperatorRole`] is denied every [`Permission`] that is not listed for it. Roles that read or revoke across the
+//! trust domain cannot be scoped. See `scope` for where a role applies and `grant` for who has it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,26 +11,26 @@ use crate::scope::Scope;
 /// Permissions that roles grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Permission {
-    /// See what lies in a scope: entries, agents, leaves of the audit log.
+    /// Read the entries, agents and audit events in a scope.
     Read,
-    /// See what lies in no scope: servers, authorities, and who has which role.
+    /// Read unscoped resources: servers, authorities and role assignments.
     ReadClusterWide,
-    /// Create an entry that ends within a day.
+    /// Create an entry that expires within a day.
     RegisterTemporarily,
     /// Create and change entries and join tokens.
     Register,
     /// Delete an entry.
     Unregister,
-    /// Take something from one: ban or evict an agent, suspend an operator, end a grant.
+    /// Revoke access: ban or evict an agent, suspend an operator or revoke a grant.
     RevokeAccess,
-    /// Approve a critical action that somebody else asked for, or deny it.
+    /// Approve or deny a critical action requested by another operator.
     Approve,
-    /// Give power: mint an SVID, mark an entry `admin` or `downstream`, grant a role, let an operator back in.
+    /// Grant privileges: mint an SVID, mark an entry `admin` or `downstream`, grant a role or reinstate an operator.
     GrantPrivileges,
 }
 
 impl Permission {
-    /// Every kind.
+    /// All permissions.
     pub const ALL: [Self; 8] = [
         Self::Read,
         Self::ReadClusterWide,
@@ -44,22 +43,22 @@ impl Permission {
     ];
 }
 
-/// What an operator is.
+/// The role of an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OperatorRole {
-    /// May do everything that operators may.
+    /// Has every permission.
     Admin,
-    /// Sees everything and withdraws anywhere.
+    /// Can read everything, revoke access anywhere and approve requests.
     Security,
-    /// Looks after the entries and join tokens of a scope.
+    /// Manages the entries and join tokens of a scope.
     Tenant,
-    /// Sees a scope, and may try things there for a day.
+    /// Can read a scope and create entries in it that last up to a day.
     Developer,
-    /// Sees everything and changes nothing.
+    /// Has read-only access to everything.
     Auditor,
 }
 
-/// No role is called this.
+/// The role name is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("role must be admin, security, tenant, developer or auditor")]
 pub struct RoleError;
@@ -86,7 +85,7 @@ impl OperatorRole {
         }
     }
 
-    /// Whether the role may do this, where it applies.
+    /// Returns true if the role has this permission within its scope.
     #[must_use]
     pub const fn allows(self, permission: Permission) -> bool {
         match self {
@@ -116,7 +115,7 @@ impl OperatorRole {
         }
     }
 
-    /// Whether the role can be given for a part of the trust domain.
+    /// Returns true if the role can be limited to part of the trust domain.
     #[must_use]
     pub const fn can_be_scoped(self) -> bool {
         matches!(self, Self::Tenant | Self::Developer)
@@ -138,10 +137,10 @@ impl FromStr for OperatorRole {
     }
 }
 
-/// A role, and where it applies.
+/// A role and the scope in which it applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScopedRole {
-    /// What its holder may do there.
+    /// The role.
     pub role: OperatorRole,
     /// Part of the trust domain in which the role applies.
     pub scope: Scope,

@@ -1,33 +1,31 @@
-//! When to renew an SVID and when to rotate an authority.
+//! Schedules for renewing SVIDs and rotating authorities.
 //!
-//! Responsible for: turning a validity into the instants at which something is due.
-//! Always holds: everything here is a pure function of its arguments; jitter is a number that
-//! the caller drew once and keeps, so a decision does not change by being asked for again.
-//! Not here: waiting, and doing what is due.
+//! All functions are pure. The caller draws a jitter seed once and keeps it, so repeating a query gives the same
+//! result.
 
 use std::time::Duration;
 
 use crate::clock::Timestamp;
 use crate::validity::{MIN_CA_TO_SVID_TTL_RATIO, Validity};
 
-/// How often an SVID is renewed at most in its life, whatever the clock says.
+/// Maximum number of renewals per SVID lifetime, regardless of clock skew.
 const RENEWALS_PER_LIFETIME_MAX: u32 = 20;
-/// Renewal falls due at this part of an SVID's life, in thousandths …
+/// The start of the renewal window, in thousandths of an SVID's lifetime.
 const RENEWAL_EARLIEST_PERMILLE: u64 = 400;
-/// … up to this one: early enough that more than half of the life remains to ride out an outage
-/// of every server, late enough that a fleet does not renew twice as often as it must.
+/// The width of the renewal window. It ends early enough to leave more than half of the lifetime for riding out an
+/// outage of all servers, and starts late enough that a fleet does not renew twice as often as necessary.
 const RENEWAL_SPREAD_PERMILLE: u64 = 80;
 
-/// When an X.509-SVID should be renewed: at 40 to 48 % of its life, counted from its issue (the
-/// backdate is not part of its life). `draw` spreads the fleet; draw it once per SVID.
+/// Returns when to renew an X.509-SVID: at 40 to 48 % of its lifetime, measured from issuance and excluding the
+/// backdate. `jitter_seed` spreads renewals across the fleet; draw it once per SVID.
 #[must_use]
 pub fn renewal_time(validity: Validity, jitter_seed: u64) -> Timestamp {
     renewal_time_between(validity.issue_time(), validity.not_after, jitter_seed)
 }
 
-/// The same for whoever received the SVID at `received_at`, by a clock of its own: never sooner than a
-/// twentieth of its life after that. To a clock that runs ahead every new SVID looks half spent; it
-/// asks for the next one a bounded number of times, not in a loop.
+/// Returns the renewal time, but no earlier than a twentieth of the lifetime after `received_at` on the local clock.
+///
+/// If that clock runs fast, every new SVID already looks due. The lower bound prevents a tight renewal loop.
 #[must_use]
 pub fn renewal_time_after_receipt(
     validity: Validity,
@@ -39,7 +37,7 @@ pub fn renewal_time_after_receipt(
         .max(received_at.saturating_add(life / RENEWALS_PER_LIFETIME_MAX))
 }
 
-/// When something without a backdate, such as a JWT-SVID, should be renewed.
+/// Returns when to renew a credential that is not backdated, such as a JWT-SVID.
 #[must_use]
 pub fn renewal_time_between(
     issued_at: Timestamp,
@@ -47,78 +45,78 @@ pub fn renewal_time_between(
     jitter_seed: u64,
 ) -> Timestamp {
     let life = expires_at.since(issued_at).as_millis();
-    // draw / 2^64 is uniform over [0, 1).
+    // jitter_seed / 2^64 is uniform over [0, 1).
     let spread = u128::from(RENEWAL_SPREAD_PERMILLE).saturating_mul(u128::from(jitter_seed));
     let part = (u128::from(RENEWAL_EARLIEST_PERMILLE) << 64).saturating_add(spread);
-    // Milliseconds of an i64 take 63 bits, and part less than 73: scale down before multiplying.
+    // `life` takes up to 63 bits and `part` under 73, so scale down before multiplying.
     let millis = (life.saturating_mul(part >> 32) >> 32) / 1_000;
     issued_at.saturating_add(Duration::from_millis(
         u64::try_from(millis).unwrap_or(u64::MAX),
     ))
 }
 
-/// When to prepare the successor of an authority: at half of its life.
+/// Returns when to prepare an authority's successor: halfway through its lifetime.
 #[must_use]
 pub fn successor_preparation_time(active_validity: Validity) -> Timestamp {
     remaining_part(active_validity, 2)
 }
 
-/// From when on a prepared successor may become active, provided that it is known everywhere:
-/// when one quarter of the old one's life remains.
+/// Returns the earliest time at which a fully acknowledged successor may be activated: when a quarter of the active
+/// authority's lifetime remains.
 #[must_use]
 pub fn activation_allowed_at(active_validity: Validity) -> Timestamp {
     remaining_part(active_validity, 4)
 }
 
-/// When a prepared successor becomes active whoever has not heard of it: when one sixth of the
-/// old one's life remains, which is as long as a leaf may live.
+/// Returns when a successor is activated even without all acknowledgements: when a sixth of the active authority's
+/// lifetime remains, which is the maximum TTL of a leaf.
 #[must_use]
 pub fn activation_forced_at(active_validity: Validity) -> Timestamp {
     remaining_part(active_validity, MIN_CA_TO_SVID_TTL_RATIO)
 }
 
-/// The instant at which one `parts`th of the life, counted from the issue, remains.
+/// Returns the time at which `1 / parts` of the lifetime remains, measured from issuance.
 fn remaining_part(validity: Validity, parts: u32) -> Timestamp {
     let life = validity.not_after.since(validity.issue_time());
     validity.not_after.saturating_sub(life / parts.max(1))
 }
 
-/// What the one who rotates an authority should do.
+/// The next step in rotating an authority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DueAuthorityStep {
-    /// Nothing before this instant, unless acknowledgements come in.
+    /// Nothing is due yet, unless acknowledgements arrive.
     Wait {
-        /// When to ask again at the latest.
+        /// The latest time to check again.
         until: Timestamp,
     },
     /// Prepare a successor and publish it.
     Prepare,
-    /// Let the prepared successor sign from now on.
+    /// Activate the prepared successor.
     Activate {
-        /// Whether this happens although not everybody acknowledged it.
+        /// Whether acknowledgements are still missing.
         forced: bool,
     },
-    /// There is no authority that could sign: make one and let it sign at once.
+    /// No authority can sign, so create one and activate it immediately.
     ColdStart,
 }
 
-/// The successor of an authority, as far as it has come.
+/// The state of a prepared successor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SuccessorStatus {
-    /// When it may sign.
+    /// Its validity period.
     pub validity: Validity,
-    /// Whether everybody who must know it has said so.
+    /// Whether all required parties have acknowledged it.
     pub acknowledged: bool,
 }
 
-/// Decides what is due for the authority that is `active_validity` and its `successor`.
+/// Decides the next rotation step from the active authority's validity and the state of its successor.
 #[must_use]
 pub fn due_authority_step(
     active_validity: Option<Validity>,
     successor: Option<SuccessorStatus>,
     now: Timestamp,
 ) -> DueAuthorityStep {
-    // A successor that ran out before it was ever used is as good as none.
+    // Ignore a successor that expired before it was activated.
     let successor = successor.filter(|successor| now < successor.validity.not_after);
     let Some(active_validity) =
         active_validity.filter(|active_validity| now < active_validity.not_after)

@@ -1,9 +1,7 @@
-//! Scopes: which part of a trust domain a role is for.
+//! Scopes, which limit a role to part of a trust domain.
 //!
-//! Responsible for: [`Scope`], a prefix of SPIFFE ID paths by whole segments.
-//! Always holds: a scope is spelled as a path is, so nothing is decoded, folded or normalised; `/acme` holds `/acme`
-//! and `/acme/db`, and neither `/acme2` nor `/Acme`.
-//! Not here: which roles there are (`role`), and who has them (`grant`).
+//! A [`Scope`] is a prefix of SPIFFE ID paths that matches whole segments, with no decoding, case folding or
+//! normalisation. `/acme` contains `/acme` and `/acme/db`, but not `/acme2` or `/Acme`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,14 +9,14 @@ use std::sync::Arc;
 
 use crate::spiffe_id::{SpiffeId, SpiffeIdError, check_path};
 
-/// The longest scope in bytes: it stands in leaves of the audit log.
+/// Maximum length of a scope in bytes. Scopes are recorded in audit events.
 pub const SCOPE_BYTES_MAX: usize = 255;
 
-/// A prefix of SPIFFE ID paths, by whole segments. `/` holds everything.
+/// A prefix of SPIFFE ID paths that matches whole segments. `/` contains every path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Scope(Arc<str>);
 
-/// The rule that a scope breaks.
+/// An error parsing a scope.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScopeError {
@@ -31,25 +29,25 @@ pub enum ScopeError {
         /// In bytes.
         length: usize,
     },
-    /// It is not a path of a SPIFFE ID.
+    /// It is not a valid SPIFFE ID path.
     #[error(transparent)]
     Path(#[from] SpiffeIdError),
-    /// It lies where only servers, agents and operators have their IDs.
+    /// It is under a path that is reserved for servers, agents and operators.
     #[error("/spire and /mintmark belong to servers, agents and operators")]
     Reserved,
 }
 
 impl Scope {
-    /// The scope that holds everything.
+    /// Returns the root scope, `/`.
     #[must_use]
     pub fn whole_trust_domain() -> Self {
         Self(Arc::from("/"))
     }
 
-    /// Parses `/`, or a path such as `/acme/web`.
+    /// Parses `/` or a path such as `/acme/web`.
     ///
     /// # Errors
-    /// The rule that the text breaks.
+    /// If `text` is not a valid scope.
     pub fn parse(text: &str) -> Result<Self, ScopeError> {
         if text.is_empty() {
             return Err(ScopeError::Empty);
@@ -68,25 +66,25 @@ impl Scope {
         Ok(Self(Arc::from(text)))
     }
 
-    /// The text of the scope.
+    /// Returns the scope as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether this is the scope that holds everything.
+    /// Returns true for the root scope.
     #[must_use]
     pub fn is_whole_trust_domain(&self) -> bool {
         &*self.0 == "/"
     }
 
-    /// Whether an identity lies in the scope.
+    /// Returns true if the identity is in this scope.
     #[must_use]
     pub fn contains_id(&self, id: &SpiffeId) -> bool {
         self.holds_path(id.path())
     }
 
-    /// Whether all that lies in `other` lies in this scope too.
+    /// Returns true if `other` is entirely within this scope.
     #[must_use]
     pub fn contains_scope(&self, other: &Self) -> bool {
         self.is_whole_trust_domain()
@@ -170,7 +168,7 @@ mod tests {
         assert!(Scope::parse("/spire2").is_ok());
     }
 
-    /// Segments that look alike, and some that no path may have.
+    /// Generates similar-looking segments, and some that are invalid in a path.
     fn segment() -> impl Strategy<Value = String> {
         prop::sample::select(vec![
             "acme", "Acme", "acme2", "acm", "e", "", "%61cme", "acme%2f", ".", "..", "a-b",

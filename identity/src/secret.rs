@@ -1,15 +1,10 @@
-//! Bytes that must not be seen.
-//!
-//! Responsible for: holding secret bytes so that they are wiped on drop, never printed, and
-//! compared in constant time.
-//! Always holds: `Debug` says only that there is a secret.
-//! Not here: encryption of secrets at rest.
+//! A container for secret bytes that is zeroized on drop, redacted in `Debug` output and compared in constant time.
 
 use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// Secret bytes, wiped when dropped.
+/// Secret bytes, zeroized on drop.
 #[derive(Clone)]
 pub struct SecretBytes(Zeroizing<Vec<u8>>);
 
@@ -20,13 +15,13 @@ impl SecretBytes {
         Self(Zeroizing::new(bytes))
     }
 
-    /// The secret itself; the name makes each use visible in review.
+    /// Returns the secret. The name makes each use stand out in code review.
     #[must_use]
     pub fn expose(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether both hold the same bytes; time depends on the lengths only.
+    /// Compares in constant time; the timing depends only on the lengths.
     #[must_use]
     pub fn ct_eq(&self, other: &[u8]) -> bool {
         aws_lc_rs::constant_time::verify_slices_are_equal(&self.0, other).is_ok()

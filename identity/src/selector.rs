@@ -1,10 +1,7 @@
-//! Selectors.
+//! Selectors: properties of a node or workload established by attestation, such as `unix:uid:1000`.
 //!
-//! Responsible for: [`Selector`], one property that attestation found on a node or a workload,
-//! such as `unix:uid:1000`.
-//! Always holds: the kind is 1 to 64 bytes without a colon, the value 1 to 4096 bytes, so the
-//! text form is unambiguous: the first colon ends the kind.
-//! Not here: what the values mean; that belongs to the attestor of the kind.
+//! The kind of a [`Selector`] is 1 to 64 bytes without a colon, and its value is 1 to 4096 bytes, so the first colon
+//! always separates the two. Each attestor defines the meaning of its values.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -12,20 +9,20 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The longest kind in bytes.
+/// Maximum length of a kind in bytes.
 pub const SELECTOR_KIND_BYTES_MAX: usize = 64;
-/// The longest value in bytes: the longest path that Linux knows.
+/// Maximum length of a value in bytes, which is the maximum path length on Linux.
 pub const SELECTOR_VALUE_BYTES_MAX: usize = 4_096;
 
 /// A set of selectors in canonical order.
 pub type Selectors = BTreeSet<Selector>;
 
-/// One attested property: a kind and a value, in the form `kind:value`. A clone shares the text, for servers
-/// hold a selector in several places.
+/// An attested property in the form `kind:value`. Clones share the string, because servers hold each selector in
+/// several places.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Selector(Arc<str>);
 
-/// The rule that a selector breaks.
+/// An error parsing a selector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SelectorError {
@@ -41,7 +38,7 @@ pub enum SelectorError {
         /// In bytes.
         length: usize,
     },
-    /// The kind holds a colon, white space or a control character.
+    /// The kind contains a colon, whitespace or a control character.
     #[error("selector kind contains {character:?}")]
     KindCharacter {
         /// The first such character.
@@ -59,10 +56,10 @@ pub enum SelectorError {
 }
 
 impl Selector {
-    /// Makes a selector from its two parts.
+    /// Creates a selector from its kind and value.
     ///
     /// # Errors
-    /// The rule that a part breaks.
+    /// If either is invalid.
     pub fn new(kind: impl AsRef<str>, value: impl AsRef<str>) -> Result<Self, SelectorError> {
         let (kind, value) = (kind.as_ref(), value.as_ref());
         if kind.is_empty() {
@@ -86,22 +83,22 @@ impl Selector {
         Ok(Self(format!("{kind}:{value}").into()))
     }
 
-    /// Parses `kind:value`; the value may hold further colons.
+    /// Parses `kind:value`. The value may contain further colons.
     ///
     /// # Errors
-    /// The rule that the text breaks.
+    /// If `text` is not a valid selector.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         let (kind, value) = text.split_once(':').ok_or(SelectorError::NoColon)?;
         Self::new(kind, value)
     }
 
-    /// Which attestor found it, such as `unix`.
+    /// Returns the kind, which names the attestor, such as `unix`.
     #[must_use]
     pub fn kind(&self) -> &str {
         self.parts().0
     }
 
-    /// What the attestor found, such as `uid:1000`.
+    /// Returns the value, such as `uid:1000`.
     #[must_use]
     pub fn value(&self) -> &str {
         self.parts().1
@@ -112,12 +109,12 @@ impl Selector {
     }
 }
 
-/// By kind and then by value, which is not the order of the texts: a hyphen comes before a colon.
+/// Orders by kind, then by value. This differs from string order, in which a hyphen sorts before the colon.
 impl Ord for Selector {
     fn cmp(&self, other: &Self) -> Ordering {
         let (own, others) = (self.0.as_bytes(), other.0.as_bytes());
         let kind = own.iter().take_while(|byte| **byte != b':').count();
-        // Nearly always: then the texts are in the same order, which is much quicker to tell.
+        // Fast path for the common case: with equal kinds, string order gives the same result.
         if own.get(..=kind) == others.get(..=kind) {
             own.cmp(others)
         } else {

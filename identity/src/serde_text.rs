@@ -1,7 +1,5 @@
-//! Serde for values that are written as text.
-//!
-//! Responsible for: writing them with `Display`, and reading them with `FromStr`. Always holds: what is read was checked.
-//! Not here: the texts.
+//! Serde implementations that serialize with `Display` and deserialize with `FromStr`, so deserialized values are
+//! always validated.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -1,12 +1,11 @@
-//! SPIFFE IDs.
+//! Parsing and construction of SPIFFE IDs.
 //!
-//! Responsible for: [`SpiffeId`], parsing it and building it from its parts.
-//! Always holds: the text is `spiffe://` + trust domain + path, at most 2048 bytes, in the only
-//! spelling that the specification allows; so equal identities are equal texts, nothing is ever
-//! decoded or normalised, and printing gives back exactly what was parsed.
-//! Not here: who may have which ID. A general URI parser is not used on purpose: it would
-//! resolve dot segments, drop empty ports and percent-encode, each a way to turn one identity
-//! into another.
+//! A [`SpiffeId`] is `spiffe://`, a trust domain and a path, at most 2048 bytes in total, in the one form that the
+//! specification allows. Nothing is decoded or normalised, so equal identities are equal strings and an ID prints
+//! exactly as it was parsed.
+//!
+//! We deliberately avoid a general URI parser. It would resolve dot segments, drop empty ports and apply
+//! percent-encoding, each of which can turn one identity into another.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -18,8 +17,8 @@ use std::sync::Arc;
 use crate::random_id::OperatorId;
 use crate::trust_domain::TrustDomain;
 
-/// The longest SPIFFE ID in bytes. The specification asks for support up to this length
-/// (section 2.3); we refuse longer ones everywhere (decision A-5).
+/// Maximum length of a SPIFFE ID in bytes. The specification requires support up to this length (section 2.3), and we
+/// reject longer IDs everywhere (decision A-5).
 pub const SPIFFE_ID_BYTES_MAX: usize = 2_048;
 
 const SCHEME: &str = "spiffe://";
@@ -28,7 +27,7 @@ const AGENT_PREFIX: &str = "/spire/agent";
 const RESERVED_ROOT: &str = "/spire";
 const ISSUER_PREFIX: &str = "/spire/issuer/";
 const OPERATORS_ROOT: &str = "/mintmark";
-/// How the paths of operators begin.
+/// The path prefix of operator IDs.
 pub const OPERATOR_PREFIX: &str = "/mintmark/operator/";
 
 /// A SPIFFE ID, such as `spiffe://example.org/web`.
@@ -47,14 +46,14 @@ pub struct SpiffeId {
     trust_domain: TrustDomain,
 }
 
-/// The rule that a text breaks.
+/// An error parsing a SPIFFE ID or a trust domain name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpiffeIdError {
-    /// The text does not begin with `spiffe://` in lower case.
+    /// The string does not start with `spiffe://` in lower case.
     #[error("scheme is missing or is not \"spiffe://\" in lower case")]
     WrongScheme,
-    /// Nothing stands between `spiffe://` and the path.
+    /// The trust domain is empty.
     #[error("trust domain is missing")]
     MissingTrustDomain,
     /// The trust domain has more than 255 bytes.
@@ -63,10 +62,10 @@ pub enum SpiffeIdError {
         /// In bytes.
         length: usize,
     },
-    /// The trust domain holds upper-case letters.
+    /// The trust domain contains upper-case letters.
     #[error("trust domain contains upper-case letters; write it in lower case")]
     TrustDomainUpperCase,
-    /// The trust domain holds a character outside `a-z0-9.-_`.
+    /// The trust domain contains a character outside `a-z0-9.-_`.
     #[error("trust domain contains {character:?}; only a-z, 0-9, '.', '-' and '_' are allowed")]
     TrustDomainCharacter {
         /// The first such character.
@@ -78,19 +77,19 @@ pub enum SpiffeIdError {
     /// The trust domain is followed by a port.
     #[error("a port after the trust domain is not allowed")]
     Port,
-    /// The text has a query, perhaps an empty one.
+    /// The ID has a query, even if empty.
     #[error("a query is not allowed")]
     Query,
-    /// The text has a fragment, perhaps an empty one.
+    /// The ID has a fragment, even if empty.
     #[error("a fragment is not allowed")]
     Fragment,
-    /// The text holds a percent sign.
+    /// The ID contains a percent sign.
     #[error("percent-encoding is not allowed")]
     PercentEncoded,
-    /// A path that was given on its own does not begin with a slash.
+    /// A standalone path does not start with a slash.
     #[error("path does not begin with a slash")]
     PathWithoutSlash,
-    /// Two slashes follow each other, or an empty segment was given.
+    /// The path has an empty segment.
     #[error("path contains an empty segment")]
     EmptySegment,
     /// A segment is `.` or `..`.
@@ -99,7 +98,7 @@ pub enum SpiffeIdError {
     /// The path ends with a slash.
     #[error("path ends with a slash")]
     TrailingSlash,
-    /// A segment holds a character outside `A-Za-z0-9.-_`.
+    /// A segment contains a character outside `A-Za-z0-9.-_`.
     #[error("path contains {character:?}; only A-Z, a-z, 0-9, '.', '-' and '_' are allowed")]
     PathCharacter {
         /// The first such character.
@@ -114,10 +113,10 @@ pub enum SpiffeIdError {
 }
 
 impl SpiffeId {
-    /// Parses the text of a SPIFFE ID.
+    /// Parses a SPIFFE ID without case folding or normalisation.
     ///
     /// # Errors
-    /// The rule that the text breaks. Nothing is folded or normalised to make it fit.
+    /// If `text` is not a valid SPIFFE ID.
     pub fn parse(text: &str) -> Result<Self, SpiffeIdError> {
         let rest = text
             .strip_prefix(SCHEME)
@@ -125,7 +124,7 @@ impl SpiffeId {
         if text.len() > SPIFFE_ID_BYTES_MAX {
             return Err(SpiffeIdError::TooLong { length: text.len() });
         }
-        // On the raw text: neither character is allowed anywhere, not even before nothing.
+        // Check the raw string, so that an empty query or fragment is rejected too.
         if rest.contains('#') {
             return Err(SpiffeIdError::Fragment);
         }
@@ -142,11 +141,10 @@ impl SpiffeId {
         })
     }
 
-    /// Builds the ID with `path` in `trust_domain`; an empty path gives the ID of the trust
-    /// domain itself.
+    /// Builds the ID with `path` in `trust_domain`. An empty path yields the ID of the trust domain itself.
     ///
     /// # Errors
-    /// The rule that the path breaks, or [`SpiffeIdError::TooLong`].
+    /// If the path is invalid, or [`SpiffeIdError::TooLong`].
     pub fn from_path(trust_domain: &TrustDomain, path: &str) -> Result<Self, SpiffeIdError> {
         check_path(path)?;
         let text = format!("{SCHEME}{trust_domain}{path}");
@@ -159,11 +157,10 @@ impl SpiffeId {
         })
     }
 
-    /// Builds the ID whose path has these segments; none gives the ID of the trust domain.
+    /// Builds an ID from path segments. An empty list yields the ID of the trust domain itself.
     ///
     /// # Errors
-    /// The rule that a segment breaks (a segment cannot hold a slash), or
-    /// [`SpiffeIdError::TooLong`].
+    /// If a segment is invalid, for example because it contains a slash, or [`SpiffeIdError::TooLong`].
     pub fn from_segments(
         trust_domain: &TrustDomain,
         segments: &[&str],
@@ -183,10 +180,10 @@ impl SpiffeId {
         Self::with_known_path(trust_domain, SERVER_PATH)
     }
 
-    /// The identity of an attested node: `/spire/agent/<method>/<tail>`.
+    /// Builds the identity of an attested node: `/spire/agent/<method>/<tail>`.
     ///
     /// # Errors
-    /// The rule that `method` (one segment) or `tail` (one segment or more) breaks.
+    /// If `method` is not one valid segment, or `tail` is not one or more valid segments.
     pub fn agent_id(
         trust_domain: &TrustDomain,
         method: &str,
@@ -196,7 +193,7 @@ impl SpiffeId {
         Self::from_path(trust_domain, &format!("{AGENT_PREFIX}/{method}/{tail}"))
     }
 
-    /// The identity of an operator who signed in: `/mintmark/operator/<id>`.
+    /// Builds the identity of an operator: `/mintmark/operator/<id>`.
     #[must_use]
     pub fn operator_id(trust_domain: &TrustDomain, operator: &OperatorId) -> Self {
         let text = format!("{SCHEME}{trust_domain}{OPERATOR_PREFIX}{operator}");
@@ -206,16 +203,16 @@ impl SpiffeId {
         }
     }
 
-    /// The parent of entries for the tokens of an issuer: `/spire/issuer/<name>`. Nobody has it as an identity.
+    /// Builds the parent ID of a token issuer's entries: `/spire/issuer/<name>`. No SVID is ever issued for it.
     ///
     /// # Errors
-    /// The rule that `name`, one segment, breaks.
+    /// If `name` is not one valid segment.
     pub fn token_issuer_id(trust_domain: &TrustDomain, name: &str) -> Result<Self, SpiffeIdError> {
         check_segment(name)?;
         Self::from_path(trust_domain, &format!("{ISSUER_PREFIX}{name}"))
     }
 
-    /// The name of the issuer whose entries have this parent.
+    /// Returns the token issuer's name if this is the parent ID of its entries.
     #[must_use]
     pub fn token_issuer(&self) -> Option<&str> {
         let name = self.path().strip_prefix(ISSUER_PREFIX)?;
@@ -226,7 +223,7 @@ impl SpiffeId {
         Self::with_known_path(trust_domain, "")
     }
 
-    /// For paths written in this file: a trust domain of 255 bytes leaves room for them.
+    /// Skips validation. Only for this module's constant paths, which fit even with a 255-byte trust domain.
     fn with_known_path(trust_domain: &TrustDomain, path: &'static str) -> Self {
         let text = format!("{SCHEME}{trust_domain}{path}");
         Self {
@@ -235,13 +232,13 @@ impl SpiffeId {
         }
     }
 
-    /// The whole ID.
+    /// Returns the ID as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The same ID. If it belongs to this trust domain, it shares the memory of the name.
+    /// Makes the ID share its allocation for the trust domain name with `trust_domain`, if they are equal.
     #[must_use]
     pub fn with_shared_trust_domain(self, trust_domain: &TrustDomain) -> Self {
         if self.trust_domain != *trust_domain {
@@ -268,7 +265,7 @@ impl SpiffeId {
         self.text.get(path_at..).unwrap_or_default()
     }
 
-    /// Whether there is a path, as an SVID of a workload must have.
+    /// Returns true if the ID has a path, as a workload's SVID requires.
     #[must_use]
     pub fn has_path(&self) -> bool {
         !self.path().is_empty()
@@ -280,13 +277,13 @@ impl SpiffeId {
         self.trust_domain == *trust_domain
     }
 
-    /// Whether the path is set aside for servers and agents: `/spire` and all below it.
+    /// Returns true for `/spire` and paths under it, which are reserved for servers and agents.
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         self.is_at_or_below(RESERVED_ROOT)
     }
 
-    /// Whether the path is set aside for operators: `/mintmark` and all below it.
+    /// Returns true for `/mintmark` and paths under it, which are reserved for operators.
     #[must_use]
     pub fn is_for_operators(&self) -> bool {
         self.is_at_or_below(OPERATORS_ROOT)
@@ -298,7 +295,7 @@ impl SpiffeId {
             .is_some_and(|below| below.is_empty() || below.starts_with('/'))
     }
 
-    /// The operator whose ID this is.
+    /// Returns the operator's ID if this is the identity of an operator.
     #[must_use]
     pub fn operator(&self) -> Option<OperatorId> {
         self.path().strip_prefix(OPERATOR_PREFIX)?.parse().ok()
@@ -319,7 +316,7 @@ impl SpiffeId {
     }
 }
 
-/// Applies the rules of SPIFFE-ID section 2.2 to a path that is empty or begins with a slash.
+/// Validates a possibly empty path against SPIFFE-ID section 2.2.
 pub(crate) fn check_path(path: &str) -> Result<(), SpiffeIdError> {
     if path.is_empty() {
         return Ok(());
@@ -352,8 +349,8 @@ fn check_segment(segment: &str) -> Result<(), SpiffeIdError> {
     }
 }
 
-// Equality, order and hash are those of the text: it determines the trust domain, and `Borrow`
-// demands that they agree with `str`.
+// Equality, ordering and hashing use only the string: it determines the trust domain, and `Borrow` requires them to
+// agree with `str`.
 impl PartialEq for SpiffeId {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text

@@ -1,11 +1,8 @@
-//! Statements of the trust-domain key: who speaks for a trust domain, to somebody who knows
-//! nothing but a hash.
+//! Statements signed by the trust-domain key, which a node can verify knowing only the key's pin.
 //!
-//! Responsible for: the pin of a trust-domain key, and signing and verifying statements by it.
-//! Always holds: the pin covers both halves of the key, and both signatures must verify; so who
-//! breaks one algorithm gains nothing.
-//! Not here: what a statement says (`mintmark.agent.v1.Statement`, opaque bytes here), and
-//! whether it is new enough, which only the one who keeps the last one can judge.
+//! The pin covers both halves of the hybrid key and both signatures must verify, so breaking one algorithm is not
+//! enough. A statement (`mintmark.agent.v1.Statement`) is opaque here. The caller must check its freshness against the
+//! last one that it stored.
 
 use sha2::{Digest as _, Sha256};
 
@@ -13,25 +10,25 @@ use crate::authority_key::AuthorityKey;
 use crate::key_manager::{KeyError, verify_signature};
 use crate::svid::x509::authority::{CaCertificate, CaCertificateError};
 
-/// What is signed before the statement's own bytes, so that a signature fits nothing else.
+/// Prepended to a statement before signing, so that the signature is not valid in any other context.
 pub const STATEMENT_DOMAIN_SEPARATOR: &[u8] = b"mintmark-statement-v1\0";
 
-/// The same for the seal of a backup.
+/// Domain separator for backup signatures.
 const BACKUP_CONTEXT: &[u8] = b"mintmark-backup-v1\0";
 
-/// The hash that stands for a trust-domain key in join lines.
+/// The hash that identifies a trust-domain key when a node joins.
 pub type TrustDomainKeyPin = [u8; 32];
 
-/// Both signatures under a statement.
+/// The two signatures on a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatementSignatures {
-    /// By the P-256 key.
+    /// The P-256 signature.
     pub native: Vec<u8>,
-    /// By the ML-DSA-65 key.
+    /// The ML-DSA-65 signature.
     pub alternative: Vec<u8>,
 }
 
-/// Why a statement is not to be believed.
+/// An error signing or verifying a statement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StatementError {
@@ -44,7 +41,7 @@ pub enum StatementError {
     /// The key is not the pinned one.
     #[error("trust-domain key {} is not the pinned one", hex::encode(.found))]
     KeyPinMismatch {
-        /// The pin that would fit it.
+        /// The pin of the presented key.
         found: TrustDomainKeyPin,
     },
     /// The P-256 signature does not verify.
@@ -58,8 +55,8 @@ pub enum StatementError {
     Sign(#[source] KeyError),
 }
 
-/// The pin of the trust-domain key with this certificate: SHA-256 over the
-/// SubjectPublicKeyInfo of its P-256 key, then that of its ML-DSA-65 key.
+/// Computes the pin of a trust-domain key from its certificate: the SHA-256 of the P-256 SubjectPublicKeyInfo followed
+/// by the ML-DSA-65 one.
 ///
 /// # Errors
 /// [`StatementError::NotHybrid`].
@@ -104,11 +101,10 @@ fn sign(key: &AuthorityKey, message: &[u8]) -> Result<StatementSignatures, State
     })
 }
 
-/// Verifies that the key behind `pin`, with the given certificate in DER, signed the encoded
-/// `statement`. Returns the certificate.
+/// Verifies that the pinned key signed the encoded `statement`, and returns its parsed DER `certificate`.
 ///
 /// # Errors
-/// Why it is not to be believed.
+/// If the certificate does not match `key_pin`, or a signature is invalid.
 pub fn verify_trust_statement(
     key_pin: &TrustDomainKeyPin,
     certificate: &[u8],
@@ -119,10 +115,10 @@ pub fn verify_trust_statement(
     verify(key_pin, certificate, &message, signatures)
 }
 
-/// Verifies that the key behind `pin` signed a backup whose content has this SHA-256.
+/// Verifies that the pinned key signed a backup whose content has this SHA-256.
 ///
 /// # Errors
-/// Why it is not to be believed.
+/// If the certificate does not match `key_pin`, or a signature is invalid.
 pub fn verify_backup(
     key_pin: &TrustDomainKeyPin,
     certificate: &[u8],
@@ -230,7 +226,7 @@ mod tests {
             verified.err(),
             Some(StatementError::KeyPinMismatch { found })
         );
-        // The right certificate does not help who cannot sign by its key.
+        // The right certificate is useless without its private key.
         let forged = sign_trust_statement(&other_key, b"statement").unwrap();
         let verified =
             verify_trust_statement(&pin_of(&certificate), &certificate, b"statement", &forged);

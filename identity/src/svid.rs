@@ -1,9 +1,7 @@
-//! SPIFFE verifiable identity documents.
+//! Building and verifying SPIFFE Verifiable Identity Documents (SVIDs).
 //!
-//! Responsible for: building and verifying the document types that count as an SVID.
-//! Always holds: only X.509- and JWT-SVIDs are understood; anything else that happens to carry
-//! a SPIFFE ID has no way in (SPIFFE-ID section 3.3).
-//! Not here: deciding who gets one, and keeping it fresh.
+//! Only X.509-SVIDs and JWT-SVIDs are supported. No other document that carries a SPIFFE ID is accepted (SPIFFE-ID
+//! section 3.3).
 
 pub mod jwt;
 pub mod x509;

@@ -1,7 +1,6 @@
-//! What the crate offers to tests, its own and others'.
+//! Test doubles for an identity provider and a security key. Not for production use.
 //!
-//! Responsible for: tokens of an identity provider, and signatures of a security key. (`ManualClock` and `SeededEntropy` stand beside what they fake.)
-//! Not here: anything that production code calls.
+//! `ManualClock` and `SeededEntropy` are defined next to the traits that they implement.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,33 +18,33 @@ use crate::jose::{attach_signature, encode_signing_input};
 use crate::key_manager::{KeyAlgorithm, SigningKey};
 use crate::webauthn::{ApprovalPageOrigin, Assertion};
 
-/// A security key, with the browser that asks it.
+/// A simulated WebAuthn security key and browser.
 #[derive(Debug, Clone)]
 pub struct SoftwareAuthenticator {
     key: std::sync::Arc<SigningKey>,
-    /// Where the browser is.
+    /// The origin that the browser is on.
     page: ApprovalPageOrigin,
-    /// For which host the browser asks.
+    /// The relying party ID that the browser requests.
     pub host: String,
-    /// Whether somebody has given the PIN.
+    /// Whether user verification succeeded.
     pub knows_user: bool,
-    /// Whether the page is a part of another one.
+    /// Whether the page is embedded in a cross-origin frame.
     pub is_framed: bool,
 }
 
-/// What a [`SoftwareAuthenticator`] has signed.
+/// An assertion signed by a [`SoftwareAuthenticator`].
 #[derive(Debug, Clone)]
 pub struct SignedAssertion {
-    /// The authenticator's part.
+    /// The authenticator data.
     pub authenticator_data: Vec<u8>,
-    /// The browser's part.
+    /// The client data JSON.
     pub client_data: Vec<u8>,
-    /// r and s.
+    /// The signature as `r || s`.
     pub signature: Vec<u8>,
 }
 
 impl SignedAssertion {
-    /// The same, to be verified.
+    /// Borrows the assertion for verification.
     #[must_use]
     pub fn assertion(&self) -> Assertion<'_> {
         Assertion {
@@ -57,10 +56,10 @@ impl SignedAssertion {
 }
 
 impl SoftwareAuthenticator {
-    /// One with a new key, in a browser on this page.
+    /// Creates an authenticator with a new key, used from this origin.
     ///
     /// # Panics
-    /// If the cryptographic library makes no key.
+    /// If key generation fails.
     #[must_use]
     pub fn new(page: ApprovalPageOrigin) -> Self {
         Self {
@@ -74,7 +73,7 @@ impl SoftwareAuthenticator {
         }
     }
 
-    /// The public key, as browsers give it to the page.
+    /// Returns the public key in the form that browsers pass to the page.
     #[must_use]
     pub fn public_key(&self) -> &[u8] {
         self.key.spki_der()
@@ -83,7 +82,7 @@ impl SoftwareAuthenticator {
     /// Signs a challenge.
     ///
     /// # Panics
-    /// If the cryptographic library does not sign.
+    /// If signing fails.
     #[must_use]
     pub fn sign(&self, challenge: &[u8; 32]) -> SignedAssertion {
         let client_data = serde_json::json!({
@@ -105,7 +104,7 @@ impl SoftwareAuthenticator {
     }
 }
 
-/// Signs tokens as an identity provider does, good ones and others.
+/// Signs valid and invalid tokens, in place of an identity provider.
 #[derive(Debug)]
 pub struct TokenSigner {
     kid: String,
@@ -113,10 +112,10 @@ pub struct TokenSigner {
 }
 
 impl TokenSigner {
-    /// A signer with a new P-256 key of this name.
+    /// Creates a signer with a new P-256 key and this key ID.
     ///
     /// # Panics
-    /// If the cryptographic library makes no key.
+    /// If key generation fails.
     #[must_use]
     pub fn new(kid: &str) -> Self {
         Self {
@@ -138,27 +137,27 @@ impl TokenSigner {
         serde_json::to_vec(&serde_json::json!({ "keys": [members] })).expect("text")
     }
 
-    /// A token with these claims.
+    /// Signs a token with these claims.
     #[must_use]
     pub fn sign(&self, claims: &serde_json::Value) -> String {
         let header = serde_json::json!({ "alg": "ES256", "kid": self.kid, "typ": "JWT" });
         self.sign_with(&header, claims)
     }
 
-    /// The same header and claims with another signature.
+    /// Signs an encoded header and claims again, which yields a different signature.
     ///
     /// # Panics
-    /// If the key does not sign.
+    /// If signing fails.
     #[must_use]
     pub fn sign_again(&self, signed: &str) -> String {
         let signature = self.key.sign_jws(signed.as_bytes()).expect("a signature");
         attach_signature(signed, &signature)
     }
 
-    /// A token with this header, true or not.
+    /// Signs a token with an arbitrary, possibly invalid header.
     ///
     /// # Panics
-    /// If the key does not sign.
+    /// If signing fails.
     #[must_use]
     pub fn sign_with(&self, header: &serde_json::Value, claims: &serde_json::Value) -> String {
         let (header, claims) = (header.to_string(), claims.to_string());

@@ -1,40 +1,36 @@
-//! Text as people save it.
+//! Decodes text files in UTF-8 or UTF-16, with or without a byte order mark.
 //!
-//! Responsible for: turning the bytes of a file into text, whatever editor wrote them: with a byte order mark or
-//! without, in UTF-8 or UTF-16.
-//! Always holds: text is never changed and nothing is left out; where the encoding is not certain, the error names the
-//! line.
-//! Not here: what the text means, and files (`mintmark-runtime`).
+//! Decoding is lossless. If the encoding is uncertain, it fails with the line number instead of guessing.
 
 use std::borrow::Cow;
 
-/// Bytes that are not text, or text in an encoding that they do not tell.
+/// The input is not text, or its encoding cannot be determined.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// A byte that does not occur in UTF-8, such as an accented letter as old editors on Windows write it.
+    /// The input is not valid UTF-8, for example because it has an accented letter in a legacy Windows encoding.
     #[error("line {line} has the byte 0x{byte:02x}, which is not UTF-8: save the file as UTF-8")]
     NotUtf8 {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
         /// The first byte that is not UTF-8.
         byte: u8,
     },
-    /// A zero byte. No text has one, but what a program adds in UTF-16 to a file in UTF-8 is full of them.
+    /// The input has a NUL byte, typically because UTF-16 was appended to a UTF-8 file.
     #[error("line {line} has a zero byte, as if a part of the file were UTF-16: save it as UTF-8")]
     NulByte {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
     },
-    /// It begins as UTF-16, but the rest is not.
+    /// The input starts as UTF-16, but is not valid UTF-16 throughout.
     #[error("the file begins like UTF-16 and is damaged: save it as UTF-8")]
     MalformedUtf16,
 }
 
-/// What a certificate or key in UTF-8 begins with. Added to a file in UTF-16, it would be read as a row of strange
-/// letters, and be left out.
+/// The start of a PEM block in UTF-8. If appended to a UTF-16 file, the block would decode as garbage and be skipped
+/// silently.
 const PEM_BEGIN: &[u8] = b"-----BEGIN ";
 
-/// The text of a file, without its byte order mark.
+/// Decodes a file and strips its byte order mark.
 ///
 /// # Errors
 /// [`TextError`].
@@ -43,15 +39,15 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // Without a mark: files begin with a letter of ASCII, and no text has a zero.
+        // Detect UTF-16 without a byte order mark: files start with an ASCII character, and text contains no NUL.
         [first, 0, ..] if first.is_ascii() && *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, first, ..] if first.is_ascii() && *first != 0 => utf16(bytes, u16::from_be_bytes),
         _ => utf8(bytes),
     }
 }
 
-/// A character that web pages and word processors put in the place of a space or a quotation mark, if a line has one: for
-/// errors, because nobody sees the difference.
+/// Describes the first character that web pages and word processors substitute for a space or a quotation mark. This is
+/// for error messages, because the difference is hard to see.
 #[must_use]
 pub fn find_lookalike_character(line: &str) -> Option<&'static str> {
     line.chars().find_map(|character| match character {

@@ -1,11 +1,9 @@
-//! TLS between holders of X.509-SVIDs.
+//! rustls configurations for TLS with X.509-SVIDs.
 //!
-//! Responsible for: rustls configurations in which certificates are judged by `svid::x509::verify`
-//! alone, and the SVID, the bundles and the time are read again at each handshake; so they rotate
-//! without rebuilding a configuration or a listener. Always holds: TLS 1.3 only; no resumption and
-//! no tickets, because a resumed session would skip the verifier; host names and addresses play no
-//! part; X25519MLKEM768 is the preferred key exchange. Not here: sockets and handshakes
-//! (`mintmark-runtime`).
+//! Certificates are verified solely by `svid::x509::verify`; host names and addresses are ignored. The SVID, bundles
+//! and time are read on every handshake, so rotation needs no new configuration or listener. Only TLS 1.3 is enabled,
+//! and X25519MLKEM768 is the preferred key exchange. Resumption and tickets are disabled, because a resumed session
+//! would bypass the verifier.
 
 mod current_svid;
 pub mod unverified_client;
@@ -35,28 +33,27 @@ use verifier::ChainVerifier;
 
 pub use verifier::{PeerRejected, PeerVerification};
 
-/// Where the own identity comes from; asked at each handshake.
+/// Supplies the local SVID. Queried on every handshake.
 pub trait SvidSource: Send + Sync + fmt::Debug {
     /// The SVID to present now, if there is one.
     fn svid(&self) -> Option<Arc<X509Svid>>;
 }
 
-/// Where the bundles come from; asked at each handshake.
+/// Supplies the trust bundles. Queried on every handshake.
 pub trait BundleSource: Send + Sync + fmt::Debug {
     /// The bundles to verify with now.
     fn bundles(&self) -> Arc<BundleSet>;
 }
 
-/// Supplies the authorities that the cluster obeys. Asked at each handshake.
+/// Supplies the authorities that the cluster trusts. Queried on every handshake.
 pub trait ClusterAuthoritiesSource: Send + Sync + fmt::Debug {
-    /// The authorities that it obeys now; `None` while they are not known.
+    /// Returns the currently trusted authorities, or `None` if they are not known yet.
     fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>>;
 }
 
-/// Where the certificates of the trust-domain key come from; asked at each handshake between
-/// servers.
+/// Supplies the certificates of the trust-domain key. Queried on every handshake between servers.
 pub trait TrustDomainKeySource: Send + Sync + fmt::Debug {
-    /// The certificates in DER: one, and two while the key is being succeeded.
+    /// Returns the DER certificates: normally one, and two during a key rotation.
     fn trust_domain_certificates(&self) -> Arc<Vec<Vec<u8>>>;
 }
 
@@ -84,30 +81,30 @@ impl TrustDomainKeySource for Arc<Vec<Vec<u8>>> {
     }
 }
 
-/// Which verified identities may be on the other end.
+/// Decides which authenticated peers are allowed.
 #[derive(Clone)]
 pub struct Authorizer(Arc<dyn Fn(&SpiffeId) -> bool + Send + Sync>);
 
 impl Authorizer {
-    /// Everybody whom `is_allowed` accepts. It is asked after everything else has been verified.
+    /// Allows the peers that `is_allowed` accepts. It is called after all other verification.
     #[must_use]
     pub fn new(is_allowed: impl Fn(&SpiffeId) -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(is_allowed))
     }
 
-    /// Everybody whose SVID verifies.
+    /// Allows every peer with a valid SVID.
     #[must_use]
     pub fn any() -> Self {
         Self::new(|_| true)
     }
 
-    /// Exactly this identity.
+    /// Allows only this identity.
     #[must_use]
     pub fn exactly(id: SpiffeId) -> Self {
         Self::new(move |other| *other == id)
     }
 
-    /// Whether this identity may be on the other end.
+    /// Returns true if this identity is allowed.
     #[must_use]
     pub fn allows(&self, id: &SpiffeId) -> bool {
         (self.0)(id)
@@ -120,32 +117,32 @@ impl fmt::Debug for Authorizer {
     }
 }
 
-/// Whether a client must show who it is.
+/// Whether a server requires a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// A client may come without a certificate; one that it shows must verify.
+    /// The certificate is optional, but must verify if presented.
     Optional,
-    /// A client without a certificate is turned away.
+    /// Clients without a certificate are rejected.
     Required,
 }
 
-/// How the other side's SVID is judged.
+/// Verifies a peer's SVID against trust bundles.
 #[derive(Debug, Clone)]
 pub struct BundleTrustPolicy {
-    /// Authorities that may have issued it.
+    /// The trusted bundles.
     pub bundles: Arc<dyn BundleSource>,
-    /// What is demanded beyond the rules.
+    /// Additional verification requirements.
     pub policy: VerificationPolicy,
-    /// Who may be there.
+    /// The allowed peers.
     pub authorizer: Authorizer,
 }
 
-/// How the other side is judged between servers, agents and operators' tools: by who signed its SVID.
+/// Verifies a peer by the authority that signed its SVID. Used between servers, agents and operator tools.
 #[derive(Debug, Clone)]
 pub struct ClusterAuthoritiesPolicy {
-    /// The authorities that the cluster obeys.
+    /// The authorities that the cluster trusts.
     pub trust: Arc<dyn ClusterAuthoritiesSource>,
-    /// Who may be there.
+    /// The allowed peers.
     pub authorizer: Authorizer,
 }
 
@@ -161,15 +158,15 @@ impl From<ClusterAuthoritiesPolicy> for PeerVerification {
     }
 }
 
-/// Why a configuration cannot be made.
+/// An error building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[error("the TLS library refused the configuration")]
 pub struct TlsConfigError(#[from] rustls::Error);
 
-/// The configuration of a server that shows an SVID, and may ask for one.
+/// Builds a server configuration that presents an SVID and requests one from the client.
 ///
 /// # Errors
-/// [`TlsConfigError`], never in practice.
+/// [`TlsConfigError`], which does not happen in practice.
 pub fn server_config(
     clock: Arc<dyn Clock>,
     identity: Arc<dyn SvidSource>,
@@ -179,10 +176,10 @@ pub fn server_config(
     server(clock, identity, trust.into(), client_auth)
 }
 
-/// The configuration of a server for what is public, such as a trust bundle: it asks nobody for a certificate.
+/// Builds a server configuration without client authentication, for public data such as a trust bundle.
 ///
 /// # Errors
-/// [`TlsConfigError`], never in practice.
+/// [`TlsConfigError`], which does not happen in practice.
 pub fn public_server_config(
     clock: Arc<dyn Clock>,
     certificate: Arc<dyn ResolvesServerCert>,
@@ -197,16 +194,16 @@ pub fn public_server_config(
     Ok(config)
 }
 
-/// Shows the own SVID to whoever connects: for a server's configuration that is made elsewhere.
+/// Returns a resolver that presents the current SVID, for server configurations built elsewhere.
 #[must_use]
 pub fn server_certificate_resolver(identity: Arc<dyn SvidSource>) -> Arc<dyn ResolvesServerCert> {
     Arc::new(CurrentSvid::new(identity))
 }
 
-/// The configuration of a client that shows its SVID and demands one of the server.
+/// Builds a client configuration that presents an SVID and requires one from the server.
 ///
 /// # Errors
-/// [`TlsConfigError`], never in practice.
+/// [`TlsConfigError`], which does not happen in practice.
 pub fn mtls_client_config(
     clock: Arc<dyn Clock>,
     identity: Arc<dyn SvidSource>,
@@ -215,10 +212,10 @@ pub fn mtls_client_config(
     client(clock, Some(identity), trust.into())
 }
 
-/// The configuration of a client that has no identity yet and demands an SVID of the server.
+/// Builds a configuration for a client that has no identity yet and requires an SVID from the server.
 ///
 /// # Errors
-/// [`TlsConfigError`], never in practice.
+/// [`TlsConfigError`], which does not happen in practice.
 pub fn tls_client_config(
     clock: Arc<dyn Clock>,
     trust: impl Into<PeerVerification>,
@@ -226,11 +223,11 @@ pub fn tls_client_config(
     client(clock, None, trust.into())
 }
 
-/// The configuration of a server that accepts its peers of the cluster and nobody else. Both
-/// sides' certificates chain up to the trust-domain key and are hybrid.
+/// Builds a server configuration that accepts only other servers of the cluster. Both sides use hybrid certificates
+/// that chain to the trust-domain key.
 ///
 /// # Errors
-/// [`TlsConfigError`], never in practice.
+/// [`TlsConfigError`], which does not happen in practice.
 pub fn peer_server_config(
     clock: Arc<dyn Clock>,
     identity: Arc<dyn SvidSource>,
@@ -244,10 +241,10 @@ pub fn peer_server_config(
     server(clock, identity, trust, ClientAuth::Required)
 }
 
-/// The configuration of a server that connects to a peer of the cluster.
+/// Builds a client configuration for connecting to another server of the cluster.
 ///
 /// # Errors
-/// [`TlsConfigError`], never in practice.
+/// [`TlsConfigError`], which does not happen in practice.
 pub fn peer_client_config(
     clock: Arc<dyn Clock>,
     identity: Arc<dyn SvidSource>,
@@ -261,21 +258,21 @@ pub fn peer_client_config(
     client(clock, Some(identity), trust)
 }
 
-/// Shows the own SVID to a server that asks for a certificate, whoever vouches for that server: for a client's
-/// configuration that is made elsewhere.
+/// Returns a resolver that presents the current SVID to any server that requests a certificate, however that server is
+/// verified. It is for client configurations built elsewhere.
 #[must_use]
 pub fn client_certificate_resolver(identity: Arc<dyn SvidSource>) -> Arc<dyn ResolvesClientCert> {
     Arc::new(CurrentSvid::new(identity))
 }
 
-/// The cryptography that our configurations use.
+/// Returns the crypto provider that our configurations use.
 #[must_use]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     // With the feature `prefer-post-quantum`, X25519MLKEM768 comes first.
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// What all our verifiers say about the signature in a handshake: TLS 1.3 only, by our provider.
+/// Implements the handshake signature methods that all our verifiers share: TLS 1.3 only, with our crypto provider.
 #[macro_export]
 macro_rules! tls13_signatures {
     () => {
@@ -331,7 +328,7 @@ fn client(
     let provider = crypto_provider();
     let verifier = ChainVerifier {
         trust,
-        // The demand for a client's certificate is the server's; here it is not looked at.
+        // Unused on the client side.
         client_auth: ClientAuth::Required,
     };
     let builder = ClientConfig::builder_with_details(provider, time_provider(clock))
@@ -344,24 +341,23 @@ fn client(
     };
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    // Names of hosts mean nothing here, so there is no need to tell the network.
+    // Host names are not used, so do not leak them to the network.
     config.enable_sni = false;
     Ok(config)
 }
 
-/// Our clock, for configurations that others make.
+/// Returns a time provider backed by `clock`, for configurations built elsewhere.
 #[must_use]
 pub fn time_provider(clock: Arc<dyn Clock>) -> Arc<dyn TimeProvider> {
     Arc::new(ClockTime(clock))
 }
 
-/// Our clock as rustls wants it.
 #[derive(Debug)]
 struct ClockTime(Arc<dyn Clock>);
 
 impl TimeProvider for ClockTime {
     fn current_time(&self) -> Option<UnixTime> {
-        // Before 1970 there is no time to tell, and every handshake fails.
+        // A time before 1970 cannot be represented, so every handshake fails.
         let seconds = u64::try_from(self.0.now().unix_secs()).ok()?;
         Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
     }

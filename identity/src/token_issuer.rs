@@ -1,47 +1,46 @@
-//! Issuers of tokens that others make, such as CI systems, and what entries must say about these tokens.
+//! External token issuers, such as CI systems, and the mapping of their claims to selectors.
 //!
-//! Responsible for: which claims become selectors, and the rules for entries whose parent is an issuer.
-//! Always holds: such an entry says whose token it is for, by something that does not change hands when a name does; a token
-//! that somebody outside may have caused, as by a pull request, counts only where the entry names that.
-//! Not here: verifying a token (`id_token`), and whether it counts for the first time (the replicated state).
+//! An entry whose parent is an issuer must identify the token's owner by a claim that does not transfer with a name. A
+//! token that an outsider could have triggered, for example with a pull request, matches only entries that select that
+//! trigger explicitly. `id_token` verifies tokens, and the replicated state detects replays.
 
 use std::collections::BTreeSet;
 
 use crate::id_token::IdToken;
 use crate::selector::{Selector, Selectors};
 
-/// The longest name of an issuer in bytes.
+/// Maximum length of an issuer's name in bytes.
 pub const ISSUER_NAME_MAX: usize = 64;
-/// The longest URL or audience in bytes.
+/// Maximum length of a URL or an audience in bytes.
 pub const ISSUER_URL_OR_AUDIENCE_BYTES_MAX: usize = 2_048;
-/// The most bytes of a key set.
+/// Maximum size of a key set in bytes.
 pub const ISSUER_JWKS_BYTES_MAX: usize = 64 << 10;
-/// Claims that an issuer can have selectors for.
+/// Maximum number of claims that an issuer can map to selectors.
 const CLAIMS_MAX: usize = 32;
-/// Values of one claim that are looked at.
+/// Maximum number of values read from one claim.
 const VALUES_MAX: usize = 64;
 
-/// What Kubernetes accepts by itself: every pod has a token for it.
+/// The default audience of the Kubernetes API. Every pod has a token for it.
 const KUBERNETES_API_AUDIENCE: &str = "https://kubernetes.default.svc";
 
-/// Selectors of a platform whose claims are known.
+/// The claims of a known platform that become selectors.
 #[derive(Debug)]
 struct PlatformClaims {
     kind: &'static str,
-    /// Those that say whose a token is, as in selectors and as in tokens.
+    /// Claims that identify the token's owner, as pairs of selector name and claim name.
     owners: &'static [(&'static str, &'static str)],
     others: &'static [(&'static str, &'static str)],
-    /// A claim, and how its values begin that an entry has to name.
+    /// A claim, and the prefixes of its values that an entry must select explicitly.
     named: Option<(&'static str, &'static [&'static str])>,
 }
 
-/// The same word in selectors and tokens.
+/// Lists claims whose selector name equals the claim name.
 macro_rules! claims {
     ($($name:literal),* $(,)?) => { &[$(($name, $name)),*] };
 }
 
-// Names are among the others, because the next owner of a name is somebody else. What changes with each run (commit, run,
-// person) is in no selector.
+// Names are not owner claims, because they can be transferred. Claims that change with every run (commit, run, actor)
+// do not become selectors.
 const GITHUB: PlatformClaims = PlatformClaims {
     kind: "github",
     owners: claims!["repository_id", "repository_owner_id"],
@@ -58,8 +57,8 @@ const GITHUB: PlatformClaims = PlatformClaims {
         "runner_environment",
         "workflow_ref",
     ],
-    // All but those of pull requests run on the default branch, so `ref` does not keep them out. Checks, statuses and
-    // `workflow_run` can follow from an outsider's pull request; `gollum` is a change to the wiki.
+    // Apart from pull requests, these events run on the default branch, so `ref` does not exclude them. An outsider's
+    // pull request can trigger checks, statuses and `workflow_run`; `gollum` is a wiki edit.
     named: Some((
         "event_name",
         &[
@@ -111,13 +110,13 @@ const KUBERNETES: PlatformClaims = PlatformClaims {
     named: None,
 };
 
-/// The kind of selectors of issuers that are none of the above.
+/// The selector kind for all other issuers.
 const OTHER_KIND: &str = "jwt";
 
-/// The kinds of all selectors that tokens give.
+/// All selector kinds that are derived from tokens.
 pub const TOKEN_SELECTOR_KINDS: [&str; 4] = [GITHUB.kind, GITLAB.kind, KUBERNETES.kind, OTHER_KIND];
 
-/// Who makes the tokens: that decides what is in them.
+/// The platform that issues the tokens, which determines their claims.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenPlatform {
     /// GitHub Actions.
@@ -126,11 +125,11 @@ pub enum TokenPlatform {
     GitLab,
     /// Service accounts of a Kubernetes cluster.
     Kubernetes,
-    /// Anybody else.
+    /// Any other issuer.
     Other {
-        /// Claims that say whose a token is.
+        /// Claims that identify the token's owner.
         owner_claims: BTreeSet<String>,
-        /// Others that entries can name.
+        /// Further claims that entries can select on.
         claims: BTreeSet<String>,
     },
 }
@@ -138,73 +137,73 @@ pub enum TokenPlatform {
 /// An issuer whose tokens are accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenIssuer {
-    /// What operators call it: a part of the parent's ID.
+    /// The name chosen by the operator. It is part of the entries' parent ID.
     pub name: String,
-    /// What is in its tokens.
+    /// The platform, which determines the claims.
     pub platform: TokenPlatform,
-    /// `iss`, letter by letter.
+    /// The exact value of `iss`.
     pub url: String,
-    /// `aud` that its tokens need.
+    /// The required value of `aud`.
     pub audience: String,
-    /// Its keys, as a JWK Set; empty if it publishes them.
+    /// Its keys as a JWK Set, or empty if the issuer publishes them.
     pub keys: Vec<u8>,
 }
 
-/// The rule that an issuer breaks.
+/// An error validating a token issuer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenIssuerError {
-    /// The name cannot stand in an ID.
+    /// The name is not valid in a SPIFFE ID.
     #[error(
         "name of an issuer is 1 to 64 letters, digits, '.', '-' and '_', and begins with a letter or digit"
     )]
     InvalidName,
-    /// The URL is missing, or no text that a token could have.
+    /// The URL is empty, too long, or contains whitespace or control characters.
     #[error("URL of an issuer is a text of 1 to 2048 bytes without spaces")]
     InvalidUrl,
-    /// There is no audience.
+    /// The audience is empty, too long, or contains whitespace or control characters.
     #[error("audience of an issuer is a text of 1 to 2048 bytes without spaces")]
     InvalidAudience,
-    /// Tokens for this audience are made for something else.
+    /// Tokens with this audience are intended for the issuer itself.
     #[error(
         "tokens with the audience {audience} are for the issuer itself; choose one that is used for nothing else"
     )]
     SharedAudience {
-        /// The audience that was refused.
+        /// The rejected audience.
         audience: String,
     },
     /// The key set is too large.
     #[error("key set of an issuer has at most 65536 bytes")]
     KeySetTooLarge,
-    /// There are too many claims, or one is no name.
+    /// There is no owner claim, there are too many claims, or a claim name is invalid.
     #[error("issuer has 1 to 32 claims, each a text of at most 255 bytes without spaces")]
     InvalidClaims,
-    /// Selectors of two claims could be the same.
+    /// Two claims could produce the same selector.
     #[error("claims {prefix_claim:?} and {longer_claim:?} cannot be told apart in selectors")]
     AmbiguousClaims {
-        /// The shorter one.
+        /// The shorter claim name.
         prefix_claim: String,
-        /// The one that begins with it.
+        /// The claim name that starts with it.
         longer_claim: String,
     },
 }
 
-/// The rule that the selectors of an entry for tokens break.
+/// An error validating the selectors of an entry for tokens.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenEntryError {
-    /// It does not say whose tokens.
+    /// No selector identifies the token's owner.
     #[error("entry needs one of the selectors {owner_selectors}")]
     MissingOwnerSelector {
-        /// The selectors of which one is needed.
+        /// The owner selectors, one of which is required.
         owner_selectors: String,
     },
     /// No token of this issuer has such a selector.
     #[error("no token has the selector {selector}; there are {known_selectors}")]
     UnknownSelector {
-        /// The selector that was refused.
+        /// The rejected selector.
         selector: Selector,
-        /// What selectors begin with.
+        /// The valid selector prefixes.
         known_selectors: String,
     },
 }
@@ -230,7 +229,7 @@ impl TokenPlatform {
         self.known_claims().map_or(OTHER_KIND, |known| known.kind)
     }
 
-    /// Claims that say whose a token is: their names in selectors and in tokens.
+    /// Returns the claims that identify a token's owner, as pairs of selector name and claim name.
     fn owners(&self) -> Vec<(&str, &str)> {
         match self {
             Self::Other { owner_claims, .. } => {
@@ -251,7 +250,7 @@ impl TokenPlatform {
         }
     }
 
-    /// How the selectors begin that say whose a token is, for people.
+    /// Lists the prefixes of the owner selectors, for display.
     #[must_use]
     pub fn describe_owner_selectors(&self) -> String {
         self.list(&self.owners())
@@ -263,7 +262,7 @@ impl TokenPlatform {
         prefixes.collect::<Vec<_>>().join(", ")
     }
 
-    /// What a token shows.
+    /// Derives the selectors of a token.
     #[must_use]
     pub fn selectors(&self, token: &IdToken) -> Selectors {
         let kind = self.selector_kind();
@@ -275,16 +274,16 @@ impl TokenPlatform {
                 .take(VALUES_MAX);
             let values = values.filter(|value| !value.trim().is_empty());
             let selectors = values.map(|value| Selector::new(kind, format!("{name}:{value}")));
-            // What cannot be a selector cannot be in an entry either.
+            // Skipping an invalid selector is safe, because no entry can contain it.
             selectors.filter_map(Result::ok).collect::<Vec<_>>()
         };
         claims.into_iter().flat_map(of_claim).collect()
     }
 
-    /// Whether an entry with these selectors can be for tokens of this platform.
+    /// Validates the selectors of an entry for this platform's tokens.
     ///
     /// # Errors
-    /// The rule that they break.
+    /// If a selector is unknown, or none identifies the owner.
     pub fn check_entry(&self, selectors: &Selectors) -> Result<(), TokenEntryError> {
         let (owners, others) = (self.owners(), self.others());
         let is_of = |selector: &Selector, claims: &[(&str, &str)]| {
@@ -311,7 +310,7 @@ impl TokenPlatform {
         }
     }
 
-    /// Whether an entry with the selectors `wanted` gives its identity for a token that shows these.
+    /// Returns true if a token with `token_selectors` matches an entry with `entry_selectors`.
     #[must_use]
     pub fn admits(&self, entry_selectors: &Selectors, token_selectors: &Selectors) -> bool {
         let has_all =
@@ -322,7 +321,7 @@ impl TokenPlatform {
                 .all(|one| !self.requires_explicit_match(one) || entry_selectors.contains(one))
     }
 
-    /// Whether a selector tells of something that outsiders can cause, such as a pull request.
+    /// Returns true if the selector denotes an event that outsiders can trigger, such as a pull request.
     #[must_use]
     pub fn requires_explicit_match(&self, selector: &Selector) -> bool {
         let Some((claim, values)) = self.known_claims().and_then(|known| known.named) else {
@@ -335,10 +334,10 @@ impl TokenPlatform {
 }
 
 impl TokenIssuer {
-    /// Checks every rule that does not need other issuers.
+    /// Validates the issuer without consulting other issuers.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first violation found.
     pub fn validate(&self) -> Result<(), TokenIssuerError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let begins = self.name.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -434,7 +433,7 @@ mod tests {
                 "github:repository_id:7",
                 "github:ref:refs/heads/main",
             ),
-            // The next owner of the name would get in.
+            // The next owner of the name would match.
             (
                 TokenPlatform::GitHub,
                 "github:repository_owner_id:7",
@@ -504,7 +503,7 @@ mod tests {
             &selectors(&["gitlab:project_id:7"]),
             &token_selectors(&gitlab, merge)
         ));
-        // One that was stored before the rules.
+        // An entry that was stored before these rules existed.
         assert!(!platform.admits(
             &selectors(&["github:ref:main"]),
             &selectors(&["github:ref:main"])

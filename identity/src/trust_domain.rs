@@ -1,10 +1,8 @@
 //! Trust domain names.
 //!
-//! Responsible for: [`TrustDomain`], the name of one namespace of SPIFFE IDs.
-//! Always holds: the name is 1 to 255 bytes of `a-z`, `0-9`, `.`, `-`, `_` (SPIFFE-ID
-//! section 2.1); two names are the same domain exactly when their bytes are equal.
-//! Not here: anything that would treat a name as a DNS name or an address. There is no look-up,
-//! no IDNA and no suffix match, because the specification gives none of them a meaning.
+//! A [`TrustDomain`] is 1 to 255 bytes of `a-z`, `0-9`, `.`, `-` and `_` (SPIFFE-ID section 2.1), and names are
+//! compared byte for byte. A name is never treated as a DNS name or an address: the specification defines no lookup,
+//! IDNA or suffix matching.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -13,7 +11,7 @@ use std::sync::Arc;
 
 use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 
-/// The longest trust domain name in bytes (SPIFFE-ID section 2.3).
+/// Maximum length of a trust domain name in bytes (SPIFFE-ID section 2.3).
 pub const TRUST_DOMAIN_MAX: usize = 255;
 
 /// The name of a trust domain, such as `example.org`.
@@ -24,17 +22,16 @@ impl TrustDomain {
     /// Parses a bare name.
     ///
     /// # Errors
-    /// The rule that the name breaks. Upper case is refused, not folded (decision A-1).
+    /// If the name is invalid. Upper case is rejected, not folded (decision A-1).
     pub fn parse(name: &str) -> Result<Self, SpiffeIdError> {
         check_name(name)?;
         Ok(Self(Arc::from(name)))
     }
 
-    /// Parses a bare name or the trust domain of a SPIFFE ID, with or without a path: what an
-    /// operator may type where a trust domain is asked for.
+    /// Parses user input that is either a bare name or a SPIFFE ID, with or without a path.
     ///
     /// # Errors
-    /// The rule that the text breaks.
+    /// If `text` is neither.
     pub fn from_id_or_name(text: &str) -> Result<Self, SpiffeIdError> {
         if text.contains(":/") {
             return SpiffeId::parse(text).map(|id| id.trust_domain().clone());
@@ -54,11 +51,10 @@ impl TrustDomain {
         SpiffeId::trust_domain_id(self)
     }
 
-    /// Why peers written in Go cannot use this name although SPIFFE allows it; `None` for a
-    /// name that looks like a DNS name.
+    /// Returns a warning if SPIFFE allows this name but it is not shaped like a DNS name.
     ///
-    /// Go's X.509 parser refuses a certificate whose URI host has an empty or malformed label,
-    /// so an operator should hear of it when the trust domain is named, not when a mesh fails.
+    /// Go's X.509 parser rejects a certificate whose URI host has an empty or malformed label. Operators should learn
+    /// that when they choose the name, not when their mesh fails.
     #[must_use]
     pub fn dns_like_warning(&self) -> Option<String> {
         let fault = self.0.split('.').find_map(|label| match label {

@@ -1,37 +1,34 @@
-//! Validity periods and the lifetimes that make them.
+//! Validity periods and TTL policy.
 //!
-//! Responsible for: [`Validity`], from when to when something counts; [`TtlPolicy`], lifetimes
-//! that fit into each other.
-//! Always holds: a resolved policy cannot produce an SVID that outlives its authority, whichever
-//! authority signs it at whatever moment of its active life.
-//! Not here: when to renew and rotate (`rotation`).
+//! A [`Validity`] is the period in which a credential is valid, and a [`TtlPolicy`] is a consistent set of lifetimes. A
+//! resolved policy never yields an SVID that outlives its authority, at any point while that authority is active.
+//! Renewal and rotation times are in `rotation`.
 
 use std::time::Duration;
 
 use crate::clock::Timestamp;
 pub use crate::duration::DurationText;
 
-/// How far before its issue a certificate begins to be valid, so that a relying party whose
-/// clock is a little behind accepts it at once.
+/// How far certificates are backdated, so that a relying party with a slightly slow clock accepts them immediately.
 pub const SVID_BACKDATE: Duration = Duration::from_secs(10);
 
-/// A leaf may take at most this part of the life of its authority: the old authority signs until
-/// one sixth of its life remains (see `rotation`), and what it signs then must still fit.
+/// Minimum ratio of an authority's TTL to a leaf's. An authority signs until a sixth of its lifetime remains (see
+/// `rotation`), and its last leaves must fit into that remainder.
 pub const MIN_CA_TO_SVID_TTL_RATIO: u32 = 6;
 
-/// Lifetime of an authority where nothing else is asked for.
+/// Default TTL of an authority.
 pub const DEFAULT_CA_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// Lifetime of an X.509-SVID where nothing else is asked for.
+/// Default TTL of an X.509-SVID.
 pub const DEFAULT_X509_SVID_TTL: Duration = Duration::from_secs(3_600);
-/// Lifetime of a JWT-SVID where nothing else is asked for.
+/// Default TTL of a JWT-SVID.
 pub const DEFAULT_JWT_SVID_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// The shortest lifetime of an SVID: dates in certificates and tokens count whole seconds.
+/// Minimum TTL of an SVID. Dates in certificates and tokens have a resolution of one second.
 pub const SVID_TTL_MIN: Duration = Duration::from_secs(1);
-/// The longest lifetime of an authority: a hundred years, well inside what X.509 can write.
+/// Maximum TTL of an authority: a hundred years, well within the range of X.509 dates.
 pub const CA_TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// From when to when something is valid, both ends included (RFC 5280 section 4.1.2.5).
+/// A validity period, inclusive at both ends (RFC 5280 section 4.1.2.5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Validity {
     /// The first moment at which it is valid.
@@ -41,8 +38,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// The validity of a certificate that is issued `now` and lives for `ttl`: in whole seconds
-    /// and backdated.
+    /// Returns the validity of a certificate issued at `now` with this TTL, backdated and rounded to whole seconds.
     #[must_use]
     pub fn issued_at(now: Timestamp, ttl: Duration) -> Self {
         let issued = now.floor_to_second();
@@ -52,7 +48,7 @@ impl Validity {
         }
     }
 
-    /// The same period, ending no later than `limit`.
+    /// Caps the expiry at `limit`.
     #[must_use]
     pub fn capped_at(self, limit: Timestamp) -> Self {
         Self {
@@ -61,7 +57,7 @@ impl Validity {
         }
     }
 
-    /// What both have in common; contains no instant if that is nothing.
+    /// Returns the overlap of both periods, which may be empty.
     #[must_use]
     pub fn intersection(self, other: Self) -> Self {
         Self {
@@ -70,25 +66,25 @@ impl Validity {
         }
     }
 
-    /// Whether `now` lies inside.
+    /// Returns true if `now` is within the period.
     #[must_use]
     pub fn contains(&self, now: Timestamp) -> bool {
         self.not_before <= now && now <= self.not_after
     }
 
-    /// How long it is still valid; zero when it has expired.
+    /// Returns the time until expiry, or zero if it has expired.
     #[must_use]
     pub fn remaining(&self, now: Timestamp) -> Duration {
         self.not_after.since(now)
     }
 
-    /// The whole period, the backdate included.
+    /// Returns the length of the period, including the backdate.
     #[must_use]
     pub fn lifetime(&self) -> Duration {
         self.not_after.since(self.not_before)
     }
 
-    /// When it was issued: its beginning without the backdate.
+    /// Returns the time of issuance, which is `not_before` plus the backdate.
     #[must_use]
     pub fn issue_time(&self) -> Timestamp {
         self.not_before
@@ -97,60 +93,60 @@ impl Validity {
     }
 }
 
-/// The lifetimes that an operator asked for; `None` where any will do.
+/// The TTLs that an operator configured; `None` selects a default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RequestedTtls {
-    /// Of the authorities.
+    /// TTL of authorities.
     pub ca: Option<Duration>,
-    /// Of X.509-SVIDs.
+    /// TTL of X.509-SVIDs.
     pub x509_svid: Option<Duration>,
-    /// Of JWT-SVIDs.
+    /// TTL of JWT-SVIDs.
     pub jwt_svid: Option<Duration>,
-    /// Of agents' SVIDs.
+    /// TTL of agent SVIDs.
     pub agent_svid: Option<Duration>,
-    /// What remains of the upstream authority that signs ours, where there is one.
+    /// The remaining lifetime of the upstream CA, if there is one.
     pub upstream_remaining_ttl: Option<Duration>,
 }
 
-/// Lifetimes that fit into each other.
+/// A consistent set of TTLs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TtlPolicy {
-    /// Of the authorities.
+    /// TTL of authorities.
     pub ca: Duration,
-    /// Of X.509-SVIDs whose entry does not say otherwise.
+    /// TTL of X.509-SVIDs, unless their entry overrides it.
     pub x509_svid: Duration,
-    /// Of JWT-SVIDs whose entry does not say otherwise.
+    /// TTL of JWT-SVIDs, unless their entry overrides it.
     pub jwt_svid: Duration,
-    /// Of agents' SVIDs.
+    /// TTL of agent SVIDs.
     pub agent_svid: Duration,
 }
 
-/// Lifetimes that do not fit; the text shows the sum.
+/// An invalid or inconsistent TTL. The message shows the calculation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TtlError {
-    /// A lifetime has a fraction of a second.
+    /// A TTL is not a whole number of seconds.
     #[error("{setting_name} is {}, but lifetimes are whole seconds", DurationText(*.ttl))]
     FractionalSeconds {
         /// Name of the setting or of the entry's field.
         setting_name: &'static str,
-        /// What was asked for.
+        /// The requested TTL.
         ttl: Duration,
     },
-    /// A lifetime is shorter than it can be.
+    /// A TTL is below the minimum.
     #[error("{setting_name} is {}, but at least {} is needed", DurationText(*.ttl), DurationText(*.minimum))]
     TooShort {
         /// Name of the setting or of the entry's field.
         setting_name: &'static str,
-        /// What was asked for.
+        /// The requested TTL.
         ttl: Duration,
-        /// The shortest that is allowed.
+        /// The minimum TTL.
         minimum: Duration,
     },
-    /// The authority's lifetime is beyond a hundred years.
+    /// The authority's TTL exceeds a hundred years.
     #[error("ca_ttl is {}, but at most {} is possible", DurationText(*.ttl), DurationText(CA_TTL_MAX))]
     TooLong {
-        /// What was asked for.
+        /// The requested TTL.
         ttl: Duration,
     },
     /// An SVID could outlive the authority that signs it.
@@ -165,11 +161,11 @@ pub enum TtlError {
     LeafOutlivesAuthority {
         /// Name of the setting or of the entry's field.
         setting_name: &'static str,
-        /// What was asked for.
+        /// The requested TTL.
         ttl: Duration,
         /// The lifetime of the authority.
         ca: Duration,
-        /// Whether nobody asked for that.
+        /// Whether that lifetime is the default rather than configured.
         ca_is_default: bool,
     },
     /// The authority could outlive the upstream authority that signs it.
@@ -179,7 +175,7 @@ pub enum TtlError {
         DurationText(*.ca), DurationText(*.upstream_remaining_ttl)
     )]
     AuthorityOutlivesUpstream {
-        /// What was asked for.
+        /// The requested TTL.
         ca: Duration,
         /// Remaining lifetime of the upstream authority.
         upstream_remaining_ttl: Duration,
@@ -187,8 +183,10 @@ pub enum TtlError {
 }
 
 impl TtlError {
-    /// What is wrong, with the keys of a server's file. The text of the error itself never changes: up to format 4
-    /// it is part of the replicated state, which has to be the same on servers of all releases.
+    /// Returns the message with the key names of the server's configuration file.
+    ///
+    /// The `Display` text must not change: up to format 4 it is part of the replicated state, which must be identical
+    /// on servers of all releases.
     #[must_use]
     pub fn message_with_config_keys(&self) -> String {
         let mut text = self.to_string();
@@ -204,17 +202,17 @@ impl TtlError {
     }
 }
 
-/// The longest SVID that an authority of this lifetime never cuts short, in whole seconds.
+/// Returns the longest SVID TTL, in whole seconds, that an authority with this TTL never has to truncate.
 #[must_use]
 pub fn longest_svid_ttl(ca: Duration) -> Duration {
     Duration::from_secs(ca.as_secs() / u64::from(MIN_CA_TO_SVID_TTL_RATIO))
 }
 
 impl TtlPolicy {
-    /// Completes a request: what is not set takes its default or shrinks to fit what is set.
+    /// Fills in unset TTLs with defaults, shortened where necessary to fit the configured ones.
     ///
     /// # Errors
-    /// When what is set does not fit together; nothing that was asked for is ever changed.
+    /// If the configured TTLs are invalid or inconsistent. They are never adjusted.
     pub fn resolve(request: RequestedTtls) -> Result<Self, TtlError> {
         let ca = resolve_ca(&request)?;
         let ca_is_default = request.ca.is_none();
@@ -224,7 +222,7 @@ impl TtlPolicy {
         };
         let x509_svid = leaf("x509_svid_ttl", request.x509_svid, DEFAULT_X509_SVID_TTL)?;
         let jwt_svid = leaf("jwt_svid_ttl", request.jwt_svid, DEFAULT_JWT_SVID_TTL)?;
-        // As in SPIRE, an agent's SVID lives as long as those of its workloads.
+        // As in SPIRE, an agent's SVID defaults to the TTL of its workloads' SVIDs.
         let agent_svid = leaf("agent_svid_ttl", request.agent_svid, x509_svid)?;
         Ok(Self {
             ca,
@@ -234,7 +232,7 @@ impl TtlPolicy {
         })
     }
 
-    /// The lifetime for one X.509-SVID: the entry's wish, at most what never gets cut short.
+    /// Returns the TTL for an X.509-SVID: the requested or default one, capped so that it cannot outlive its authority.
     #[must_use]
     pub fn x509_svid_ttl_for(&self, requested: Option<Duration>) -> Duration {
         requested
@@ -242,7 +240,7 @@ impl TtlPolicy {
             .min(longest_svid_ttl(self.ca))
     }
 
-    /// The lifetime for one JWT-SVID: the entry's wish, at most what never gets cut short.
+    /// Returns the TTL for a JWT-SVID: the requested or default one, capped so that it cannot outlive its authority.
     #[must_use]
     pub fn jwt_svid_ttl_for(&self, requested: Option<Duration>) -> Duration {
         requested

@@ -1,9 +1,8 @@
-//! Approvals by WebAuthn: a security key, a phone or a computer signs the hash of an action.
+//! WebAuthn approvals, in which a security key, phone or computer signs the hash of an action.
 //!
-//! Responsible for: [`ApprovalPageOrigin`], where people do that, and verifying what an authenticator has signed.
-//! Always holds: the signature is for one challenge and one page, by somebody who touched the authenticator and whom it
-//! knew; verifying is a function of its inputs alone, so all servers come to the same result.
-//! Not here: whose authenticator it is (`ca-server/state`), and the page itself (`ca-server`).
+//! An assertion is bound to one challenge and one [`ApprovalPageOrigin`], and requires user presence and user
+//! verification. Verification is a pure function, so all servers reach the same result. `ca-server/state` maps
+//! authenticators to operators, and `ca-server` serves the page.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -17,23 +16,23 @@ use sha2::{Digest as _, Sha256};
 
 use crate::jose::JwsAlgorithm;
 
-/// The longest address of a page in bytes. It stands in everything that is signed there.
+/// Maximum length of an origin in bytes. It is part of every assertion.
 const PAGE_LENGTH_MAX: usize = 128;
-/// Somebody was there, and the authenticator knew who: by a PIN, a finger or a face.
+/// The flags for user presence and user verification (PIN or biometric).
 const FLAGS_NEEDED: u8 = 0b0000_0101;
-/// Length of the hash with which the authenticator's data begin. The flags follow.
+/// Length of the relying party ID hash, which precedes the flags in the authenticator data.
 const SHA256_LENGTH: usize = 32;
 /// Length of each half of a signature.
 const SCALAR_LENGTH: usize = 32;
-/// Begins what an authenticator signs to show whose it is, so that it stands for no action.
+/// Domain separator for registration, so that a registration cannot be mistaken for an approval.
 const REGISTRATION_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
 
-/// Where people approve with an authenticator: `https://HOST[:PORT]`, or `http://localhost[:PORT]` to try it. Its name is in
-/// all signatures, and authenticators know only this one.
+/// The origin of the approval page: `https://HOST[:PORT]`, or `http://localhost[:PORT]` for testing. Every assertion
+/// includes it, and authenticators bind their credentials to its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApprovalPageOrigin(String);
 
-/// The text is no address of such a page.
+/// The string is not a valid origin for the approval page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the page needs an address such as https://approvals.example.org, without a path, or http://localhost:8080 to try it; browsers \
@@ -42,7 +41,7 @@ pub struct ApprovalPageOrigin(String);
 pub struct ApprovalPageOriginError;
 
 impl ApprovalPageOrigin {
-    /// Reads an address. A slash at the end does not matter.
+    /// Parses an origin, ignoring a trailing slash.
     ///
     /// # Errors
     /// [`ApprovalPageOriginError`].
@@ -59,7 +58,7 @@ impl ApprovalPageOrigin {
             _ => return Err(ApprovalPageOriginError),
         };
         let is_port = |port: &str| {
-            // Browsers leave the usual one out.
+            // Browsers omit the default port.
             let is_canonical = !port.starts_with(['0', '+']) && port != usual_port;
             is_canonical && port.parse::<u16>().is_ok()
         };
@@ -75,13 +74,13 @@ impl ApprovalPageOrigin {
         Ok(Self(text.to_owned()))
     }
 
-    /// The address, as browsers write the origin.
+    /// Returns the origin as browsers serialize it.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The host, for which authenticators have their keys.
+    /// Returns the host, which is the WebAuthn relying party ID.
     #[must_use]
     pub fn host(&self) -> &str {
         let rest = self.0.split_once("://").map_or("", |(_, rest)| rest);
@@ -95,33 +94,33 @@ impl fmt::Display for ApprovalPageOrigin {
     }
 }
 
-/// What an authenticator has signed.
+/// A WebAuthn assertion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Assertion<'a> {
-    /// The authenticator's part: the hash of the host, flags, a counter.
+    /// The authenticator data: the hash of the host, flags and a counter.
     pub authenticator_data: &'a [u8],
-    /// The browser's part, in JSON.
+    /// The client data JSON from the browser.
     pub client_data: &'a [u8],
-    /// ES256: r and s.
+    /// The ES256 signature as `r || s`.
     pub signature: &'a [u8],
 }
 
-/// What an authenticator has signed does not count.
+/// An error verifying an assertion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AssertionError {
-    /// The browser's part is not one of a signature.
+    /// The client data is malformed or not of type `webauthn.get`.
     #[error("what the browser says is not about a signature")]
     InvalidClientData,
-    /// It was made for something else.
+    /// The assertion is for another challenge.
     #[error("the signature is for something else")]
     ChallengeMismatch,
-    /// It was made on no page where people approve.
+    /// The assertion was not made on a valid approval page.
     #[error("the signature was made on another page")]
     OriginMismatch,
-    /// The authenticator did not ask who was there.
+    /// The authenticator did not perform user verification.
     #[error("the authenticator did not ask for a PIN, a finger or a face")]
     UserNotVerified,
-    /// It is not one of this key.
+    /// The signature does not verify with this key.
     #[error("the signature is not one of this authenticator")]
     InvalidSignature,
 }
@@ -136,7 +135,7 @@ struct ClientData {
 }
 
 impl Assertion<'_> {
-    /// Verifies that the key in `spki` signed this challenge. Returns the page where that happened.
+    /// Verifies that the key in `spki` signed this challenge, and returns the origin on which it did.
     ///
     /// # Errors
     /// [`AssertionError`].
@@ -175,7 +174,7 @@ impl Assertion<'_> {
     }
 }
 
-/// What an authenticator signs to show that this operator has it.
+/// Returns the challenge that an authenticator signs to prove that this operator possesses it.
 #[must_use]
 pub fn registration_challenge(operator: &str) -> [u8; 32] {
     let mut hasher = Sha256::new();
@@ -190,7 +189,7 @@ struct DerSignature<'a> {
     s: UintRef<'a>,
 }
 
-/// The two numbers of an ES256 signature, which authenticators write in DER, in 64 bytes: so it has one spelling.
+/// Converts an authenticator's DER-encoded ES256 signature to the 64-byte `r || s` form, which has only one encoding.
 #[must_use]
 pub fn der_to_fixed_width_signature(der: &[u8]) -> Option<Vec<u8>> {
     let DerSignature { r, s } = DerSignature::from_der(der).ok()?;
@@ -303,7 +302,7 @@ mod tests {
 
     #[test]
     fn signatures_in_der_have_one_spelling() {
-        // 1 and 2^255, which needs a zero in front.
+        // r = 1 and s = 2^255, which needs a leading zero.
         let mut der = vec![0x30, 38, 2, 1, 1, 2, 33, 0, 0x80];
         der.extend([0; 31]);
         let fixed = der_to_fixed_width_signature(&der).unwrap();

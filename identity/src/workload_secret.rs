@@ -1,8 +1,7 @@
-//! Secrets that workloads get, such as passwords and API keys.
+//! Metadata of the secrets that are delivered to workloads, such as passwords and API keys.
 //!
-//! Responsible for: [`WorkloadSecret`], what is known of a secret beside its value, and the rules for it.
-//! Always holds: the name can stand in a vault record, a leaf of the audit log and a command line as it is.
-//! Not here: values, which are sealed in the vault, and who may have them (`mintmark_state`).
+//! The name of a [`WorkloadSecret`] needs no escaping in a vault record, an audit event or a command line. Values are
+//! sealed in the vault, and `mintmark_state` controls access to them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,20 +13,20 @@ use crate::clock::Timestamp;
 use crate::entry::EntryId;
 use crate::scope::Scope;
 
-/// The longest name in bytes.
+/// Maximum length of a name in bytes.
 pub const SECRET_NAME_MAX: usize = 64;
-/// The largest value in bytes: every server holds all of them in memory, and each snapshot has them.
+/// Maximum size of a value in bytes. Every server keeps all values in memory, and every snapshot includes them.
 pub const SECRET_VALUE_MAX: usize = 16 * 1024;
-/// The longest text that says whose a secret is.
+/// Maximum length of the owner in bytes.
 pub const SECRET_OWNER_MAX: usize = 200;
-/// Entries whose workloads get one secret.
+/// Maximum number of entries per secret.
 pub const ENTRIES_PER_SECRET_MAX: usize = 1_000;
 
-/// The name of a secret, unique in the trust domain. A clone shares the text.
+/// The name of a secret, unique in the trust domain. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SecretName(Arc<str>);
 
-/// The text cannot be the name of a secret.
+/// The string is not a valid secret name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "name of a secret is 1 to 64 letters, digits, '.', '-' and '_', and begins with a letter or digit"
@@ -35,10 +34,10 @@ pub struct SecretName(Arc<str>);
 pub struct SecretNameError;
 
 impl SecretName {
-    /// Checks `text` and takes it as a name.
+    /// Parses a secret name.
     ///
     /// # Errors
-    /// When the text is empty, too long, or holds another character.
+    /// If `text` is empty, too long or contains a disallowed character.
     pub fn parse(text: &str) -> Result<Self, SecretNameError> {
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
         let begins = text.starts_with(|first: char| first.is_ascii_alphanumeric());
@@ -48,7 +47,7 @@ impl SecretName {
         Ok(Self(text.into()))
     }
 
-    /// The text of the name.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -75,39 +74,39 @@ impl FromStr for SecretName {
     }
 }
 
-/// What is known of a secret beside its value.
+/// The metadata of a secret, without its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkloadSecret {
-    /// What workloads ask for it by.
+    /// The name by which workloads request it.
     pub name: SecretName,
-    /// Whoever has a role for all of this scope may manage the secret.
+    /// Managing the secret requires a role that covers this whole scope.
     pub scope: Scope,
-    /// Who provides the next value: a team or an address.
+    /// The team or contact that is responsible for rotating the value.
     pub owner: String,
-    /// How often the value is to be replaced; `None`: nobody is reminded.
+    /// How often the value should be rotated; `None` disables reminders.
     pub rotate_every: Option<Duration>,
-    /// Rises with each value.
+    /// Increases with every new value.
     pub version: u64,
-    /// Since when it has this value.
+    /// When the value last changed.
     pub changed_at: Timestamp,
     /// Entries whose workloads get the value.
     pub entry_ids: BTreeSet<EntryId>,
 }
 
-/// The rule that a secret breaks.
+/// An error validating a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkloadSecretError {
-    /// The owner cannot stand in one line.
+    /// The owner is too long or contains control characters.
     #[error("owner is one line of at most {SECRET_OWNER_MAX} bytes")]
     InvalidOwner,
 }
 
 impl WorkloadSecret {
-    /// Checks every rule that does not need other state.
+    /// Validates the secret without consulting other state.
     ///
     /// # Errors
-    /// The first rule that the secret breaks.
+    /// The first violation found.
     pub fn validate(&self) -> Result<(), WorkloadSecretError> {
         if self.owner.len() > SECRET_OWNER_MAX || self.owner.contains(char::is_control) {
             return Err(WorkloadSecretError::InvalidOwner);
@@ -115,7 +114,7 @@ impl WorkloadSecret {
         Ok(())
     }
 
-    /// When the value should be replaced.
+    /// Returns when the value is due for rotation.
     #[must_use]
     pub fn rotation_due_at(&self) -> Option<Timestamp> {
         self.rotate_every
@@ -123,8 +122,8 @@ impl WorkloadSecret {
     }
 }
 
-/// The vault record with one value of a secret. Vault records are bound to their names, so no value can stand in for
-/// another one, or for another version.
+/// Returns the name of the vault record for one version of a secret. Records are bound to their names, so a value
+/// cannot be substituted for another secret or version.
 #[must_use]
 pub fn secret_vault_record_name(name: &SecretName, version: u64) -> String {
     format!("secret/{name}/{version}")

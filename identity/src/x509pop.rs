@@ -1,9 +1,8 @@
-//! `x509pop`: how a node shows that it has the key of its certificate.
+//! The `x509pop` protocol, in which a node proves possession of its certificate's private key.
 //!
-//! Responsible for: what the two sides of an attestation say to each other, as SPIRE's agents and servers do.
-//! Always holds: both sides add random bytes to what is signed, so neither can have a text of its choice signed, and no
-//! answer serves twice.
-//! Not here: who vouches for the certificate (`svid::x509::verify::foreign`).
+//! The messages are compatible with SPIRE's agents and servers. Both sides contribute a nonce to the signed data, so
+//! neither can choose what is signed and a response cannot be replayed. The certificate itself is verified by
+//! `svid::x509::verify::foreign`.
 
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, ECDSA_P521_SHA256_ASN1,
@@ -22,30 +21,30 @@ use sha2::{Digest as _, Sha256};
 use crate::selector::{Selector, SelectorError};
 use crate::svid::x509::structure::{PublicKeyParts, encode_sequence};
 
-/// The name of this kind of attestation.
+/// The name of this attestation method.
 pub const METHOD: &str = "x509pop";
 
-/// Random bytes that each side adds.
+/// Length of each side's nonce in bytes.
 pub const NONCE_LENGTH: usize = 32;
 
-/// What the value of a [`certificate_selector`] begins with.
+/// The value prefix of a [`certificate_selector`].
 const CERTIFICATE_SELECTOR_PREFIX: &str = "certificate:";
 
 /// SPIRE's agents sign with the longest salt that fits.
 const RSA_PSS_LONGEST_SALT: RsaParameters =
     RSA_PSS_2048_8192_SHA256.with_pss_salt_length(RsaPssSaltLength::Max);
 
-/// Why a node has not shown that it has the key.
+/// An error in the proof of possession.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PossessionError {
-    /// What the other side said cannot be read.
+    /// The peer's message is malformed.
     #[error("the message is not one of x509pop")]
     Malformed,
-    /// Keys of this kind cannot be used.
+    /// The key type is unsupported.
     #[error("the certificate's key is neither ECDSA on P-256, P-384 or P-521 nor RSA")]
     UnsupportedKeyType,
-    /// Another key has signed, or something else.
+    /// The signature does not match the key and the nonces.
     #[error("the signature does not match the certificate's key")]
     SignatureMismatch,
     /// The key cannot sign.
@@ -53,7 +52,7 @@ pub enum PossessionError {
     SigningFailed,
 }
 
-/// Bytes that stand in JSON in base64.
+/// Bytes that are base64-encoded in JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Base64Bytes(Vec<u8>);
 
@@ -70,7 +69,7 @@ impl<'de> Deserialize<'de> for Base64Bytes {
     }
 }
 
-/// What an attestation begins with.
+/// The first message of an attestation.
 #[derive(Serialize, Deserialize)]
 struct Payload {
     certificates: Vec<Base64Bytes>,
@@ -110,8 +109,10 @@ struct EcdsaAnswer {
     s: Base64Bytes,
 }
 
-/// Names a certificate by the part of it that is signed. Its fingerprint will not do to keep a banned node out: everybody can
-/// write an ECDSA signature in another way, and then the certificate has another fingerprint.
+/// Returns a selector that identifies a certificate by the hash of its TBSCertificate.
+///
+/// A fingerprint cannot enforce a ban: ECDSA signatures are malleable, so anyone can derive a valid copy of the
+/// certificate with another fingerprint.
 ///
 /// # Errors
 /// Never in practice.
@@ -126,16 +127,16 @@ pub fn is_certificate_selector(selector: &Selector) -> bool {
     selector.kind() == METHOD && selector.value().starts_with(CERTIFICATE_SELECTOR_PREFIX)
 }
 
-/// Writes the payload that shows these certificates, leaf first.
+/// Encodes the attestation payload for this chain, leaf first.
 ///
 /// # Errors
-/// [`PossessionError::Malformed`]; never in practice.
+/// [`PossessionError::Malformed`], which does not happen in practice.
 pub fn write_payload(chain: &[CertificateDer<'_>]) -> Result<Vec<u8>, PossessionError> {
     let certificates = chain.iter().map(|der| Base64Bytes(der.to_vec())).collect();
     to_json(&Payload { certificates })
 }
 
-/// The certificates that a payload shows, leaf first.
+/// Decodes the certificate chain from an attestation payload, leaf first.
 ///
 /// # Errors
 /// [`PossessionError::Malformed`].
@@ -147,7 +148,7 @@ pub fn read_payload(payload: &[u8]) -> Result<Vec<CertificateDer<'static>>, Poss
         .collect())
 }
 
-/// A certificate's key, as far as `x509pop` can use it.
+/// A certificate's public key of a type that `x509pop` supports.
 #[derive(Debug, Clone, Copy)]
 pub struct X509PopPublicKey<'a> {
     kind: KeyKind,
@@ -163,7 +164,7 @@ enum KeyKind {
 }
 
 impl KeyKind {
-    /// How the two implementations of agents sign: SPIRE's hash with SHA-256 whatever the curve.
+    /// Returns the algorithms of both agent implementations. SPIRE's agent uses SHA-256 regardless of the curve.
     fn signature_algorithms(self) -> &'static [&'static dyn VerificationAlgorithm] {
         match self {
             Self::P256 => &[&ECDSA_P256_SHA256_ASN1],
@@ -175,7 +176,7 @@ impl KeyKind {
 }
 
 impl<'a> X509PopPublicKey<'a> {
-    /// The key in a DER SubjectPublicKeyInfo.
+    /// Parses a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
     /// [`PossessionError::UnsupportedKeyType`].
@@ -196,10 +197,10 @@ impl<'a> X509PopPublicKey<'a> {
         })
     }
 
-    /// Asks for a signature over this nonce.
+    /// Encodes a challenge that requests a signature over this nonce.
     ///
     /// # Errors
-    /// [`PossessionError::Malformed`]; never in practice.
+    /// [`PossessionError::Malformed`], which does not happen in practice.
     pub fn challenge(&self, nonce: &[u8; NONCE_LENGTH]) -> Result<Vec<u8>, PossessionError> {
         let asked = ChallengeNonce {
             nonce: Base64Bytes(nonce.to_vec()),
@@ -214,10 +215,10 @@ impl<'a> X509PopPublicKey<'a> {
         })
     }
 
-    /// Verifies what a node answered to the challenge with this nonce, and returns its signature.
+    /// Verifies a node's response to the challenge with this nonce, and returns its signature.
     ///
     /// # Errors
-    /// Why the answer does not show that the node has the key.
+    /// If the response is malformed or does not prove possession of the key.
     pub fn verify_answer(
         &self,
         nonce: &[u8; NONCE_LENGTH],
@@ -249,10 +250,10 @@ impl<'a> X509PopPublicKey<'a> {
     }
 }
 
-/// Answers a server's challenge with the key of the certificate that was shown.
+/// Signs a server's challenge with the key of the presented certificate.
 ///
 /// # Errors
-/// Why there is no answer.
+/// If the challenge is malformed, the key type is unsupported, or signing fails.
 #[cfg(feature = "tls")]
 pub fn answer_challenge(
     key: &dyn rustls::sign::SigningKey,
@@ -295,12 +296,12 @@ pub fn answer_challenge(
     to_json(&answer)
 }
 
-/// The ASN.1 form of an ECDSA signature.
+/// Encodes an ECDSA signature in ASN.1.
 fn ecdsa_signature(r: &[u8], s: &[u8]) -> der::Result<Vec<u8>> {
     encode_sequence(&[&UintRef::new(r)?.to_der()?, &UintRef::new(s)?.to_der()?])
 }
 
-/// The two numbers of an ECDSA signature in ASN.1.
+/// Extracts `r` and `s` from an ASN.1 ECDSA signature.
 #[cfg(feature = "tls")]
 fn ecdsa_numbers(signature: &[u8]) -> der::Result<(Base64Bytes, Base64Bytes)> {
     use der::Reader as _;
@@ -376,7 +377,7 @@ mod tests {
 
     #[test]
     fn signatures_of_spires_agents_are_accepted() {
-        // With RSA they have the longest salt, and ECDSA always signs a SHA-256.
+        // SPIRE's agents use the longest salt with RSA, and always SHA-256 with ECDSA.
         let pair = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
         let spki: PublicKeyX509Der<'_> = pair.public_key().as_der().unwrap();
         let own = [9; NONCE_LENGTH];

@@ -1,11 +1,8 @@
-//! The SPIFFE bundle document: a JWK Set with two members of its own.
+//! Reads and writes SPIFFE bundle documents and the plain JWK Sets of the Workload API.
 //!
-//! Responsible for: reading and writing bundle documents, and the plain JWK Sets of the
-//! Workload API.
-//! Always holds: a key that is not understood is left out and reported, and spoils nothing
-//! beside it (bundle specification section 4.1.3); what is written has `keys` as an array, no
-//! `kid` on X.509 entries, and no member that the specification does not define.
-//! Not here: deciding whether a document is newer than another.
+//! A bundle document is a JWK Set with two extra members. An unsupported key is skipped and reported without affecting
+//! the other keys (bundle specification section 4.1.3). Written documents always have a `keys` array, no `kid` on X.509
+//! entries, and only members that the specification defines.
 
 use std::time::Duration;
 
@@ -19,18 +16,17 @@ use crate::json::{JsonError, JsonNode, JsonObject};
 use crate::svid::x509::anchor::AnchorError;
 use crate::trust_domain::TrustDomain;
 
-/// The largest document that is read: some thousand authorities.
+/// Maximum size of a document, enough for a few thousand authorities.
 pub const DOCUMENT_BYTES_MAX: usize = 4 << 20;
-/// The most keys that one document may hold; far beyond any trust domain, and few enough to check
-/// each of them.
+/// Maximum number of keys in a document: far more than any trust domain needs, yet few enough to validate them all.
 pub const DOCUMENT_KEYS_MAX: usize = 4_096;
-/// The longest refresh hint that is believed; a longer one is shortened to this.
+/// Longer refresh hints are clamped to this value.
 pub const REFRESH_HINT_MAX: Duration = Duration::from_secs(365 * 86_400);
 const X509_USE: &str = "x509-svid";
 const JWT_USE: &str = "jwt-svid";
 const WIT_USE: &str = "wit-svid";
 
-/// Why a document as a whole cannot be used.
+/// An error that invalidates the whole document.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DocumentError {
@@ -43,10 +39,10 @@ pub enum DocumentError {
     /// The bytes are not one JSON object.
     #[error("document is not a JSON object")]
     Json(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// A name occurs twice at the top of the document.
+    /// The top-level object has a duplicate member.
     #[error("member {name:?} occurs twice")]
     DuplicateMember {
-        /// The name that occurs twice.
+        /// The duplicated name.
         name: String,
     },
     /// `keys` is missing or not an array.
@@ -55,7 +51,7 @@ pub enum DocumentError {
     /// There are more than 4096 keys.
     #[error("document has {count} keys; at most 4096 are read")]
     TooManyKeys {
-        /// How many there are.
+        /// The number of keys.
         count: usize,
     },
     /// `spiffe_sequence` is not an unsigned 64-bit integer.
@@ -63,32 +59,32 @@ pub enum DocumentError {
     InvalidSequenceNumber,
 }
 
-/// A key that was left out.
+/// A key that was skipped during parsing.
 #[derive(Debug)]
 pub struct SkippedKey {
-    /// Its position in `keys`, from 0.
+    /// Its zero-based index in `keys`.
     pub index: usize,
     /// Why the key was skipped.
     pub reason: SkipReason,
 }
 
-/// Why a key was left out.
+/// The reason why a key was skipped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SkipReason {
     /// The entry is not a JSON object.
     #[error("entry is not an object")]
     NotAnObject,
-    /// A name occurs twice in the entry.
+    /// The entry has a duplicate member.
     #[error("member {name:?} occurs twice")]
     DuplicateMember {
-        /// The name that occurs twice.
+        /// The duplicated name.
         name: String,
     },
-    /// `use` is missing, none of the values that SVID specifications define, or out of place.
+    /// `use` is missing, not defined by any SVID specification, or not allowed in this document.
     #[error("use is missing, unknown or out of place")]
     UnknownUse,
-    /// The key itself is unknown or malformed.
+    /// The key is malformed or of an unknown type.
     #[error("key cannot be used")]
     InvalidKey(#[source] JwkError),
     /// The key or its `kid` cannot be used for tokens.
@@ -97,16 +93,16 @@ pub enum SkipReason {
     /// An earlier key of the same use has the same `kid`.
     #[error("kid {kid:?} is taken by an earlier key")]
     DuplicateKid {
-        /// The key ID, as the document has it.
+        /// The duplicated key ID.
         kid: String,
     },
     /// `x5c` is missing, empty or not standard base64.
     #[error("x5c is missing, empty or not base64")]
     InvalidX5c,
-    /// The certificate is not an authority's.
+    /// The certificate is not a valid trust anchor.
     #[error("certificate cannot be an anchor")]
     InvalidAnchor(#[source] AnchorError),
-    /// The certificate is for another key than the entry shows.
+    /// The certificate's public key differs from the entry's.
     #[error("certificate is for another key")]
     CertificateKeyMismatch,
 }
@@ -114,18 +110,18 @@ pub enum SkipReason {
 /// Which keys a JWK Set may hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AllowedKeys {
-    /// Keys of every use, which each must say.
+    /// Keys for any use. Each must declare its `use`.
     AllUses,
-    /// JWT keys only, which therefore need not say so.
+    /// JWT keys only, so `use` is optional.
     JwtOnly,
 }
 
 impl Bundle {
-    /// Reads a bundle document, leaving out keys that cannot be understood.
+    /// Parses a bundle document, skipping unsupported keys.
     ///
     /// # Errors
-    /// When the document as a whole cannot be used. A document whose keys are all left out is an
-    /// empty bundle, not an error: then nothing of the trust domain is valid.
+    /// If the document as a whole is invalid. Skipping every key is not an error: it yields an empty bundle, against
+    /// which no SVID verifies.
     pub fn from_document(
         trust_domain: &TrustDomain,
         document: &[u8],
@@ -138,11 +134,11 @@ impl Bundle {
         Ok((bundle, skipped))
     }
 
-    /// Reads the plain JWK Set of JWT keys that the Workload API sends: `use` may be absent, and
-    /// keys with another use than `jwt-svid` are left out (decision A-10).
+    /// Parses the plain JWK Set that the Workload API sends. `use` is optional, and keys with a use other than
+    /// `jwt-svid` are skipped (decision A-10).
     ///
     /// # Errors
-    /// When the document as a whole cannot be used.
+    /// If the document as a whole is invalid.
     pub fn from_workload_api_jwks(
         trust_domain: &TrustDomain,
         document: &[u8],
@@ -199,7 +195,7 @@ fn sequence(object: &JsonObject) -> Result<Option<u64>, DocumentError> {
     }
 }
 
-/// A hint that is not a positive integer is no hint: polling must go on, and not at 0 s.
+/// Ignores a hint that is not a positive integer, because polling must continue at a nonzero interval.
 fn refresh_hint(node: &JsonNode) -> Option<Duration> {
     let JsonNode::Number(number) = node else {
         return None;
@@ -265,7 +261,7 @@ fn read_key(bundle: &mut Bundle, key: &JsonNode, holds: AllowedKeys) -> Result<(
     Ok(())
 }
 
-/// X509-SVID section 6.2: the first certificate counts, further ones are ignored.
+/// Uses the first certificate and ignores the rest (X509-SVID section 6.2).
 fn read_anchor(key: &JsonObject) -> Result<BundleCertificate, SkipReason> {
     let public_key = Jwk::from_object(key).map_err(SkipReason::InvalidKey)?;
     let Some(JsonNode::Array(certificates)) = key.get("x5c") else {
@@ -296,7 +292,7 @@ fn read_authority(key: &JsonObject, earlier: &[JwtAuthority]) -> Result<JwtAutho
     JwtAuthority::parse(kid, &spki).map_err(SkipReason::InvalidJwtAuthority)
 }
 
-/// A document as it is written; the order of members is that of this type.
+/// The serialized form of a document. Members are written in field order.
 #[derive(Serialize)]
 pub(crate) struct BundleDocumentJson {
     keys: Vec<JwkJson>,
@@ -326,7 +322,7 @@ impl From<&Bundle> for BundleDocumentJson {
         Self {
             keys: x509.chain(jwt).chain(wit).collect(),
             spiffe_sequence: bundle.sequence,
-            // The hint is whole seconds, and 0 would mean "poll all the time".
+            // The hint is in whole seconds, and 0 would mean continuous polling.
             spiffe_refresh_hint: bundle.refresh_hint.map(|hint| hint.as_secs().max(1)),
         }
     }

@@ -1,18 +1,15 @@
-//! What the alternative signature is over.
+//! Encodings of a TBSCertificate without its alternative signature.
 //!
-//! Responsible for: the preTBSCertificate of X.509 clause 7.2.2, and the TBSCertificate without
-//! its alternative signature, which is what issuance commits to.
-//! Always holds: both are the original bytes with whole elements left out and lengths written
-//! again; nothing that stays is decoded and encoded again.
-//! Not here: signing and verifying.
+//! The alternative signature covers the preTBSCertificate of X.509 clause 7.2.2, and issuance commits to the
+//! TBSCertificate without that signature. Both are built from the original bytes by dropping whole elements and
+//! recomputing lengths. The remaining elements are never decoded and re-encoded.
 
 use der::{Tag, TagNumber};
 
 use super::ALT_SIGNATURE_VALUE;
 use crate::svid::x509::structure::{TbsParts, VERSION_3, encode_element, encode_sequence};
 
-/// The preTBSCertificate: without the `signature` field, which names the native algorithm, and
-/// without extension 74.
+/// Returns the preTBSCertificate, which omits extension 74 and the `signature` field with the native algorithm.
 ///
 /// # Errors
 /// Only if the lengths overflow.
@@ -20,7 +17,7 @@ pub fn pre_tbs_certificate(tbs: &TbsParts<'_>) -> der::Result<Vec<u8>> {
     assemble(tbs, None, &[])
 }
 
-/// The whole TBSCertificate but for extension 74; equal to the input if there is none.
+/// Returns the TBSCertificate without extension 74. It equals the input if that has no such extension.
 ///
 /// # Errors
 /// Only if the lengths overflow.
@@ -28,7 +25,7 @@ pub fn without_alternative_signature(tbs: &TbsParts<'_>) -> der::Result<Vec<u8>>
     assemble(tbs, Some(tbs.signature_algorithm), &[])
 }
 
-/// The TBSCertificate with `extension` as its last one.
+/// Returns the TBSCertificate with `extension` appended.
 pub(crate) fn with_extension(tbs: &TbsParts<'_>, extension: &[u8]) -> der::Result<Vec<u8>> {
     assemble(tbs, Some(tbs.signature_algorithm), extension)
 }

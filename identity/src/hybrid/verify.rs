@@ -1,11 +1,8 @@
-//! Verifying alternative signatures.
+//! Verifies alternative signatures, on one certificate with [`verify_alternative`] or on a path with [`verify_path`].
 //!
-//! Responsible for: [`verify_alternative`] for one certificate, and [`verify_path`] for all
-//! certificates of a path.
-//! Always holds: a certificate whose issuer has an alternative key must bear an alternative
-//! signature by it; below an anchor that has one, so must every signing certificate. Leaving
-//! the signature out is as wrong as forging it.
-//! Not here: the native signatures, validity and names, which are always checked as well.
+//! If an issuer has an alternative key, its certificates must carry an alternative signature by that key. If the anchor
+//! has one, so must every intermediate. A missing signature is rejected like a forged one. Native signatures, validity
+//! and names are always checked separately.
 
 use der::Decode as _;
 use der::asn1::{BitStringRef, ObjectIdentifier};
@@ -18,20 +15,20 @@ use crate::svid::x509::structure::{
     CertificateParts, ExtensionParts, PublicKeyParts, TbsParts, bit_string_bytes,
 };
 
-/// Why a certificate fails hybrid verification.
+/// An error in hybrid verification.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HybridError {
-    /// The issuer makes alternative signatures, and the certificate bears none or half of one.
+    /// The issuer has an alternative key, but the certificate's alternative signature is missing or incomplete.
     #[error("alternative signature is missing (no extension {oid}), but the issuer makes them")]
     MissingExtension {
-        /// The extension that is not there.
+        /// The missing extension.
         oid: ObjectIdentifier,
     },
-    /// An extension of the alternative signature is critical, which unaware verifiers refuse.
+    /// An alternative signature extension is marked critical, which verifiers without hybrid support reject.
     #[error("extension {oid} is critical")]
     CriticalExtension {
-        /// Which one.
+        /// The critical extension.
         oid: ObjectIdentifier,
     },
     /// An alternative key or signature cannot be decoded or has the wrong length.
@@ -40,28 +37,28 @@ pub enum HybridError {
         /// Extension that contains the malformed value.
         oid: ObjectIdentifier,
     },
-    /// The certificate names another algorithm than its issuer's alternative key has.
+    /// The certificate's alternative algorithm does not match the issuer's alternative key.
     #[error("alternative signature algorithm is not that of the issuer's alternative key")]
     AlgorithmMismatch,
-    /// The algorithm is none of ML-DSA-44, -65 and -87 without parameters.
+    /// The algorithm is not ML-DSA-44, -65 or -87 without parameters.
     #[error("alternative key is of an unknown algorithm")]
     UnknownAlgorithm,
-    /// The issuer's alternative key did not make this signature over this certificate.
+    /// The alternative signature does not verify with the issuer's alternative key.
     #[error("alternative signature does not match")]
     SignatureMismatch,
-    /// The anchor makes alternative signatures, and a signing certificate below it does not.
+    /// The anchor has an alternative key, but an intermediate does not.
     #[error("intermediate has no alternative key, but the anchor has one")]
     IntermediateWithoutKey,
-    /// The policy demands alternative signatures, and the anchor does not make them.
+    /// The policy requires alternative signatures, but the anchor has no alternative key.
     #[error("anchor has no alternative key, but this trust domain requires hybrid signatures")]
     AnchorWithoutKey,
 }
 
-/// The alternative key in a certificate, a DER SubjectPublicKeyInfo.
+/// Returns the certificate's alternative key as a DER SubjectPublicKeyInfo, if it has one.
 ///
 /// # Errors
-/// [`HybridError::MalformedExtension`] or [`HybridError::UnknownAlgorithm`] for a key that is there and
-/// cannot be used: it must not pass for "none".
+/// [`HybridError::MalformedExtension`] or [`HybridError::UnknownAlgorithm`] if the key is present but unusable. Such a
+/// key must not be treated as absent.
 pub fn alternative_spki<'a>(tbs: &TbsParts<'a>) -> Result<Option<&'a [u8]>, HybridError> {
     let Some(extension) = tbs.extension(SUBJECT_ALT_PUBLIC_KEY_INFO) else {
         return Ok(None);
@@ -121,12 +118,11 @@ fn demand<'t, 'a>(
     }
 }
 
-/// Verifies the alternative signatures of a path whose native half has been verified.
+/// Verifies the alternative signatures of a path whose native signatures have been verified.
 ///
-/// `anchor_spkis` are the alternative keys of all anchors that share name and native key with
-/// the path's anchor: of two that differ only in extension 72, the one without it must not be a
-/// way around. `path` runs from below the anchor down to the leaf. Returns whether the path is
-/// hybrid from top to bottom.
+/// `anchor_spkis` holds the alternative keys of all anchors with the same name and native key as the path's anchor.
+/// This prevents a downgrade through a copy of the anchor that lacks extension 72. `path` runs from the certificate
+/// under the anchor to the leaf. Returns true if the whole path is hybrid.
 ///
 /// # Errors
 /// See [`HybridError`].

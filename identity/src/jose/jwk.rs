@@ -1,10 +1,7 @@
-//! JSON Web Keys.
+//! Public keys as JSON Web Keys, with conversion to and from DER SubjectPublicKeyInfo.
 //!
-//! Responsible for: [`Jwk`], a public key in the form that JWK Sets write, and its conversion
-//! from and to a DER SubjectPublicKeyInfo.
-//! Always holds: an elliptic-curve point lies on its curve; an RSA modulus has 2048 to 8192
-//! bits; both conversions are inverse, so two equal keys have equal bytes.
-//! Not here: `use`, `kid` and the other members that say what a key is for.
+//! In a [`Jwk`], an elliptic-curve point is on its curve and an RSA modulus has 2048 to 8192 bits. The conversions are
+//! inverses, so equal keys have equal encodings. Callers handle `use`, `kid` and other metadata members.
 
 use aws_lc_rs::signature::{self, ParsedPublicKey, VerificationAlgorithm};
 use base64::Engine as _;
@@ -23,7 +20,7 @@ const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
 
-/// What RFC 7518 section 3.3 asks for at least, and what our verifier can take at most.
+/// From the minimum of RFC 7518 section 3.3 to the maximum that our verifier supports.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=8_192;
 /// Members that only a private or symmetric key has (RFC 7518 section 6).
 const PRIVATE_MEMBERS: [&str; 8] = ["d", "p", "q", "dp", "dq", "qi", "oth", "k"];
@@ -82,7 +79,7 @@ pub struct Jwk(Key);
 
 #[derive(Clone, PartialEq, Eq)]
 enum Key {
-    /// The coordinates, each as long as its curve demands.
+    /// The coordinates, each padded to the size of the curve.
     Ec {
         curve: Curve,
         x: Vec<u8>,
@@ -98,7 +95,7 @@ enum Key {
     },
 }
 
-/// Why something is not a public key that can be used.
+/// An error parsing a public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JwkError {
@@ -114,16 +111,16 @@ pub enum JwkError {
         /// Its name in the JSON object.
         member: &'static str,
     },
-    /// The key carries private members; whoever published it has given the key away.
+    /// The key contains private members, so publishing it has compromised it.
     #[error("key carries the private member {member:?}")]
     HasPrivateMember {
         /// Its name in the JSON object.
         member: &'static str,
     },
-    /// The coordinates are not a point of the curve.
+    /// The point is not on the curve.
     #[error("coordinates are not a point of the curve")]
     NotOnCurve,
-    /// The RSA modulus or exponent is outside what is safe.
+    /// The RSA modulus or exponent is outside the safe range.
     #[error("RSA key has {bits} bits or a bad exponent; 2048 to 8192 bits are allowed")]
     InvalidRsaParameters {
         /// Bits of the modulus.
@@ -195,11 +192,11 @@ impl Jwk {
         )
     }
 
-    /// Reads a DER SubjectPublicKeyInfo.
+    /// Parses a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`JwkError::InvalidSpki`] when the bytes are something else or the algorithm is unknown, and the
-    /// rule that the key breaks otherwise.
+    /// [`JwkError::InvalidSpki`] if the encoding is invalid or the algorithm is unknown, or another variant if the key
+    /// itself is invalid.
     pub fn from_spki(spki: &[u8]) -> Result<Self, JwkError> {
         let info = SubjectPublicKeyInfoRef::from_der(spki).map_err(|_| JwkError::InvalidSpki)?;
         let key = info
@@ -320,10 +317,10 @@ impl Jwk {
         }
     }
 
-    /// The key as a DER SubjectPublicKeyInfo.
+    /// Encodes the key as a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`JwkError::InvalidSpki`] when the encoder refuses, which no key that was parsed makes it do.
+    /// [`JwkError::InvalidSpki`] if encoding fails, which cannot happen for a parsed key.
     pub fn to_spki(&self) -> Result<Vec<u8>, JwkError> {
         self.encode_spki().map_err(|_| JwkError::InvalidSpki)
     }

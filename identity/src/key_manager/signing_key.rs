@@ -1,9 +1,7 @@
-//! Software keys.
+//! Private keys held in memory.
 //!
-//! Responsible for: [`SigningKey`], a private key held in memory.
-//! Always holds: nothing of the private half is printed, and copies of it that leave are wiped
-//! when dropped; the library wipes its own.
-//! Not here: who may use the key, and where it is kept.
+//! A [`SigningKey`] never prints its private key. Exported copies are zeroized on drop, and the cryptographic library
+//! zeroizes its own.
 
 use std::fmt;
 
@@ -36,10 +34,10 @@ pub struct SigningKey {
 }
 
 impl SigningKey {
-    /// Makes a key from the randomness of the cryptographic library.
+    /// Generates a key using the cryptographic library's randomness.
     ///
     /// # Errors
-    /// [`KeyError::Failed`] if the library has none.
+    /// [`KeyError::Failed`] if the library cannot obtain randomness.
     pub fn generate(algorithm: KeyAlgorithm) -> Result<Self, KeyError> {
         let failed = |_| KeyError::Failed("key generation".to_owned());
         let pair = match (ecdsa_signing(algorithm), algorithm) {
@@ -55,12 +53,12 @@ impl SigningKey {
         Self::new(algorithm, pair)
     }
 
-    /// Reads a key of a known kind from PKCS#8.
+    /// Parses a PKCS#8 key of a known type.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`] if the bytes are not exactly such a key.
+    /// [`KeyError::Malformed`] unless the input is exactly one key of that type.
     pub fn from_pkcs8(algorithm: KeyAlgorithm, pkcs8: &[u8]) -> Result<Self, KeyError> {
-        // The library stops reading at the end of the structure, whatever follows it.
+        // The library ignores trailing data, so reject it here.
         der::asn1::AnyRef::from_der(pkcs8).map_err(|_| KeyError::Malformed)?;
         let malformed = |_| KeyError::Malformed;
         let pair = match (ecdsa_signing(algorithm), algorithm) {
@@ -84,10 +82,10 @@ impl SigningKey {
         Self::new(algorithm, pair)
     }
 
-    /// Reads a key whose kind its PKCS#8 structure tells.
+    /// Parses a PKCS#8 key, detecting its type.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`] if the bytes are not exactly one key of a kind that we make.
+    /// [`KeyError::Malformed`] unless the input is exactly one key of a supported type.
     pub fn from_any_pkcs8(pkcs8: &[u8]) -> Result<Self, KeyError> {
         KeyAlgorithm::ALL
             .into_iter()
@@ -111,7 +109,7 @@ impl SigningKey {
         })
     }
 
-    /// The key in PKCS#8; an ML-DSA key in its seed form (RFC 9881 section 6).
+    /// Exports the key as PKCS#8. An ML-DSA key uses the seed form (RFC 9881 section 6).
     ///
     /// # Errors
     /// [`KeyError::Failed`].
@@ -130,13 +128,13 @@ impl SigningKey {
         Ok(Zeroizing::new(document.as_ref().to_vec()))
     }
 
-    /// What kind of key this is.
+    /// Returns the key type.
     #[must_use]
     pub const fn algorithm(&self) -> KeyAlgorithm {
         self.algorithm
     }
 
-    /// The public half as a DER SubjectPublicKeyInfo.
+    /// Returns the public key as a DER SubjectPublicKeyInfo.
     #[must_use]
     pub fn spki_der(&self) -> &[u8] {
         &self.spki
@@ -169,8 +167,7 @@ impl SigningKey {
         }
     }
 
-    /// Signs `message` in the form that JOSE uses: ECDSA as r and s of fixed length, one after
-    /// the other (RFC 7518 section 3.4).
+    /// Signs `message` for JOSE, which encodes an ECDSA signature as fixed-length `r || s` (RFC 7518 section 3.4).
     ///
     /// # Errors
     /// [`KeyError::Failed`] if the library fails.

@@ -1,12 +1,10 @@
-//! JWT-SVIDs.
+//! Building and verifying JWT-SVIDs.
 //!
-//! Responsible for: building the bytes that an authority signs, and verifying a token against
-//! the bundle of the trust domain that it names.
-//! Always holds: a token is judged by its algorithm before anything else in it is looked at; it
-//! is good only for an audience that the verifier named, and an empty expectation cannot be
-//! expressed.
-//! Not here: holding keys. Signing happens between [`jwt_signing_input`] and
-//! [`JwtSigningInput::into_signed_token`], wherever the key lives.
+//! A token is verified against the bundle of its subject's trust domain, and its algorithm is checked before anything
+//! else. The verifier must name an audience; an empty one cannot be represented.
+//!
+//! This module holds no keys. The caller signs between [`jwt_signing_input`] and
+//! [`JwtSigningInput::into_signed_token`].
 
 mod audience;
 mod issue;

@@ -1,12 +1,8 @@
-//! X.509-SVIDs: building and verifying.
+//! Building and verifying X.509-SVIDs (X509-SVID, RFC 5280).
 //!
-//! Responsible for: certificates of authorities, leaves and cluster peers, byte for byte; the
-//! requests that ask for them; and the decision whether a chain of certificates is somebody's
-//! X.509-SVID (X509-SVID, RFC 5280).
-//! Always holds: building and signing are two steps, and the hash of what will be issued is
-//! known after the first, before any key is touched. Every verifier in the system, TLS
-//! included, decides through [`verify_x509_svid_with_policy`].
-//! Not here: who may have which SVID, and where keys come from.
+//! This module encodes the certificates of authorities, leaves and cluster peers, and the requests for them. Building
+//! and signing are separate steps, so a certificate's hash is known before any key is used. Every verifier in the
+//! system, including TLS, goes through [`verify_x509_svid_with_policy`].
 
 pub mod anchor;
 pub mod authority;

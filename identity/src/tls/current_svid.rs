@@ -1,8 +1,7 @@
-//! Presenting our own SVID.
+//! A rustls certificate resolver that presents the source's current SVID.
 //!
-//! Responsible for: answering rustls with the SVID that the source has at this moment. Always
-//! holds: a handshake sees one SVID, chain and key together; without an SVID there is no
-//! certificate, which the other side's demands then decide about. Not here: renewing it.
+//! Each handshake gets the chain and key of a single SVID. Without an SVID no certificate is presented, and the peer
+//! decides whether to continue.
 
 use std::sync::Arc;
 

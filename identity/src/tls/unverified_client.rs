@@ -1,9 +1,8 @@
-//! The first connection of somebody who has no anchor yet.
+//! The bootstrap connection of a node that has no trust anchor yet.
 //!
-//! A joining agent or server knows only the hash of the trust-domain key. It connects without verifying
-//! the server, fetches a statement that the pinned key signed, and takes its anchors from there;
-//! everything else goes over a second connection that is verified. Nothing secret, and nothing that is
-//! believed without a signature of its own, may go over the first.
+//! A joining agent or server knows only the hash of the trust-domain key. It connects without verifying the server,
+//! fetches a statement signed by the pinned key, and takes its anchors from that statement. All other traffic uses a
+//! second, verified connection. Never send secrets over the first connection, or trust unsigned data from it.
 
 use std::sync::Arc;
 
@@ -17,10 +16,10 @@ use super::{ClockTime, TlsConfigError, crypto_provider};
 use crate::clock::Clock;
 use crate::tls13_signatures;
 
-/// A client that talks to any server. Only for fetching what verifies by itself.
+/// Builds a client configuration that accepts any server. Use it only to fetch data that is verified separately.
 ///
 /// # Errors
-/// When the library refuses the configuration.
+/// If the TLS library rejects the configuration.
 pub fn unverified_client_config(clock: Arc<dyn Clock>) -> Result<ClientConfig, TlsConfigError> {
     let mut config =
         ClientConfig::builder_with_details(crypto_provider(), Arc::new(ClockTime(clock)))

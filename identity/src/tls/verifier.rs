@@ -1,9 +1,7 @@
-//! Judging the other side's certificates.
+//! Implements rustls's client and server certificate verifiers on top of `svid::x509`.
 //!
-//! Responsible for: rustls's two verifier traits over the one decision of `svid::x509`.
-//! Always holds: chain first, authorisation last; the handshake signature is checked against
-//! the same leaf; nothing is remembered between handshakes.
-//! Not here: the rules themselves.
+//! The chain is verified first and the peer is authorized last. The handshake signature is checked against the same
+//! leaf, and no state is kept between handshakes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,34 +23,34 @@ use crate::svid::x509::verify::{
 };
 use crate::tls13_signatures;
 
-/// Why the other side was turned away; found inside the [`rustls::Error`].
+/// The reason why a peer was rejected, wrapped in the [`rustls::Error`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerRejected {
-    /// Its chain is nobody's X.509-SVID.
+    /// Its chain is not a valid X.509-SVID.
     #[error("peer did not present a valid X.509-SVID")]
     Svid(#[from] X509SvidError),
-    /// Its chain is not that of a peer server.
+    /// Its chain does not belong to a server of this cluster.
     #[error("peer is not a server of this cluster")]
     NotClusterServer(#[from] PeerCertificateError),
-    /// It is who it says, and not welcome.
+    /// It is authenticated but not authorized.
     #[error("{0} is not authorized here")]
     Unauthorized(SpiffeId),
 }
 
-/// How the other side is judged.
+/// How a peer is verified.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum PeerVerification {
-    /// As workloads judge each other.
+    /// Against trust bundles, as between workloads.
     Bundles(BundleTrustPolicy),
-    /// As servers, agents and operators' tools judge each other.
+    /// Against the cluster's own authorities, as between servers, agents and operator tools.
     Cluster(ClusterAuthoritiesPolicy),
-    /// As servers judge their peers in the cluster.
+    /// Against the trust-domain key, as between the servers of a cluster.
     TrustDomainKey {
-        /// What their certificates lead up to.
+        /// The trust anchors for peer certificates.
         trust_domain_key: Arc<dyn TrustDomainKeySource>,
-        /// Who may be there.
+        /// The allowed peers.
         authorizer: Authorizer,
     },
 }
@@ -122,8 +120,7 @@ impl ChainVerifier {
     }
 }
 
-/// Keeps our reason inside the error, but for what has an alert of its own that helps the other
-/// side more.
+/// Wraps our reason in the rustls error, unless a specific TLS alert would be more useful to the peer.
 fn into_rustls(refusal: PeerRejected) -> Error {
     let error = match &refusal {
         PeerRejected::Svid(X509SvidError::Expired { .. }) => CertificateError::Expired,
@@ -158,7 +155,7 @@ impl ClientCertVerifier for ChainVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Bundles change, and clients have one identity anyway.
+        // No hints: bundles change, and clients have only one identity anyway.
         &[]
     }
 

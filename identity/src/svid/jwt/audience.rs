@@ -1,31 +1,29 @@
 //! The audience of a token.
 //!
-//! Responsible for: [`Audience`], for whom a token is made or who a verifier is.
-//! Always holds: there is at least one value and none is empty, so "any audience" has no
-//! representation and a check against it cannot be skipped by accident.
-//! Not here: comparing names in any way but byte by byte.
+//! An [`Audience`] has at least one value and no empty ones, so "any audience" cannot be represented and the check
+//! cannot be skipped by accident. Values are compared byte for byte.
 
 use sha2::{Digest as _, Sha256};
 
 use crate::spiffe_id::SpiffeId;
 
-/// The most values of one audience; bounds the size of a token.
+/// Maximum number of values in an audience, which bounds the size of a token.
 pub const AUDIENCE_VALUES_MAX: usize = 64;
-/// The longest value in bytes; room for the longest SPIFFE ID.
+/// Maximum length of a value in bytes, enough for any SPIFFE ID.
 pub const AUDIENCE_VALUE_BYTES_MAX: usize = 2_048;
 
-/// One or more recipients of a token, without repetition, in the order given.
+/// One or more distinct recipients of a token, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Audience(Vec<String>);
 
-/// The rule that an audience breaks.
+/// An error constructing an audience.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AudienceError {
     /// There is no value.
     #[error("audience is empty; name at least one recipient")]
     Empty,
-    /// A value is the empty text.
+    /// A value is the empty string.
     #[error("audience contains an empty value")]
     EmptyValue,
     /// There are more than 64 values.
@@ -43,10 +41,10 @@ pub enum AudienceError {
 }
 
 impl Audience {
-    /// Takes the values as an audience; a value that occurs again is dropped.
+    /// Creates an audience from these values, dropping duplicates.
     ///
     /// # Errors
-    /// The rule that the values break.
+    /// If there are no values or too many, or a value is empty or too long.
     pub fn new<I>(values: I) -> Result<Self, AudienceError>
     where
         I: IntoIterator,
@@ -91,7 +89,7 @@ impl Audience {
         self.0.iter().any(|own| own == value)
     }
 
-    /// Commits to the audience without naming it: every value with its length before it.
+    /// Returns the SHA-256 of the length-prefixed values, which commits to the audience without disclosing it.
     #[must_use]
     pub fn sha256(&self) -> [u8; 32] {
         let mut hasher = Sha256::new();
@@ -102,8 +100,8 @@ impl Audience {
         hasher.finalize().into()
     }
 
-    /// Why a token for this audience is worth more to a thief than it need be; `None` when it is
-    /// for one recipient (JWT-SVID section 3.2).
+    /// Returns a warning if the audience is broad enough for one recipient to replay the token to another, or `None`
+    /// for a single recipient (JWT-SVID section 3.2).
     #[must_use]
     pub fn scope_warning(&self) -> Option<String> {
         if self.0.len() > 1 {

@@ -1,9 +1,7 @@
-//! Building a JWT-SVID.
+//! Builds the signing input of a JWT-SVID.
 //!
-//! Responsible for: the exact bytes that an authority signs for given claims.
-//! Always holds: the header has `alg`, `kid` and `typ` and nothing else (JWT-SVID section 2);
-//! `sub`, `aud`, `exp` and `iat` are always there, and dates are whole seconds.
-//! Not here: deciding subject, audience and lifetime.
+//! The header contains exactly `alg`, `kid` and `typ` (JWT-SVID section 2). `sub`, `aud`, `exp` and `iat` are always
+//! present, and dates are whole seconds.
 
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
@@ -14,49 +12,49 @@ use crate::clock::Timestamp;
 use crate::jose::{self, JwsAlgorithm};
 use crate::spiffe_id::SpiffeId;
 
-/// What a token says.
+/// The claims of a JWT-SVID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtClaims {
-    /// Whose identity it is.
+    /// The subject.
     pub spiffe_id: SpiffeId,
-    /// For whom it is.
+    /// The intended recipients.
     pub audience: Audience,
-    /// When it is made.
+    /// When the token is issued.
     pub issued_at: Timestamp,
-    /// From when on it is worthless.
+    /// When the token expires.
     pub expires_at: Timestamp,
-    /// Names this very token, where the entry wants one.
+    /// A unique token ID, if the entry requests one.
     pub jti: Option<String>,
-    /// The issuer's URL, where the trust domain has one for OIDC.
+    /// The issuer URL, if the trust domain has one for OIDC.
     pub issuer: Option<String>,
-    /// The program that acts for the subject, if one does (RFC 8693, section 4.1).
+    /// The workload that acts on the subject's behalf, if any (RFC 8693, section 4.1).
     pub actor: Option<SpiffeId>,
 }
 
-/// The rule that claims break.
+/// An error building a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JwtIssueError {
     /// The subject is a trust domain, not a workload.
     #[error("SPIFFE ID {id} has no path; a token needs a workload's ID")]
     SubjectWithoutPath {
-        /// The ID that was refused.
+        /// The rejected ID.
         id: SpiffeId,
     },
-    /// In whole seconds, the token would be worthless when it is made.
+    /// After rounding to whole seconds, the token would be expired when issued.
     #[error("token would expire at {expires_at}, not after {issued_at} when it is made")]
     AlreadyExpired {
-        /// When it is made.
+        /// When it would be issued.
         issued_at: Timestamp,
         /// When it would expire.
         expires_at: Timestamp,
     },
-    /// The key id is empty or too long.
+    /// The key ID is empty or too long.
     #[error("key id is empty or longer than 1024 bytes")]
     InvalidKeyId,
 }
 
-/// What an authority has to sign.
+/// The encoded header and claims that an authority signs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtSigningInput(String);
 
@@ -86,10 +84,10 @@ struct Payload<'a> {
     sub: &'a str,
 }
 
-/// Encodes header and claims as the bytes to sign by the key that tokens call `kid`.
+/// Encodes the header and claims for signing with the key `kid`.
 ///
 /// # Errors
-/// The rule that the claims break.
+/// If the claims or the key ID are invalid.
 #[expect(
     clippy::expect_used,
     reason = "the types above hold only strings and numbers"
@@ -144,20 +142,20 @@ impl JwtSigningInput {
         self.0.as_bytes()
     }
 
-    /// What the audit log records of the token. [`svid_hash_of_token`] finds it again in the token.
+    /// Returns the hash that the audit log records. [`svid_hash_of_token`] recomputes it from the signed token.
     #[must_use]
     pub fn svid_hash(&self) -> [u8; 32] {
         Sha256::digest(self.0.as_bytes()).into()
     }
 
-    /// The finished token; an ECDSA signature is `r || s`, as JWS wants it.
+    /// Appends the signature and returns the token. An ECDSA signature must be `r || s`, as JWS requires.
     #[must_use]
     pub fn into_signed_token(self, raw_signature: &[u8]) -> String {
         jose::attach_signature(&self.0, raw_signature)
     }
 }
 
-/// The hash that was committed before `token` was signed, as an auditor computes it: of all that is signed.
+/// Recomputes the hash that was committed before `token` was signed: the SHA-256 of its signing input.
 #[must_use]
 pub fn svid_hash_of_token(token: &str) -> [u8; 32] {
     let signed = token.rsplit_once('.').map_or(token, |(signed, _)| signed);

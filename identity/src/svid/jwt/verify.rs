@@ -1,10 +1,8 @@
-//! Verifying a JWT-SVID.
+//! Verifies JWT-SVIDs.
 //!
-//! Responsible for: everything between the text of a token and the identity that may be believed.
-//! Always holds: the algorithm is checked before anything else (JWT-SVID section 4), no key is
-//! looked up outside the bundle of the subject's trust domain, and only among its JWT keys; what
-//! [`VerifiedJwtSvid`] says was covered by the signature.
-//! Not here: remembering tokens. A token may be presented twice (JWT-SVID section 7.1).
+//! The algorithm is checked first (JWT-SVID section 4). The key is looked up only among the JWT keys of the subject's
+//! trust domain, and everything in a [`VerifiedJwtSvid`] is covered by the signature. There is no replay protection: a
+//! token may be presented more than once (JWT-SVID section 7.1).
 
 use std::time::Duration;
 
@@ -18,24 +16,24 @@ use crate::json::{JsonError, JsonNode, JsonObject};
 use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 use crate::trust_domain::TrustDomain;
 
-/// The largest token that is looked at, in bytes.
+/// Maximum size of a token in bytes.
 pub const JWT_SVID_BYTES_MAX: usize = 64 << 10;
-/// The most that clocks may differ (JWT-SVID appendix A: "a small leeway").
+/// Maximum allowed clock skew (JWT-SVID appendix A: "a small leeway").
 pub const JWT_LEEWAY_MAX: Duration = Duration::from_secs(60);
 
-/// Claims whose signature, audience and dates were found good.
+/// The claims of a token whose signature, audience and dates have been verified.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct VerifiedJwtSvid {
-    /// Whose identity the token proves.
+    /// The authenticated identity.
     pub spiffe_id: SpiffeId,
-    /// All claims, those without a meaning in SPIFFE included; they are data, not authentication.
+    /// All claims, including those that SPIFFE does not define. Treat those as data, not as authentication.
     pub claims: Map<String, Value>,
-    /// From when on the token is worthless.
+    /// When the token expires.
     pub expires_at: Timestamp,
 }
 
-/// Why a token was refused.
+/// An error verifying a JWT-SVID.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JwtSvidError {
@@ -54,13 +52,13 @@ pub enum JwtSvidError {
     /// `typ` is present and neither `JWT` nor `JOSE`.
     #[error("typ is neither \"JWT\" nor \"JOSE\"")]
     InvalidTypeHeader,
-    /// The header has `crit`: it demands an extension, and there is none that we know.
+    /// The header has `crit`, and we support no critical extensions.
     #[error("header demands an extension by crit")]
     UnsupportedCriticalHeader,
     /// `kid` is missing, empty or too long.
     #[error("kid is missing, empty or longer than 1024 bytes")]
     InvalidKeyId,
-    /// A claim that must be there is missing, or a claim is of the wrong type.
+    /// A required claim is missing, or a claim has the wrong type.
     #[error("claim {claim:?} is missing or malformed")]
     InvalidClaim {
         /// Name of the claim, such as `aud`.
@@ -78,18 +76,18 @@ pub enum JwtSvidError {
         /// The trust domain that the token names.
         trust_domain: TrustDomain,
     },
-    /// The bundle has no JWT key of this name.
+    /// The bundle has no JWT key with this ID.
     #[error("trust domain {trust_domain} has no JWT key {kid:?}")]
     UnknownKey {
         /// The trust domain that the token names.
         trust_domain: TrustDomain,
-        /// The key that the token names.
+        /// The token's key ID.
         kid: String,
     },
-    /// The signature is not that key's.
+    /// The signature does not verify with that key.
     #[error("token is not signed by the key that it names")]
     Signature(#[source] JwsError),
-    /// None of the recipients is the verifier.
+    /// The token's audience does not include the verifier.
     #[error("token is for another audience")]
     AudienceMismatch,
     /// The token has expired.
@@ -98,10 +96,10 @@ pub enum JwtSvidError {
         /// Its `exp`.
         at: Timestamp,
     },
-    /// The token's time has not come.
+    /// The token is not valid yet.
     #[error("token is not valid before {at}")]
     NotYetValid {
-        /// When it will be.
+        /// Its `nbf`.
         at: Timestamp,
     },
 }
@@ -118,11 +116,11 @@ impl From<JsonError> for JwtSvidError {
     }
 }
 
-/// Verifies a token for `expected_audience` recipients against `bundles`. Clocks may differ by `leeway`,
-/// of which no more than 60 s are granted.
+/// Verifies a token against `bundles`. Its audience must include one of `expected_audience`. `leeway` is the allowed
+/// clock skew, capped at 60 s.
 ///
 /// # Errors
-/// The first rule that the token breaks. All of them mean the same: the caller is not who it says.
+/// The first violation found. Every error means that the caller is not authenticated.
 pub fn verify_jwt_svid(
     token: &str,
     expected_audience: &Audience,
@@ -170,27 +168,27 @@ pub fn verify_jwt_svid(
     })
 }
 
-/// A token whose signature nobody checked: what a workload may read from its own.
+/// The contents of a token whose signature has not been verified, for a workload to inspect its own token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnverifiedJwtSvid {
-    /// Whose identity the token claims.
+    /// The claimed subject.
     pub spiffe_id: SpiffeId,
-    /// For whom it claims to be.
+    /// The claimed audience.
     pub audience: Vec<String>,
-    /// Which key is said to have signed it.
+    /// The claimed key ID.
     pub kid: String,
-    /// When it says that it was made.
+    /// The claimed issue time.
     pub issued_at: Option<Timestamp>,
-    /// When it says that it ends.
+    /// The claimed expiry.
     pub expires_at: Timestamp,
 }
 
 impl UnverifiedJwtSvid {
-    /// Reads a token without a bundle. Never decide by it who somebody is.
+    /// Parses a token without verifying it. Never use the result for authentication.
     ///
     /// # Errors
-    /// When the token breaks a rule that can be seen without a key and a clock.
+    /// If the token fails a check that needs neither a key nor a clock.
     pub fn parse(token: &str) -> Result<Self, JwtSvidError> {
         let (jws, header) = Header::of(token)?;
         jws.signature()?;
@@ -214,7 +212,7 @@ struct Header {
 }
 
 impl Header {
-    /// Takes the token apart and judges its header, the algorithm first.
+    /// Splits the token and validates its header, starting with the algorithm.
     fn of(token: &str) -> Result<(CompactJws<'_>, Self), JwtSvidError> {
         if token.len() > JWT_SVID_BYTES_MAX {
             return Err(JwtSvidError::TooLarge {
@@ -230,7 +228,7 @@ impl Header {
             Some(JsonNode::String(typ)) if typ == "JWT" || typ == "JOSE" => {}
             Some(_) => return Err(JwtSvidError::InvalidTypeHeader),
         }
-        // Unknown members are ignored, but none may demand to be understood (decision A-7).
+        // Unknown members are ignored unless they are marked critical (decision A-7).
         if header.get("crit").is_some() {
             return Err(JwtSvidError::UnsupportedCriticalHeader);
         }
@@ -255,7 +253,7 @@ fn subject(payload: &JsonObject) -> Result<SpiffeId, JwtSvidError> {
     }
 }
 
-/// One text or an array of texts (RFC 7519 section 4.1.3); decision A-8.
+/// Accepts a string or an array of strings (RFC 7519 section 4.1.3; decision A-8).
 fn audience(payload: &JsonObject) -> Result<Vec<&str>, JwtSvidError> {
     let malformed = JwtSvidError::InvalidClaim { claim: "aud" };
     let values = match payload.get("aud") {
