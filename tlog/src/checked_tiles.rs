@@ -1,9 +1,7 @@
-//! A tree that is read from its tiles.
+//! Verified access to a tree that is read from its tiles.
 //!
-//! Always holds: [`CheckedTiles`] hands out no hash that the checkpoint does not vouch for, whoever the tiles come from.
-//! It says which tile it needs next, and asks for each one before those below it.
-//!
-//! Not here: fetching tiles.
+//! [`CheckedTiles`] returns only hashes that are authenticated by the checkpoint, so the tiles may come from an
+//! untrusted source. It reports which tile it needs next, parents before children, and the caller fetches it.
 
 use std::collections::BTreeMap;
 use std::error::Error as StdError;
@@ -17,21 +15,21 @@ use crate::tree::{Hash, node_hash};
 
 /// Reads hash tiles.
 pub trait TileReader {
-    /// The tile with this number of a level, as wide as it is known; `None` when there is none.
+    /// Returns the tile at this level and index with all of its known hashes, or `None` if it does not exist.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the tile cannot be read.
     fn tile(&self, level: u8, tile_index: u64) -> Result<Option<Vec<Hash>>, TileReadError>;
 }
 
-/// What a [`TileReader`] says when it fails.
+/// The error type of a [`TileReader`].
 pub type TileReadError = Box<dyn StdError + Send + Sync>;
 
-/// The nodes that tiles hold, or that follow from them.
+/// Reads tree nodes from tiles, computing those that lie between tile levels.
 #[derive(Debug)]
 pub struct TileHashReader<R>(pub R);
 
-/// Where the hashes are that a node of the tree follows from: the level of their tiles, the first of them, and how many.
+/// Locates the stored hashes that a node is computed from, as (tile level, first index, count).
 fn hashes_of_node(level: u8, index: u64) -> Option<(u8, u64, u64)> {
     let tiles = (level / TILE_HEIGHT).min(LEVEL_MAX);
     let above = level.saturating_sub(tiles.saturating_mul(TILE_HEIGHT));
@@ -39,7 +37,7 @@ fn hashes_of_node(level: u8, index: u64) -> Option<(u8, u64, u64)> {
     Some((tiles, index.checked_mul(count)?, count))
 }
 
-/// The tile that a node of the tree is in, or follows from, when the tree has `tree_size` leaves.
+/// Returns the tile that holds a node, or the hashes that it is computed from, in a tree of `tree_size` leaves.
 #[must_use]
 pub fn tile_containing_node(level: u8, index: u64, tree_size: u64) -> Option<TileId> {
     let (level, first, _) = hashes_of_node(level, index)?;
@@ -72,7 +70,7 @@ impl<R: TileReader> HashReader for TileHashReader<R> {
     }
 }
 
-/// Root over a power of two of neighbouring nodes.
+/// Computes the root over adjacent nodes, whose number must be a power of two.
 fn subtree_root(nodes: &[Hash]) -> Option<Hash> {
     let mut level = nodes.to_vec();
     while level.len() > 1 {
@@ -88,15 +86,16 @@ fn subtree_root(nodes: &[Hash]) -> Option<Hash> {
 /// A tile that does not belong to the tree.
 #[derive(Debug, Error)]
 pub enum TileMismatch {
-    /// It was altered, or is another log's, or is not as wide as it has to be.
+    /// The tile was altered, belongs to another log or has the wrong width.
     #[error("{0} is not the tile that the checkpoint vouches for")]
     Altered(TileId),
-    /// One of those on the right edge was, which only the root tells.
+    /// A tile on the right edge was altered. Only the root reveals this, so it is not known which one.
     #[error("the tiles at the end of the log lead to another root than the checkpoint's")]
     EdgeTileAltered,
 }
 
-/// Tiles that are the tree's. Of each level it keeps the last one, which suits reading from left to right.
+/// Tiles that have been verified against a checkpoint. It caches the last full tile of each level, which suits reading
+/// from left to right.
 #[derive(Debug)]
 pub struct CheckedTiles {
     size: u64,
@@ -104,7 +103,7 @@ pub struct CheckedTiles {
     inner: Tiles,
 }
 
-/// One tile of each level, with its number.
+/// One tile per level, with its index.
 #[derive(Debug, Default)]
 struct Tiles(BTreeMap<u8, (u64, Vec<Hash>)>);
 
@@ -121,7 +120,7 @@ impl TileReader for &Tiles {
     }
 }
 
-/// The partial tiles of a tree, lowest first. All others hang from them.
+/// Returns the partial tiles of a tree, lowest level first. All other tiles descend from them.
 pub fn edge_tiles(size: u64) -> impl Iterator<Item = TileId> {
     (0..=LEVEL_MAX).filter_map(move |level| {
         let nodes = size >> (u32::from(level) * u32::from(TILE_HEIGHT));
@@ -135,10 +134,10 @@ pub fn edge_tiles(size: u64) -> impl Iterator<Item = TileId> {
 }
 
 impl CheckedTiles {
-    /// Begins with the tiles that [`edge_tiles`] names, in that order.
+    /// Verifies the edge tiles, which must be given in the order of [`edge_tiles`].
     ///
     /// # Errors
-    /// When they do not lead to the checkpoint's root.
+    /// If they do not hash to the checkpoint's root.
     pub fn open(
         checkpoint: &Checkpoint,
         edge_tile_hashes: Vec<Vec<Hash>>,
@@ -169,14 +168,15 @@ impl CheckedTiles {
         self.size
     }
 
-    /// The tile, once nothing is missing for it.
+    /// Returns a tile if it has been verified and is still cached.
     #[must_use]
     pub fn get(&self, level: u8, tile_index: u64) -> Option<&[Hash]> {
         let edge = self.edge.get(level, tile_index);
         edge.or_else(|| self.inner.get(level, tile_index))
     }
 
-    /// The tile to [`add`](Self::add) next on the way to this one; `None` when it is here, or not in the tree.
+    /// Returns the next tile to [`add`](Self::add) on the path to this one, or `None` if it is already present or not
+    /// in the tree.
     #[must_use]
     pub fn next_missing(&self, level: u8, tile_index: u64) -> Option<TileId> {
         let (mut level, mut tile_index) = (level, tile_index);
@@ -195,10 +195,10 @@ impl CheckedTiles {
         missing.filter(|id| self.expected(*id).is_some())
     }
 
-    /// Takes a full tile whose parent is here.
+    /// Verifies and adds a full tile whose parent is present.
     ///
     /// # Errors
-    /// When it is not the one that its parent names.
+    /// If the tile does not match the hash in its parent.
     pub fn add(&mut self, id: TileId, hashes: Vec<Hash>) -> Result<(), TileMismatch> {
         let root = subtree_root(&hashes).filter(|_| hashes.len() as u64 == TILE_WIDTH);
         match id.level {
@@ -210,7 +210,7 @@ impl CheckedTiles {
         }
     }
 
-    /// What the tile above says of a full one.
+    /// Returns the hash that the parent tile records for a full tile.
     fn expected(&self, id: TileId) -> Option<Hash> {
         let TileLevel::Hashes(level) = id.level else {
             return None;

@@ -1,9 +1,7 @@
-//! Checkpoints (C2SP tlog-checkpoint): what a log says its tree is.
+//! Checkpoints (C2SP tlog-checkpoint), which state the size and root of a log's tree.
 //!
-//! Always holds: a checkpoint writes exactly one text, and only that text
-//! parses to it, so two checkpoints of one tree cannot differ in bytes.
-//!
-//! Not here: signatures (see [`crate::note`]).
+//! The encoding is canonical, so two checkpoints that we write for the same tree are byte-identical. Signatures are
+//! handled by [`crate::note`].
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -15,7 +13,7 @@ use crate::tree::Hash;
 /// Size and root of a log's tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Which log: for ours `<trust domain>/audit/<epoch>`.
+    /// The name of the log. Ours is `<trust domain>/audit/<epoch>`.
     pub origin: String,
     /// Number of leaves.
     pub size: u64,
@@ -23,7 +21,7 @@ pub struct Checkpoint {
     pub root: Hash,
 }
 
-/// A text that is not a checkpoint's.
+/// An error parsing a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CheckpointError {
     /// The origin line is empty or missing.
@@ -40,13 +38,13 @@ pub enum CheckpointError {
     InvalidEnding,
 }
 
-/// Why a signed checkpoint is not believed.
+/// An error verifying a signed checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OpenCheckpointError {
     /// The note is malformed.
     #[error("the signed note is malformed")]
     Note(#[source] NoteError),
-    /// The signature is missing or wrong.
+    /// The signature is missing or invalid.
     #[error("the checkpoint is not signed by the log")]
     Signature(#[source] NoteVerifyError),
     /// The signed text is not a checkpoint.
@@ -58,8 +56,7 @@ pub enum OpenCheckpointError {
 }
 
 impl Checkpoint {
-    /// The text that is signed. Extension lines are never written: witnesses'
-    /// cosignatures do not all cover them.
+    /// Returns the text to sign. It never has extension lines, because not all cosignature formats cover them.
     #[must_use]
     pub fn to_text(&self) -> String {
         format!(
@@ -70,11 +67,10 @@ impl Checkpoint {
         )
     }
 
-    /// Parses the text of a checkpoint. Extension lines are accepted, as the
-    /// specification asks, and ignored.
+    /// Parses a checkpoint. Extension lines are accepted and ignored, as the specification requires.
     ///
     /// # Errors
-    /// What is malformed.
+    /// If the text is malformed.
     pub fn parse(text: &str) -> Result<Self, CheckpointError> {
         let body = text
             .strip_suffix('\n')
@@ -101,11 +97,11 @@ impl Checkpoint {
         })
     }
 
-    /// Parses a signed note, verifies it by the log's key, and returns the
-    /// checkpoint. The key's name must be the origin.
+    /// Parses a signed note, verifies it with the log's key, and returns the checkpoint. The key's name must equal the
+    /// origin.
     ///
     /// # Errors
-    /// Why the checkpoint is not believed.
+    /// If the note is malformed, is not signed by the key, or is not a checkpoint of this log.
     pub fn open(note: &str, verifier: &NoteVerifier) -> Result<Self, OpenCheckpointError> {
         let note = SignedNote::parse(note).map_err(OpenCheckpointError::Note)?;
         let text = note

@@ -1,10 +1,8 @@
-//! Cosignatures of witnesses (C2SP tlog-cosignature), with Ed25519 and with ML-DSA-44, which quantum computers cannot forge.
+//! Witness cosignatures (C2SP tlog-cosignature), using Ed25519 or the post-quantum ML-DSA-44.
 //!
-//! Always holds: a cosignature is over a checkpoint and the time at which it was made. One with Ed25519 covers the whole text,
-//! one with ML-DSA-44 all but extension lines.
-//!
-//! Not here: whether a witness may cosign (see [`crate::witness`]), and how many are needed (see
-//! [`crate::witness_policy`]).
+//! A cosignature covers a checkpoint and a timestamp. Ed25519 covers the whole text, while ML-DSA-44 excludes extension
+//! lines. [`crate::witness`] decides whether a witness may cosign, and [`crate::witness_policy`] how many cosignatures
+//! are required.
 
 use std::fmt;
 
@@ -18,42 +16,42 @@ use crate::checkpoint::{Checkpoint, CheckpointError};
 use crate::key::{NamedKey, SignatureKind};
 use crate::note::{NoteError, NoteSignature, SignError, SignedNote, parse_signature_lines};
 
-/// What a private key begins with as text.
+/// The prefix of an encoded private key.
 const SECRET_PREFIX: &str = "PRIVATE+KEY+";
 
-/// Longest answer of a witness that is read: as many lines as a note may have.
+/// Maximum length of a witness's response, which is the same as that of a note.
 pub const WITNESS_RESPONSE_LENGTH_MAX: usize = crate::note::NOTE_LENGTH_MAX;
 
 /// The public key of a witness, with its name.
 pub type WitnessKey = NamedKey<true>;
 
-/// Why a witness has not cosigned a note.
+/// An error verifying a cosignature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CosignatureError {
     /// No signature line names this key.
     #[error("there is no cosignature by this key")]
     Missing,
-    /// A line names this key and its signature is wrong.
+    /// A signature line for this key does not verify.
     #[error("the cosignature is wrong")]
     InvalidSignature,
 }
 
-/// Why an answer of a witness holds no cosignature that can be used.
+/// An error extracting a cosignature from a witness's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum WitnessResponseError {
     /// It is not a list of signature lines.
     #[error("the answer is not a list of signature lines")]
     Malformed(#[source] NoteError),
-    /// No line is a right one of the witness.
+    /// It has no cosignature by the witness, or an invalid one.
     #[error("the answer has no cosignature of the witness's key")]
     Cosignature(#[source] CosignatureError),
 }
 
 impl WitnessKey {
-    /// When the witness cosigned the note, in seconds since 1970; the last time, if there are several.
+    /// Returns the time of the witness's latest cosignature on the note, in Unix seconds.
     ///
     /// # Errors
-    /// When it did not, or any line in its name is wrong.
+    /// If there is no cosignature by this key, or any line for this key is invalid.
     pub fn cosigned_at(&self, note: &SignedNote) -> Result<u64, CosignatureError> {
         let text = note.unverified_text();
         let mut last = Err(CosignatureError::Missing);
@@ -68,18 +66,18 @@ impl WitnessKey {
         last
     }
 
-    /// The text of a note that the witness cosigned.
+    /// Returns the note's text after verifying the witness's cosignature.
     ///
     /// # Errors
-    /// As for [`Self::cosigned_at`].
+    /// See [`Self::cosigned_at`].
     pub fn verify_text<'a>(&self, note: &'a SignedNote) -> Result<&'a str, CosignatureError> {
         self.cosigned_at(note).map(|_| note.unverified_text())
     }
 
-    /// Takes the witness's cosignature out of its answer and adds it to the note, in place of earlier ones.
+    /// Verifies the cosignature in a witness's response and adds it to the note, replacing earlier ones by this key.
     ///
     /// # Errors
-    /// When there is none, or a wrong one; the note is as it was then.
+    /// If the cosignature is missing or invalid. The note is then unchanged.
     pub fn add_cosignature_from_response(
         &self,
         note: &mut SignedNote,
@@ -107,7 +105,7 @@ impl WitnessKey {
         Ok(time)
     }
 
-    /// The time that a line vouches for, if its signature is right.
+    /// Verifies a signature line and returns its timestamp.
     fn time_of(&self, text: &str, line: &NoteSignature) -> Option<u64> {
         let (time, signature) = line.signature.split_first_chunk::<8>()?;
         let time = u64::from_be_bytes(*time);
@@ -116,7 +114,7 @@ impl WitnessKey {
         is_right.then_some(time)
     }
 
-    /// What the witness signs of a checkpoint; `None` if its names are too long for that.
+    /// Builds the message that the witness signs, or `None` if the witness's name or the origin is too long to encode.
     fn message(&self, text: &str, time: u64) -> Option<Vec<u8>> {
         if self.kind() != SignatureKind::MlDsa44Cosignature {
             return Some(format!("cosignature/v1\ntime {time}\n{text}").into_bytes());
@@ -129,7 +127,7 @@ impl WitnessKey {
         message.extend_from_slice(&time.to_be_bytes());
         message.push(origin.len().try_into().ok()?);
         message.extend_from_slice(origin.as_bytes());
-        // All leaves from the first on.
+        // The subtree starts at leaf 0.
         message.extend_from_slice(&0_u64.to_be_bytes());
         message.extend_from_slice(&checkpoint.size.to_be_bytes());
         message.extend_from_slice(&checkpoint.root);
@@ -156,22 +154,22 @@ impl fmt::Debug for WitnessSigner {
     }
 }
 
-/// Why a note cannot be cosigned.
+/// An error cosigning a note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum WitnessSignError {
-    /// It is about something else.
+    /// The note is not a checkpoint.
     #[error("the note is not a checkpoint")]
     Checkpoint(#[from] CheckpointError),
-    /// Names have at most 255 bytes, or the signer failed.
+    /// A name is longer than 255 bytes, or signing failed.
     #[error("the checkpoint cannot be cosigned with this key")]
     SigningFailed,
 }
 
 impl WitnessSigner {
-    /// The Ed25519 key pair from its 32-byte seed (RFC 8032 section 5.1.5).
+    /// Creates the Ed25519 key pair from its 32-byte seed (RFC 8032 section 5.1.5).
     ///
     /// # Errors
-    /// When the name or the seed cannot be used.
+    /// If the name or the seed is invalid.
     pub fn from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| SignError::InvalidSeed)?;
         let public_key = pair.public_key().as_ref().to_vec();
@@ -181,11 +179,13 @@ impl WitnessSigner {
         Ok(Self { key, pair })
     }
 
-    /// The ML-DSA-44 key pair that belongs to the same seed. A quantum computer finds the private key of an Ed25519 key,
-    /// but not the seed, of which that is a hash.
+    /// Derives the ML-DSA-44 key pair from the same seed.
+    ///
+    /// Sharing the seed is safe: a quantum computer can recover the Ed25519 private scalar, but not the seed that it
+    /// was hashed from.
     ///
     /// # Errors
-    /// As for [`Self::from_seed`].
+    /// See [`Self::from_seed`].
     pub fn ml_dsa_from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
         let seed = hmac::Key::new(hmac::HMAC_SHA256, seed);
         let seed = hmac::sign(&seed, b"mintmark witness ML-DSA-44");
@@ -198,10 +198,10 @@ impl WitnessSigner {
         Ok(Self { key, pair })
     }
 
-    /// Reads the text that [`Self::encode_secret_key`] writes: the Ed25519 key pair, and the one with ML-DSA-44.
+    /// Parses the output of [`Self::encode_secret_key`] and returns the Ed25519 and ML-DSA-44 signers.
     ///
     /// # Errors
-    /// When it is another text, or was damaged.
+    /// If the text is malformed or corrupt.
     pub fn parse_secret_key(text: &str) -> Result<[Self; 2], SignError> {
         let malformed = || SignError::InvalidText(NoteError::MalformedVerifierKey);
         let text = text.strip_prefix(SECRET_PREFIX).ok_or_else(malformed)?;
@@ -223,10 +223,10 @@ impl WitnessSigner {
         Ok([signer, Self::ml_dsa_from_seed(name, seed)?])
     }
 
-    /// The key pair with this seed as text, in the form that Go's `note` package has for private keys.
+    /// Encodes the seed in the private key format of Go's `note` package.
     ///
     /// # Errors
-    /// When the name or the seed cannot be used.
+    /// If the name or the seed is invalid.
     pub fn encode_secret_key(name: &str, seed: &[u8; 32]) -> Result<String, SignError> {
         let id = Self::from_seed(name, seed)?.key.key_id();
         let mut key = vec![SignatureKind::Ed25519Cosignature as u8];
@@ -237,16 +237,17 @@ impl WitnessSigner {
         ))
     }
 
-    /// The public half.
+    /// Returns the public key.
     #[must_use]
     pub fn key(&self) -> &WitnessKey {
         &self.key
     }
 
-    /// The signature line for a checkpoint, and the note with it and with the log's. `unix_seconds` is in seconds since 1970.
+    /// Cosigns a checkpoint at the time `unix_seconds`. Returns the signature line and a copy of the note that includes
+    /// it.
     ///
     /// # Errors
-    /// When the note is about something else, or its log has too long a name.
+    /// If the note is not a checkpoint, or its origin is too long.
     pub fn cosign(
         &self,
         note: &SignedNote,
@@ -254,7 +255,7 @@ impl WitnessSigner {
     ) -> Result<(NoteSignature, SignedNote), WitnessSignError> {
         let text = note.unverified_text();
         Checkpoint::parse(text)?;
-        // Later times cannot be written down.
+        // The format cannot represent later times.
         let unix_seconds = unix_seconds.min(i64::MAX.unsigned_abs());
         let message = self
             .key

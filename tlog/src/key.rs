@@ -1,9 +1,8 @@
-//! Named public keys of those who sign notes (C2SP signed-note).
+//! Named public keys for signed notes (C2SP signed-note).
 //!
-//! Always holds: a key is for one kind of signature, which is part of its id and its text form; whether it is a witness's is
-//! part of its type. So the key of a witness cannot be mistaken for a log's.
-//!
-//! Not here: what is signed ([`crate::note`], [`crate::cosignature`]).
+//! A key has one signature type, which is part of its key ID and its encoding. Witness keys and log keys are distinct
+//! Rust types, so they cannot be confused. The signed messages are defined in [`crate::note`] and
+//! [`crate::cosignature`].
 
 use std::fmt;
 
@@ -17,7 +16,7 @@ use crate::note::{NoteError, NoteSignature};
 /// Length of an Ed25519 public key.
 pub const PUBLIC_KEY_LENGTH: usize = 32;
 
-/// Kinds of signatures, with the bytes by which C2SP signed-note tells them apart.
+/// Signature types, with their identifier bytes from C2SP signed-note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SignatureKind {
     /// Ed25519 over the text of a note.
@@ -35,7 +34,6 @@ impl SignatureKind {
         Self::MlDsa44Cosignature,
     ];
 
-    /// Bytes of a public key.
     const fn key_length(self) -> usize {
         match self {
             Self::Ed25519 | Self::Ed25519Cosignature => PUBLIC_KEY_LENGTH,
@@ -44,7 +42,7 @@ impl SignatureKind {
     }
 }
 
-/// A public key with its name, of a witness or of a log.
+/// A named public key of a witness or a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedKey<const IS_WITNESS: bool> {
     name: String,
@@ -53,10 +51,10 @@ pub struct NamedKey<const IS_WITNESS: bool> {
 }
 
 impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
-    /// This Ed25519 key under this name.
+    /// Creates a named Ed25519 key.
     ///
     /// # Errors
-    /// When the name is empty or contains white space or a plus sign.
+    /// If the name is empty or contains whitespace or a plus sign.
     pub fn new(name: &str, public_key: [u8; PUBLIC_KEY_LENGTH]) -> Result<Self, NoteError> {
         let kind = match IS_WITNESS {
             true => SignatureKind::Ed25519Cosignature,
@@ -86,11 +84,10 @@ impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
         })
     }
 
-    /// Reads the text form `<name>+<key id>+<key>`.
+    /// Parses the form `<name>+<key id>+<key>`.
     ///
     /// # Errors
-    /// When the text is malformed, the key id does not follow from name and key, or the key is for another kind of
-    /// signature.
+    /// If the text is malformed, the key ID does not match the name and key, or the key has the wrong signature type.
     pub fn parse(vkey: &str) -> Result<Self, NoteError> {
         let mut parts = vkey.splitn(3, '+');
         let (Some(name), Some(id), Some(key)) = (parts.next(), parts.next(), parts.next()) else {
@@ -127,8 +124,8 @@ impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
         &self.public_key
     }
 
-    /// What signature lines of this key have beside its name: the first four bytes of SHA-256 of name, newline, kind and
-    /// key.
+    /// Returns the key ID used in signature lines: the first four bytes of the SHA-256 of the name, a newline, the
+    /// signature type and the key.
     #[must_use]
     pub fn key_id(&self) -> u32 {
         let mut hasher = Sha256::new();
@@ -140,13 +137,12 @@ impl<const IS_WITNESS: bool> NamedKey<IS_WITNESS> {
         u32::from_be_bytes([a, b, c, d])
     }
 
-    /// Whether a signature line says that it is by this key.
+    /// Returns true if a signature line claims to be from this key.
     #[must_use]
     pub fn matches_name_and_key_id(&self, line: &NoteSignature) -> bool {
         line.name == self.name && line.key_id == self.key_id()
     }
 
-    /// Whether this key signed these bytes.
     pub(crate) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
         let verified = match self.kind {
             SignatureKind::MlDsa44Cosignature => {
@@ -166,8 +162,8 @@ impl<const IS_WITNESS: bool> fmt::Display for NamedKey<IS_WITNESS> {
     }
 }
 
-/// Whether the name fits in a signature line and in the text form of a key. Non-ASCII white space counts too, as in the
-/// specification.
+/// Returns true if the name is valid in a signature line and an encoded key. Non-ASCII whitespace is rejected too, as
+/// in the specification.
 pub(crate) fn is_key_name(name: &str) -> bool {
     !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c.is_control() || c == '+')
 }

@@ -1,13 +1,10 @@
-//! The Merkle log: tree hashing, compact frontier, proofs, tiles, signed
-//! checkpoints and their verification.
+//! A Merkle transparency log: tree hashing, compact frontiers, proofs, tiles and signed checkpoints.
 //!
-//! Always holds: hashing is RFC 6962 with SHA-256, tiles follow C2SP
-//! tlog-tiles, checkpoints C2SP tlog-checkpoint inside C2SP signed-note with
-//! Ed25519; witnesses speak C2SP tlog-witness, and policies are those of C2SP
-//! tlog-policy. Everything is pure; what reads nodes comes in through a trait.
+//! Hashing follows RFC 6962 with SHA-256. Tiles follow C2SP tlog-tiles, and checkpoints are C2SP tlog-checkpoint inside
+//! a C2SP signed-note with Ed25519. Witnesses use C2SP tlog-witness, and policies C2SP tlog-policy.
 //!
-//! Not here: what a leaf means (the audit log of `ca-server` decides), where
-//! leaves and nodes are stored, and network access.
+//! The crate performs no I/O and reads nodes through a trait. Leaves are opaque; the audit log of `ca-server` defines
+//! their contents.
 
 pub mod checked_tiles;
 pub mod checkpoint;

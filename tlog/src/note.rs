@@ -1,11 +1,8 @@
-//! Signed notes (C2SP signed-note): a text, and who signed it.
+//! Signed notes (C2SP signed-note): a text followed by signature lines.
 //!
-//! Always holds: a [`SignedNote`] is well formed (text ends in a newline, at
-//! least one signature line); a text is only handed out by
-//! [`SignedNote::verify`], after the signature was checked; a signature is
-//! checked before it is attached.
-//!
-//! Not here: what the text means.
+//! A [`SignedNote`] is always well formed: its text ends in a newline and it has at least one signature line.
+//! [`SignedNote::verify`] returns the text only after checking the signature, and a new signature is verified before it
+//! is attached.
 
 use std::fmt;
 
@@ -16,14 +13,14 @@ use thiserror::Error;
 
 use crate::key::{NamedKey, is_key_name};
 
-/// Longest note that is parsed. Ours are a few hundred bytes; the bound keeps a
-/// hostile peer from making us search megabytes.
+/// Maximum length of a note. Ours are a few hundred bytes; the limit keeps a hostile peer from making us scan
+/// megabytes.
 pub const NOTE_LENGTH_MAX: usize = 64 * 1024;
 
-/// Most signature lines that are parsed: witnesses of one log, with room.
+/// Maximum number of signature lines, which leaves ample room for a log's witnesses.
 pub const SIGNATURES_MAX: usize = 64;
 
-/// What every signature line begins with: an em dash and a space.
+/// The prefix of a signature line: an em dash and a space.
 const SIGNATURE_PREFIX: &str = "\u{2014} ";
 
 /// A note with its signature lines, well formed but not verified.
@@ -36,15 +33,15 @@ pub struct SignedNote {
 /// One signature line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoteSignature {
-    /// Name of the key, as the line says it.
+    /// The claimed key name.
     pub name: String,
-    /// Key id, as the line says it.
+    /// The claimed key ID.
     pub key_id: u32,
     /// The signature itself.
     pub signature: Vec<u8>,
 }
 
-/// Text or key that cannot be a note's.
+/// An error parsing a note or a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NoteError {
     /// Longer than [`NOTE_LENGTH_MAX`].
@@ -57,41 +54,41 @@ pub enum NoteError {
     /// Control characters other than newline.
     #[error("the note contains a control character")]
     ControlCharacter,
-    /// A signature line that is not one, none, or more than [`SIGNATURES_MAX`].
+    /// A signature line is malformed, or there are none or more than [`SIGNATURES_MAX`].
     #[error("a signature line is malformed")]
     MalformedSignatureLine,
     /// An empty key name, or one with white space or a plus sign.
     #[error("the key name is empty or contains white space or a plus sign")]
     InvalidKeyName,
-    /// A verifier key text that is not one, or whose key id is wrong.
+    /// An encoded verifier key is malformed or has the wrong key ID.
     #[error("the verifier key is malformed")]
     MalformedVerifierKey,
-    /// The key is for another kind of signature than the one that is checked with it.
+    /// The key has the wrong signature type for this use.
     #[error("the verifier key has another algorithm than is needed here")]
     WrongAlgorithm,
 }
 
-/// Why a note is not believed.
+/// An error verifying a note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NoteVerifyError {
     /// No signature line names this key.
     #[error("the note is not signed by this key")]
     NotSigned,
-    /// A line names this key and its signature is wrong.
+    /// A signature line for this key does not verify.
     #[error("the signature on the note is wrong")]
     WrongSignature,
 }
 
-/// Why a note could not be signed.
+/// An error signing a note.
 #[derive(Debug, Error)]
 pub enum SignError {
-    /// The text cannot be a note's.
+    /// The text is not valid in a note.
     #[error("the text cannot be signed as a note")]
     InvalidText(#[source] NoteError),
     /// The signer's output does not verify under the key it was made for.
     #[error("the signer made a signature that does not verify")]
     Unverifiable,
-    /// A seed that makes no key.
+    /// The seed is invalid.
     #[error("the seed makes no key")]
     InvalidSeed,
 }
@@ -100,10 +97,10 @@ pub enum SignError {
 pub type NoteVerifier = NamedKey<false>;
 
 impl NoteVerifier {
-    /// Makes a note of a text and a signature over its bytes.
+    /// Builds a note from a text and a signature over its bytes.
     ///
     /// # Errors
-    /// When the text cannot be a note or the signature does not verify.
+    /// If the text is invalid or the signature does not verify.
     pub fn attach_signature(
         &self,
         text: &str,
@@ -140,10 +137,10 @@ impl fmt::Debug for NoteSigner {
 }
 
 impl NoteSigner {
-    /// A signer from the 32-byte Ed25519 seed (RFC 8032 section 5.1.5).
+    /// Creates a signer from a 32-byte Ed25519 seed (RFC 8032 section 5.1.5).
     ///
     /// # Errors
-    /// When the name or the seed cannot be used.
+    /// If the name or the seed is invalid.
     pub fn from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, SignError> {
         use aws_lc_rs::signature::KeyPair as _;
         let key = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| SignError::InvalidSeed)?;
@@ -156,7 +153,7 @@ impl NoteSigner {
         Ok(Self { verifier, key })
     }
 
-    /// The public half.
+    /// Returns the public key.
     #[must_use]
     pub fn verifier(&self) -> &NoteVerifier {
         &self.verifier
@@ -165,7 +162,7 @@ impl NoteSigner {
     /// Signs a text.
     ///
     /// # Errors
-    /// When the text cannot be a note.
+    /// If the text is not valid in a note.
     pub fn sign(&self, text: &str) -> Result<SignedNote, SignError> {
         let signature = self.key.sign(text.as_bytes());
         self.verifier
@@ -177,12 +174,12 @@ impl SignedNote {
     /// Parses a note without verifying it.
     ///
     /// # Errors
-    /// What is malformed.
+    /// If the note is malformed.
     pub fn parse(note: &str) -> Result<Self, NoteError> {
         if note.len() > NOTE_LENGTH_MAX {
             return Err(NoteError::TooLong);
         }
-        // The last blank line parts text and signatures: the text may hold some.
+        // Split at the last blank line, because the text may contain others.
         let split = note.rfind("\n\n").ok_or(NoteError::MalformedText)?;
         let (text, rest) = note
             .split_at_checked(split.saturating_add(1))
@@ -197,16 +194,14 @@ impl SignedNote {
         })
     }
 
-    /// The text, whoever signed it.
     pub(crate) fn unverified_text(&self) -> &str {
         &self.text
     }
 
-    /// The text, once a signature by `verifier` was found and is right. Other
-    /// keys' signatures are ignored.
+    /// Verifies the signature by `verifier` and returns the text. Signatures by other keys are ignored.
     ///
     /// # Errors
-    /// When this key did not sign, or any line in its name is wrong.
+    /// If there is no signature by this key, or any line for this key is invalid.
     pub fn verify(&self, verifier: &NoteVerifier) -> Result<&str, NoteVerifyError> {
         let mut signed = false;
         let named = |line: &&NoteSignature| verifier.matches_name_and_key_id(line);
@@ -223,9 +218,8 @@ impl SignedNote {
         }
     }
 
-    /// Adds the signature lines of another note over the same text (a
-    /// witness's, for example) and says whether the texts were the same.
-    /// Lines that are there already are not repeated.
+    /// Adds the signature lines of another note, such as a witness's, skipping duplicates. Returns false and changes
+    /// nothing if the texts differ.
     #[must_use]
     pub fn merge(&mut self, other: &Self) -> bool {
         if self.text != other.text {
@@ -239,7 +233,8 @@ impl SignedNote {
         true
     }
 
-    /// Puts a line that was checked in the place of those that `is_replaced` says. Of too many others, the last gives way.
+    /// Replaces the lines that match `is_replaced` with a verified line. If the note is full, the last other line is
+    /// dropped.
     pub(crate) fn replace_signatures(
         &mut self,
         is_replaced: impl Fn(&NoteSignature) -> bool,
@@ -250,7 +245,7 @@ impl SignedNote {
         self.signatures.push(line);
     }
 
-    /// The same text with those signature lines that `is_kept` says; `None` if it says none.
+    /// Returns a copy with only the signature lines that match `is_kept`, or `None` if none do.
     #[must_use]
     pub fn filter_signatures(&self, is_kept: impl Fn(&NoteSignature) -> bool) -> Option<Self> {
         let kept = self.signatures.iter().filter(|line| is_kept(line));
@@ -278,7 +273,7 @@ impl fmt::Display for SignedNote {
 }
 
 impl fmt::Display for NoteSignature {
-    /// The line, without the newline at its end.
+    /// Formats the line without its trailing newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut value = self.key_id.to_be_bytes().to_vec();
         value.extend_from_slice(&self.signature);
@@ -287,7 +282,7 @@ impl fmt::Display for NoteSignature {
     }
 }
 
-/// Reads signature lines, each with its newline: at least one, at most [`SIGNATURES_MAX`].
+/// Parses 1 to [`SIGNATURES_MAX`] newline-terminated signature lines.
 pub(crate) fn parse_signature_lines(text: &str) -> Result<Vec<NoteSignature>, NoteError> {
     let lines = text
         .strip_suffix('\n')

@@ -1,9 +1,7 @@
-//! Proofs in a file (C2SP tlog-proof): that a leaf is in a log, for somebody who has only the log's public key.
+//! Offline inclusion proofs (C2SP tlog-proof), which can be verified with only the log's public key.
 //!
-//! Always holds: a proof writes exactly one text, and only that text parses to it; [`OfflineProof::verify`] believes
-//! nothing but the key, and what it returns is signed.
-//!
-//! Not here: what is in the leaf, and what the extra data are for.
+//! The encoding is canonical. [`OfflineProof::verify`] trusts only the key and returns only signed data. The leaf and
+//! the extra data are opaque here.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,38 +15,35 @@ use crate::note::{NOTE_LENGTH_MAX, NoteVerifier};
 use crate::proof::{ProofVerifyError, parse_hash_lines, verify_inclusion};
 use crate::tree::Hash;
 
-/// The first line.
 const HEADER: &str = "c2sp.org/tlog-proof@v1\n";
 
-/// What the line of extra data begins with.
 const EXTRA_PREFIX: &str = "extra ";
 
-/// What the line of the index begins with.
 const INDEX_PREFIX: &str = "index ";
 
-/// A tree of 2^64 leaves is so high.
+/// The height of a tree with 2^64 leaves.
 const HASHES_MAX: usize = 64;
 
-/// Longest text that is parsed: a checkpoint, and as much before it.
+/// Maximum length of a proof: a checkpoint, plus as much again for the lines before it.
 const LENGTH_MAX: usize = 2 * NOTE_LENGTH_MAX;
 
-/// A proof with the checkpoint that it leads to; not verified.
+/// An unverified inclusion proof with its checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OfflineProof {
-    /// For whoever verifies the proof. Nobody vouches for it.
+    /// Unauthenticated data for the verifier.
     pub extra: Vec<u8>,
     /// Position of the leaf.
     pub index: u64,
-    /// Siblings on the way up, nearest first.
+    /// The sibling hashes from the leaf up to the root.
     pub hashes: Vec<Hash>,
     /// The signed checkpoint, as the log wrote it.
     pub checkpoint: String,
 }
 
-/// A text that is not a proof.
+/// An error parsing a proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OfflineProofError {
-    /// The first line is another one, or the text is far too long.
+    /// The header is wrong, or the text is too long.
     #[error("this is not a C2SP tlog-proof")]
     InvalidHeader,
     /// The extra data are not base64, or empty.
@@ -57,28 +52,28 @@ pub enum OfflineProofError {
     /// The index is missing, or not a decimal number without leading zeros.
     #[error("the line `index` is missing or malformed")]
     InvalidIndex,
-    /// A hash is not base64 of 32 bytes, there are too many, or the text ends among them.
+    /// A hash is not base64 of 32 bytes, there are too many hashes, or the text is truncated.
     #[error("a hash of the proof is malformed")]
     InvalidHash,
 }
 
-/// Why a proof does not prove that a leaf is in the log.
+/// An error verifying a proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OfflineVerifyError {
-    /// The checkpoint is not the log's.
+    /// The checkpoint is malformed or not signed by the log.
     #[error("the checkpoint in the proof is not to be believed")]
     Checkpoint(#[source] OpenCheckpointError),
-    /// The hashes do not lead from this leaf to the checkpoint.
+    /// The inclusion proof does not match the leaf and the checkpoint.
     #[error("the leaf is not the one that the checkpoint vouches for")]
     Leaf(#[source] ProofVerifyError),
 }
 
 impl OfflineProof {
-    /// Checks that the leaf with this [`crate::leaf_hash`] is in the log that `verifier` stands for, and returns the
-    /// checkpoint that says so.
+    /// Verifies that the leaf with this [`crate::leaf_hash`] is in the log of `verifier`, and returns the checkpoint
+    /// that includes it.
     ///
     /// # Errors
-    /// Why it is not proved.
+    /// If the checkpoint or the inclusion proof is invalid.
     pub fn verify(
         &self,
         leaf: &Hash,

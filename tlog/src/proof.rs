@@ -1,11 +1,7 @@
-//! Inclusion and consistency proofs, made from stored nodes and verified
-//! without them.
+//! Generation and verification of inclusion and consistency proofs.
 //!
-//! Always holds: a proof that this module makes for a size verifies against
-//! the root of that size; verification reads every hash of a proof, so a proof
-//! with something left over is refused.
-//!
-//! Not here: where nodes are stored ([`HashReader`] is the seam).
+//! Proofs are generated from the nodes in a [`HashReader`] and verify against the root of the requested tree size.
+//! Verification needs no stored nodes. It consumes every hash, so a proof with extra hashes is rejected.
 
 use std::error::Error as StdError;
 
@@ -25,10 +21,10 @@ pub trait HashReader {
     fn node(&self, level: u8, index: u64) -> Result<Hash, ReadError>;
 }
 
-/// Why a node could not be read.
+/// An error reading a node.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// The tree, or what is kept of it, does not contain this node.
+    /// The node is not in the tree, or is no longer retained.
     #[error("node {index} of level {level} is missing")]
     Missing {
         /// Height above the leaves.
@@ -43,28 +39,28 @@ pub enum ReadError {
         level: u8,
         /// Position in its level.
         index: u64,
-        /// What the store said.
+        /// The underlying storage error.
         source: Box<dyn StdError + Send + Sync>,
     },
 }
 
-/// Why a proof could not be made.
+/// An error generating a proof.
 #[derive(Debug, Error)]
 pub enum ProofError {
-    /// The leaf lies beyond the tree that the proof is asked for.
+    /// The leaf index is outside the requested tree.
     #[error("leaf {index} is not in a tree of {size} leaves")]
     LeafBeyondTree {
         /// Index of the leaf, from 0.
         index: u64,
-        /// Tree size asked for.
+        /// The requested tree size.
         size: u64,
     },
     /// The older tree is larger than the newer one.
     #[error("a tree of {old_size} leaves is not a prefix of one of {new_size}")]
     SizesReversed {
-        /// Leaves of the tree that is called older.
+        /// The size of the old tree.
         old_size: u64,
-        /// Leaves of the tree that is called newer.
+        /// The size of the new tree.
         new_size: u64,
     },
     /// A node that the proof needs could not be read.
@@ -72,10 +68,10 @@ pub enum ProofError {
     Read(#[source] ReadError),
 }
 
-/// Why a proof does not prove what it claims.
+/// An error verifying a proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ProofVerifyError {
-    /// The leaf lies beyond the tree, or the older tree is larger.
+    /// The leaf index is outside the tree, or the old tree is larger than the new one.
     #[error("the sizes contradict each other")]
     InvalidTreeSizes,
     /// Too many or too few hashes for these sizes.
@@ -92,10 +88,10 @@ impl From<ReadError> for ProofError {
     }
 }
 
-/// Root of the first `size` leaves.
+/// Computes the root of the first `size` leaves.
 ///
 /// # Errors
-/// When a node cannot be read.
+/// If a node cannot be read.
 pub fn root_at_size(reader: &impl HashReader, size: u64) -> Result<Hash, ReadError> {
     if size == 0 {
         return Ok(empty_root());
@@ -103,11 +99,11 @@ pub fn root_at_size(reader: &impl HashReader, size: u64) -> Result<Hash, ReadErr
     range_root(reader, 0, size)
 }
 
-/// Proof that leaf `index` is in the tree of `size` leaves (RFC 6962
-/// section 2.1.1), nearest sibling first.
+/// Generates the inclusion proof for leaf `index` in the tree of `size` leaves (RFC 6962 section 2.1.1), nearest
+/// sibling first.
 ///
 /// # Errors
-/// When the leaf is not in that tree or a node cannot be read.
+/// If the leaf is not in that tree or a node cannot be read.
 pub fn inclusion_proof(
     reader: &impl HashReader,
     index: u64,
@@ -134,11 +130,11 @@ pub fn inclusion_proof(
     Ok(proof)
 }
 
-/// Proof that the tree of `old_size` leaves is a prefix of the one of `new_size` leaves
-/// (RFC 6962 section 2.1.2). Empty when the sizes are equal or `old_size` is 0.
+/// Generates the proof that the tree of `old_size` leaves is a prefix of the tree of `new_size` leaves (RFC 6962
+/// section 2.1.2). The proof is empty if the sizes are equal or `old_size` is 0.
 ///
 /// # Errors
-/// When `old_size` exceeds `new_size` or a node cannot be read.
+/// If `old_size` exceeds `new_size` or a node cannot be read.
 pub fn consistency_proof(
     reader: &impl HashReader,
     old_size: u64,
@@ -162,8 +158,7 @@ pub fn consistency_proof(
             start = middle;
         }
     }
-    // The verifier knows the old root itself, so it is left out when it is the
-    // very node reached.
+    // If this node is the old root, omit it: the verifier already has it.
     if start > 0 {
         proof.push(range_root(reader, start, end)?);
     }
@@ -171,11 +166,10 @@ pub fn consistency_proof(
     Ok(proof)
 }
 
-/// Checks that a leaf with this [`crate::leaf_hash`] stands at `index` of the
-/// tree of `size` leaves with this root.
+/// Verifies that the leaf with this [`crate::leaf_hash`] is at `index` in the tree with this `size` and `root`.
 ///
 /// # Errors
-/// What is wrong with the proof.
+/// If the proof is invalid.
 pub fn verify_inclusion(
     leaf: &Hash,
     index: u64,
@@ -211,11 +205,11 @@ pub fn verify_inclusion(
     }
 }
 
-/// Checks that the tree of `old_size` leaves with `old_root` is a prefix of the
-/// tree of `new_size` leaves with `new_root`.
+/// Verifies that the tree of `old_size` leaves with `old_root` is a prefix of the tree of `new_size` leaves with
+/// `new_root`.
 ///
 /// # Errors
-/// What is wrong with the proof.
+/// If the proof is invalid.
 pub fn verify_consistency(
     old_size: u64,
     old_root: &Hash,
@@ -242,8 +236,7 @@ pub fn verify_consistency(
     let shared = node.trailing_ones();
     node >>= shared;
     last >>= shared;
-    // Where the old tree is one perfect subtree of the new one, its root is
-    // the start, and the proof leaves it out.
+    // If the old tree is a perfect subtree of the new one, the proof omits its root, so start from that.
     let (seed, rest) = if node == 0 {
         (old_root, proof)
     } else {
@@ -290,8 +283,8 @@ fn split_point(length: u64) -> u64 {
     1 << (63 - (length - 1).leading_zeros())
 }
 
-/// Root of the leaves `start..end`. `start` must be a multiple of the smallest
-/// power of two that covers the length, as every range of RFC 6962 is.
+/// Computes the root of the leaves `start..end`. `start` must be a multiple of the smallest power of two that covers
+/// the length, which holds for every range in RFC 6962.
 fn range_root(reader: &impl HashReader, start: u64, end: u64) -> Result<Hash, ReadError> {
     let mut length = end - start;
     let mut root: Option<Hash> = None;
@@ -310,8 +303,8 @@ fn range_root(reader: &impl HashReader, start: u64, end: u64) -> Result<Hash, Re
     Ok(root.unwrap_or_else(empty_root))
 }
 
-/// Reads a proof as texts have it, one hash per line up to an empty line, and returns what follows too. `None` if a line is
-/// no hash, or there are more than `max_hashes`.
+/// Parses one base64 hash per line up to an empty line, and returns the hashes and the remaining text. Returns `None`
+/// if a line is not a hash or there are more than `max_hashes`.
 pub(crate) fn parse_hash_lines(mut text: &str, max_hashes: usize) -> Option<(Vec<Hash>, &str)> {
     let mut hashes: Vec<Hash> = Vec::new();
     loop {

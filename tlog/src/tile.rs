@@ -1,9 +1,6 @@
-//! Tiles and entry bundles of C2SP tlog-tiles: their names and their bytes.
+//! Paths and encodings of tiles and entry bundles (C2SP tlog-tiles).
 //!
-//! Always holds: a path parses to the tile that writes it and to no other; a
-//! full tile holds 256 hashes, a partial one says its width in its path.
-//!
-//! Not here: serving or storing tiles.
+//! Each tile has exactly one valid path. A full tile holds 256 hashes, and a partial tile has its width in its path.
 
 use std::fmt;
 
@@ -20,7 +17,7 @@ pub const TILE_HEIGHT: u8 = 8;
 /// Highest tile level of a tree with 2^64 leaves.
 pub const LEVEL_MAX: u8 = 7;
 
-/// What a tile holds.
+/// The contents of a tile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TileLevel {
     /// Hashes of the nodes at tree level `8 * level`.
@@ -29,10 +26,10 @@ pub enum TileLevel {
     Entries,
 }
 
-/// Names one tile, full or partial.
+/// Identifies a full or partial tile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TileId {
-    /// What it holds.
+    /// The tile's level, or that it is an entry bundle.
     pub level: TileLevel,
     /// Position in its level.
     pub index: u64,
@@ -40,15 +37,15 @@ pub struct TileId {
     pub width: u16,
 }
 
-/// A path that names no tile.
+/// The string is not a valid tile path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("not the path of a tile")]
 pub struct TilePathError;
 
-/// A bundle that is not one.
+/// An error encoding or decoding an entry bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EntryBundleError {
-    /// An entry is longer than its 16-bit length prefix can say.
+    /// An entry is too long for its 16-bit length prefix.
     #[error("entry {0} is longer than 65535 bytes")]
     EntryTooLong(usize),
     /// The bundle ends inside an entry.
@@ -126,8 +123,8 @@ impl std::str::FromStr for TileId {
             index,
             width,
         };
-        // Writing it again refuses every second spelling: leading zero groups,
-        // a missing or surplus x, a width of 256 spelled out.
+        // Re-encode to reject non-canonical paths: leading zero groups, a missing or extra x, or an explicit width of
+        // 256.
         let level_known = !matches!(level, TileLevel::Hashes(n) if n > LEVEL_MAX);
         let canonical = level_known && (1..=256).contains(&width) && tile.to_string() == path;
         if canonical {
@@ -146,8 +143,8 @@ fn decimal(text: &str) -> Option<u64> {
 }
 
 impl TileId {
-    /// Nodes of the tree that a hash tile holds, as (tree level, first index,
-    /// count); entry bundles hold the leaves with those indexes.
+    /// Returns the nodes that this tile holds, as (tree level, first index, count). An entry bundle holds the leaves
+    /// with those indexes.
     #[must_use]
     pub fn node_range(&self) -> (u8, u64, u16) {
         let level = match self.level {
@@ -158,8 +155,8 @@ impl TileId {
     }
 }
 
-/// Every tile that a tree of `new_size` leaves has and that of `old_size` leaves did not have: what has to be published
-/// when the tree grows. Entry bundles come first, then hash tiles from the lowest level up.
+/// Returns the tiles to publish when the tree grows from `old_size` to `new_size` leaves. Entry bundles come first,
+/// then hash tiles from the lowest level up.
 pub fn tiles_added(old_size: u64, new_size: u64) -> impl Iterator<Item = TileId> {
     let entries = level_tiles(TileLevel::Entries, old_size, new_size);
     let hashes = (0..=LEVEL_MAX).flat_map(move |level| {
@@ -173,7 +170,7 @@ pub fn tiles_added(old_size: u64, new_size: u64) -> impl Iterator<Item = TileId>
     entries.chain(hashes)
 }
 
-/// Tiles of one level that `nodes` nodes have and `before` nodes had not.
+/// Returns the tiles that are added to one level when it grows from `before` to `nodes` nodes.
 fn level_tiles(level: TileLevel, before: u64, nodes: u64) -> impl Iterator<Item = TileId> {
     let full = (before / TILE_WIDTH..nodes / TILE_WIDTH).map(move |index| TileId {
         level,
@@ -189,13 +186,13 @@ fn level_tiles(level: TileLevel, before: u64, nodes: u64) -> impl Iterator<Item 
     full.chain(partial)
 }
 
-/// Bytes of a hash tile.
+/// Encodes a hash tile.
 #[must_use]
 pub fn encode_hashes(hashes: &[Hash]) -> Vec<u8> {
     hashes.as_flattened().to_vec()
 }
 
-/// Reads a hash tile; `None` unless it is 1 to 256 whole hashes.
+/// Decodes a hash tile. Returns `None` unless it consists of 1 to 256 whole hashes.
 #[must_use]
 pub fn decode_hashes(bytes: &[u8]) -> Option<&[Hash]> {
     let (hashes, rest) = bytes.as_chunks::<HASH_LENGTH>();
@@ -203,10 +200,10 @@ pub fn decode_hashes(bytes: &[u8]) -> Option<&[Hash]> {
     fits.then_some(hashes)
 }
 
-/// Bytes of an entry bundle: each entry behind its length in 16 bits, big-endian.
+/// Encodes an entry bundle, in which each entry has a 16-bit big-endian length prefix.
 ///
 /// # Errors
-/// When an entry is too long or there are more than 256.
+/// If an entry is too long or there are more than 256.
 pub fn encode_bundle<E: AsRef<[u8]>>(entries: &[E]) -> Result<Vec<u8>, EntryBundleError> {
     if entries.len() > TILE_WIDTH as usize {
         return Err(EntryBundleError::TooManyEntries);
@@ -222,10 +219,10 @@ pub fn encode_bundle<E: AsRef<[u8]>>(entries: &[E]) -> Result<Vec<u8>, EntryBund
     Ok(out)
 }
 
-/// Reads an entry bundle.
+/// Decodes an entry bundle.
 ///
 /// # Errors
-/// When it ends inside an entry or holds more than 256.
+/// If it is truncated or holds more than 256 entries.
 pub fn decode_bundle(bytes: &[u8]) -> Result<Vec<&[u8]>, EntryBundleError> {
     let mut entries = Vec::new();
     let mut rest = bytes;

@@ -1,10 +1,7 @@
 //! Hashing and the compact right edge of an append-only Merkle tree.
 //!
-//! Always holds: a [`Frontier`] of `n` leaves keeps exactly one hash per set
-//! bit of `n`, the largest perfect subtree first, so appending and computing
-//! the root cost at most 64 hashes, whatever the size.
-//!
-//! Not here: proofs (they need interior nodes, see [`crate::proof`]).
+//! A [`Frontier`] of `n` leaves stores one hash per set bit of `n`, largest perfect subtree first, so appending and
+//! computing the root each take at most 64 hashes. Proofs need interior nodes and are in [`crate::proof`].
 
 use sha2::{Digest, Sha256};
 use thiserror::Error;
@@ -37,7 +34,7 @@ pub fn node_hash(left: &Hash, right: &Hash) -> Hash {
     hasher.finalize().into()
 }
 
-/// Root of the empty tree (RFC 6962 section 2.1): SHA-256 of nothing.
+/// Root of the empty tree (RFC 6962 section 2.1): SHA-256 of the empty string.
 #[must_use]
 pub fn empty_root() -> Hash {
     Sha256::digest([]).into()
@@ -55,7 +52,7 @@ pub struct CompletedNode {
     pub hash: Hash,
 }
 
-/// The compact right edge of a tree: enough to append and to know the root.
+/// The compact right edge of a tree, which is enough to append leaves and compute the root.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Frontier {
     size: u64,
@@ -63,13 +60,13 @@ pub struct Frontier {
     nodes: Vec<Hash>,
 }
 
-/// An encoded frontier that is not one.
+/// An error decoding a frontier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrontierError {
-    /// The first byte names a format that this build does not know.
+    /// The format version is unknown to this build.
     #[error("unknown frontier format version {0}")]
     UnknownVersion(u8),
-    /// The number of hashes does not follow from the size.
+    /// The number of hashes does not match the tree size.
     #[error("frontier has the wrong length for its tree size")]
     WrongLength,
 }
@@ -103,8 +100,7 @@ impl Frontier {
             hash: leaf,
         };
         let mut completed = vec![node];
-        // Each trailing one bit of the old size is a perfect subtree of equal
-        // height standing directly to the left.
+        // Each trailing one bit of the old size is a perfect subtree of equal height directly to the left.
         for _ in 0..index.trailing_ones() {
             let Some(left) = self.nodes.pop() else { break };
             node = CompletedNode {
@@ -135,7 +131,7 @@ impl Frontier {
         &self.nodes
     }
 
-    /// Version byte, size in big-endian, then the hashes.
+    /// Encodes the frontier as a version byte, the big-endian size and the hashes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FRONTIER_VERSION];
@@ -144,10 +140,10 @@ impl Frontier {
         out
     }
 
-    /// Reads what [`Frontier::encode`] wrote.
+    /// Decodes the output of [`Frontier::encode`].
     ///
     /// # Errors
-    /// When the version is unknown or the length does not follow from the size.
+    /// If the version is unknown or the length does not match the size.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrontierError> {
         let (version, rest) = bytes.split_first().ok_or(FrontierError::WrongLength)?;
         if *version != FRONTIER_VERSION {

@@ -1,9 +1,7 @@
-//! Requests to witnesses and their answers (C2SP tlog-witness).
+//! Requests and responses of the witness protocol (C2SP tlog-witness).
 //!
-//! Always holds: a witness accepts a checkpoint only as an extension of the last one that it cosigned, proved to be so;
-//! whoever sends it.
-//!
-//! Not here: HTTP, and keeping the last checkpoint, which has to be safe before the answer leaves.
+//! A witness accepts a checkpoint, from any sender, only with a proof that it extends the last one that the witness
+//! cosigned. The caller handles HTTP, and must persist the new checkpoint before responding.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,30 +15,29 @@ use crate::note::{NOTE_LENGTH_MAX, NoteError, NoteVerifier, NoteVerifyError, Sig
 use crate::proof::{ProofVerifyError, parse_hash_lines, verify_consistency};
 use crate::tree::{Hash, empty_root};
 
-/// Most hashes of a consistency proof, by the specification.
+/// Maximum number of hashes in a consistency proof, as set by the specification.
 pub const PROOF_HASHES_MAX: usize = 63;
 
-/// Longest request: a note, and a proof with its first line before it.
+/// Maximum length of a request: a note, preceded by the size line and the proof.
 pub const REQUEST_LENGTH_MAX: usize = NOTE_LENGTH_MAX + 4 * 1024;
 
-/// The kind of an answer that says how far the witness has seen the log.
+/// The content type of a response that reports the witness's latest tree size.
 pub const TREE_SIZE_CONTENT_TYPE: &str = "text/x.tlog.size";
 
-/// What the first line begins with.
 const OLD_SIZE_PREFIX: &str = "old ";
 
-/// The body of a request `add-checkpoint`, well formed but not verified.
+/// The body of an `add-checkpoint` request, well formed but not verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddCheckpoint {
-    /// Size of the checkpoint that the witness cosigned last; 0: none.
+    /// Size of the last checkpoint that the witness cosigned, or 0 if there is none.
     pub old_size: u64,
-    /// Consistency proof from there.
+    /// The consistency proof from that checkpoint to the new one.
     pub proof: Vec<Hash>,
     /// The new checkpoint, signed by the log.
     pub note: SignedNote,
 }
 
-/// A body that is not a request.
+/// An error parsing a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AddCheckpointError {
     /// More than [`REQUEST_LENGTH_MAX`] bytes.
@@ -57,34 +54,34 @@ pub enum AddCheckpointError {
     Note(#[source] NoteError),
 }
 
-/// Why a witness does not cosign.
+/// The reason why a witness refuses to cosign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CosignRefusal {
-    /// The signed text is not a checkpoint, or a smaller one than the old size says.
+    /// The signed text is not a checkpoint, or its size is less than the old size.
     #[error("the request contradicts itself")]
     Malformed,
-    /// No log of this name is known.
+    /// The log is unknown.
     #[error("this witness does not know the log")]
     UnknownLog,
-    /// No known key of the log has signed.
+    /// The checkpoint has no valid signature by a known key of the log.
     #[error("the checkpoint is not signed by a key of the log that this witness knows")]
     NotSigned,
-    /// The witness has seen the log at another size.
+    /// The old size does not match the witness's last checkpoint.
     #[error("the last checkpoint here has {size} leaves")]
     OldSizeMismatch {
         /// Leaves of the last checkpoint that it cosigned.
         size: u64,
     },
-    /// A log showed two trees of the same size.
+    /// The log presented two different trees of the same size.
     #[error("the log has shown another tree of the same size before")]
     Fork,
-    /// The proof does not lead from the last checkpoint to this one.
+    /// The consistency proof from the last checkpoint is invalid.
     #[error("the log does not go on from the last checkpoint here, or the proof is wrong")]
     NotProved(#[source] ProofVerifyError),
 }
 
 impl CosignRefusal {
-    /// The HTTP status by which the specification tells it.
+    /// Returns the HTTP status that the specification assigns to this refusal.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
@@ -98,24 +95,24 @@ impl CosignRefusal {
 }
 
 impl AddCheckpoint {
-    /// Name of the log that the request is about, as it says.
+    /// Returns the unverified origin of the checkpoint.
     #[must_use]
     pub fn origin(&self) -> &str {
         let text = self.note.unverified_text();
         text.split('\n').next().unwrap_or_default()
     }
 
-    /// The checkpoint in it, whoever signed that; `None` if there is none.
+    /// Parses the checkpoint without verifying its signature. Returns `None` if it is malformed.
     #[must_use]
     pub fn unverified_checkpoint(&self) -> Option<Checkpoint> {
         Checkpoint::parse(self.note.unverified_text()).ok()
     }
 
-    /// Checks the request against the keys of the logs that are known and the last checkpoint of this one that was
-    /// cosigned, and returns the checkpoint that may be cosigned now.
+    /// Verifies the request against the known log keys and the last checkpoint cosigned for this log, and returns the
+    /// checkpoint to cosign.
     ///
     /// # Errors
-    /// Why not, by the first check that fails; they come in the order of the specification.
+    /// The first check that fails, in the order of the specification.
     pub fn check(
         &self,
         log_verifiers: &[NoteVerifier],
@@ -126,7 +123,7 @@ impl AddCheckpoint {
         for key in log_verifiers.iter().filter(|log| log.name() == origin) {
             match self.note.verify(key) {
                 Ok(signed) => text = Ok(signed),
-                // A wrong line spoils a right one.
+                // One invalid signature rejects the note, even if another is valid.
                 Err(NoteVerifyError::WrongSignature) => return Err(CosignRefusal::NotSigned),
                 Err(NoteVerifyError::NotSigned) => text = text.or(Err(CosignRefusal::NotSigned)),
             }
@@ -182,7 +179,7 @@ impl FromStr for AddCheckpoint {
     }
 }
 
-/// Reads an answer of kind [`TREE_SIZE_CONTENT_TYPE`].
+/// Parses a response of type [`TREE_SIZE_CONTENT_TYPE`].
 #[must_use]
 pub fn parse_size_response(response_body: &str) -> Option<u64> {
     parse_number(response_body.strip_suffix('\n')?)

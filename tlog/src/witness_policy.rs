@@ -1,9 +1,7 @@
-//! Which witnesses have to cosign a checkpoint (C2SP tlog-policy).
+//! Policies that define which witnesses must cosign a checkpoint (C2SP tlog-policy).
 //!
-//! Always holds: a policy names each key, and each member of a group, only once, so a witness counts in one way; a group
-//! names what stands above it, so there are no circles. Names are octets, as in the specification.
-//!
-//! Not here: asking witnesses.
+//! Each key and each group member appears only once, so a witness is never counted twice. A group refers only to
+//! earlier lines, so there are no cycles. Names are octet strings, as in the specification.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,18 +12,18 @@ use crate::cosignature::{CosignatureError, WitnessKey};
 use crate::key::SignatureKind;
 use crate::note::{NoteError, NoteVerifier, SignedNote};
 
-/// Longest policy that is read.
+/// Maximum length of a policy in bytes.
 pub const POLICY_LENGTH_MAX: usize = 64 * 1024;
-/// Most logs of a policy.
+/// Maximum number of logs in a policy.
 pub const LOGS_MAX: usize = 64;
-/// Most witnesses of a policy: with the log's own, their signatures fit into a note.
+/// Maximum number of witnesses in a policy. Their signatures and the log's must fit into a note.
 pub const WITNESSES_MAX: usize = 48;
-/// Most of them with ML-DSA-44: a cosignature has 3 KiB.
+/// Maximum number of ML-DSA-44 witnesses, whose cosignatures take 3 KiB each.
 pub const ML_DSA_WITNESSES_MAX: usize = 16;
-/// Most groups of a policy.
+/// Maximum number of groups in a policy.
 pub const GROUPS_MAX: usize = 64;
 
-/// The name of a quorum that nobody has to be in.
+/// The name of the quorum that requires no cosignatures.
 const NONE: &[u8] = b"none";
 
 /// A log that the policy accepts.
@@ -33,51 +31,51 @@ const NONE: &[u8] = b"none";
 pub struct PolicyLog {
     /// Its public key, named by its origin.
     pub key: NoteVerifier,
-    /// Where it is, if the policy says so.
+    /// Its URL, if the policy gives one.
     pub url: Option<String>,
 }
 
-/// A witness that the policy knows.
+/// A witness listed in the policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyWitness {
-    /// What the policy calls it.
+    /// Its name in the policy.
     pub name: String,
     /// Its public key.
     pub key: WitnessKey,
-    /// Where checkpoints are sent to, if the policy says so.
+    /// The URL to submit checkpoints to, if the policy gives one.
     pub url: Option<String>,
 }
 
-/// What can be asked for in a quorum. Members are places in the list of all voters, and lower than the group's own.
+/// A witness or a group. Group members are indexes into the list of voters, and are lower than the group's own index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Voter {
-    /// The place of a witness among the witnesses.
+    /// An index into the list of witnesses.
     Witness(usize),
-    /// So many of its members.
+    /// Satisfied by at least `needed` of its members.
     Group { needed: usize, members: Vec<usize> },
 }
 
-/// Logs, witnesses, and how many of them it takes.
+/// The trusted logs and witnesses, and the required quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WitnessPolicy {
     logs: Vec<PolicyLog>,
     witnesses: Vec<PolicyWitness>,
     voters: Vec<Voter>,
-    /// The voter that decides; `None`: no cosignature is needed.
+    /// The index of the voter that must be satisfied, or `None` if no cosignature is required.
     quorum: Option<usize>,
 }
 
-/// A text that is not a policy.
+/// An error parsing a policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("line {line}: {problem}")]
 pub struct PolicyError {
-    /// The first line that is wrong, counted from 1.
+    /// The 1-based number of the first invalid line.
     pub line: usize,
-    /// What is wrong with it.
+    /// The problem on that line.
     pub problem: PolicyProblem,
 }
 
-/// What can be wrong in a policy.
+/// The kinds of errors in a policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PolicyProblem {
     /// More than [`POLICY_LENGTH_MAX`] bytes.
@@ -88,16 +86,16 @@ pub enum PolicyProblem {
         "there is a control character; save the file with line ends of Unix, and without others"
     )]
     ControlCharacter,
-    /// Neither log, witness, group nor quorum.
+    /// The keyword is not `log`, `witness`, `group` or `quorum`.
     #[error("it begins with none of log, witness, group, quorum")]
     UnknownKeyword,
     /// Too few or too many words.
     #[error("it has too few or too many words")]
     WrongWordCount,
-    /// A key that cannot be used there.
+    /// The key is malformed or has the wrong type.
     #[error("the key cannot be used there: {0}")]
     InvalidKey(NoteError),
-    /// A key that stands in an earlier line.
+    /// The key already appears on an earlier line.
     #[error("an earlier line has the same key")]
     DuplicateKey,
     /// A name that is taken, or `none`.
@@ -106,7 +104,7 @@ pub enum PolicyProblem {
     /// A name that no earlier line defines.
     #[error("no earlier line defines that name")]
     UnknownName,
-    /// A name that is a member of a group already.
+    /// The name is already a member of a group.
     #[error("one of the names is in a group already")]
     AlreadyInGroup,
     /// A threshold that is not a number from 1 to the number of members.
@@ -115,32 +113,31 @@ pub enum PolicyProblem {
     /// The policy has a second `quorum` line.
     #[error("there is a quorum already")]
     SecondQuorum,
-    /// No quorum; found at the end.
+    /// The policy has no `quorum` line. Reported at its last line.
     #[error("the policy ends without a line `quorum NAME`")]
     NoQuorum,
-    /// More logs, witnesses or groups than this build reads.
+    /// There are more logs, witnesses or groups than this build supports.
     #[error("there are too many logs, witnesses or groups")]
     TooManyItems,
 }
 
-/// How far a note satisfies a policy.
+/// The result of evaluating a note against a policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyEvaluation {
-    /// When each witness cosigned, in seconds since 1970, in the order of the policy; `None`: it has not.
+    /// The Unix time of each witness's cosignature, in policy order; `None` if it has not cosigned.
     pub cosignature_times: Vec<Option<u64>>,
-    /// Whether there are enough of them.
+    /// Whether the cosignatures satisfy the quorum.
     pub meets_quorum: bool,
 }
 
-/// A line in the name of a witness is wrong, which spoils the note.
+/// A witness's signature line is invalid, which invalidates the whole note.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("the cosignature of {witness} is wrong")]
 pub struct WrongCosignature {
-    /// What the policy calls the witness.
+    /// The witness's name in the policy.
     pub witness: String,
 }
 
-/// A policy while it is read.
 #[derive(Default)]
 struct PolicyParser<'a> {
     allows_ml_dsa: bool,
@@ -157,18 +154,18 @@ struct NamedVoter {
 }
 
 impl WitnessPolicy {
-    /// Reads a policy.
+    /// Parses a policy.
     ///
     /// # Errors
-    /// The first line that is wrong.
+    /// The first invalid line.
     pub fn parse(text: &[u8]) -> Result<Self, PolicyError> {
         Self::read(text, true)
     }
 
-    /// Reads a policy as those do who know no keys with ML-DSA-44.
+    /// Parses a policy like an implementation without ML-DSA-44 support.
     ///
     /// # Errors
-    /// As for [`Self::parse`]; also when there is such a key.
+    /// The errors of [`Self::parse`], and an error for any ML-DSA-44 key.
     pub fn parse_ed25519_only(text: &[u8]) -> Result<Self, PolicyError> {
         Self::read(text, false)
     }
@@ -196,13 +193,13 @@ impl WitnessPolicy {
         })
     }
 
-    /// The logs that it accepts. Empty if they are known from elsewhere.
+    /// Returns the accepted logs. The list is empty if they are configured elsewhere.
     #[must_use]
     pub fn logs(&self) -> &[PolicyLog] {
         &self.logs
     }
 
-    /// The witnesses, in their order.
+    /// Returns the witnesses in policy order.
     #[must_use]
     pub fn witnesses(&self) -> &[PolicyWitness] {
         &self.witnesses
@@ -214,7 +211,7 @@ impl WitnessPolicy {
         self.quorum.is_some()
     }
 
-    /// Whether these witnesses are enough, said of each in the order of the policy.
+    /// Returns true if the quorum is met, given one flag per witness in policy order.
     #[must_use]
     pub fn meets_quorum(&self, has_cosigned: &[bool]) -> bool {
         let mut votes: Vec<bool> = Vec::with_capacity(self.voters.len());
@@ -232,10 +229,10 @@ impl WitnessPolicy {
         self.quorum.is_none_or(|place| is_for(&votes, &place))
     }
 
-    /// Looks for the witnesses' cosignatures on a note. Whether the log has signed it is another question.
+    /// Verifies the witnesses' cosignatures on a note. It does not check the log's own signature.
     ///
     /// # Errors
-    /// When a line in the name of a witness is wrong.
+    /// If any signature line for a listed witness is invalid.
     pub fn evaluate(&self, note: &SignedNote) -> Result<PolicyEvaluation, WrongCosignature> {
         let mut cosignature_times = Vec::with_capacity(self.witnesses.len());
         for witness in &self.witnesses {
@@ -380,7 +377,7 @@ impl<'a> PolicyParser<'a> {
     }
 }
 
-/// Tab is the one control character within a line; DEL is another.
+/// Tab is the only control character allowed within a line. DEL is a control character too.
 fn is_forbidden(byte: u8) -> bool {
     byte.is_ascii_control() && byte != b'\t'
 }
@@ -395,13 +392,13 @@ fn number(digits: &[u8]) -> Option<usize> {
     is_number.then(|| std::str::from_utf8(digits).ok()?.parse().ok())?
 }
 
-/// Names are octets; people see them as text.
+/// Converts an octet string to text for display.
 fn shown(octets: &[u8]) -> String {
     String::from_utf8_lossy(octets).into_owned()
 }
 
 impl fmt::Display for PolicyWitness {
-    /// The line of the policy that defines it.
+    /// Formats the witness as a line of a policy.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "witness {} {}", self.name, self.key)?;
         match &self.url {
