@@ -1,11 +1,8 @@
-//! The key-encryption key of one server, and the file that it seals.
+//! A server's key-encryption key (KEK) and the file that it seals.
 //!
-//! Always: the KEK never leaves the process and is never written; what is on disk is the vault
-//! key pair sealed under it, with the salt and the cost that made it, and a check value, so that
-//! a wrong KEK is told from a damaged file. A KEK that is absent is not an error here: it seals the
-//! server.
-//!
-//! Not here: the key pair's use (`wrap`), what happens while sealed (`crate::Vault`).
+//! The KEK is derived in memory and never leaves the process. The file holds the vault key pair sealed under it, the
+//! salt and cost of the derivation, and a check value that distinguishes a wrong KEK from a corrupt file. A missing KEK
+//! is not an error here; it leaves the server sealed (see `crate::Vault`).
 
 use std::fmt;
 use std::io;
@@ -32,14 +29,14 @@ const KEK_INFO: &[u8] = b"mintmark-kek-v1";
 const CHECK_INFO: &[u8] = b"mintmark-kek-check-v1";
 const RECORD_NAME: &str = "vault-key-pair";
 
-/// Where the key-encryption key comes from.
+/// The source of the key-encryption key.
 #[derive(Debug, Clone)]
 pub enum KekSource {
     /// A file of 32 bytes, raw or as 64 hexadecimal digits, readable by its owner only.
     File(PathBuf),
-    /// The same bytes, handed over by the service manager.
+    /// A key file provided by the service manager.
     SystemdCredential(PathBuf),
-    /// The same bytes, in memory: a command has read them where the service manager does.
+    /// Key bytes that a command has already read from the service manager's location.
     InMemory {
         secret: SecretBytes,
         /// File that the bytes were read from, for error messages.
@@ -47,21 +44,20 @@ pub enum KekSource {
     },
     /// A passphrase, stretched by Argon2id.
     Passphrase {
-        /// Where the passphrase is.
         source: PassphraseSource,
-        /// What a guess costs, for a file that is made new.
+        /// The Argon2id cost for a newly created file.
         cost: PassphraseCost,
     },
 }
 
-/// Where a passphrase is.
+/// The source of a passphrase.
 #[derive(Debug, Clone)]
 pub enum PassphraseSource {
-    /// In memory: it came from the environment. `None`: it was not set.
+    /// Read from the environment; `None` if it was not set.
     InMemory(Option<SecretBytes>),
-    /// In a file, readable by its owner only; a trailing line end is not part of it.
+    /// A file that only its owner can read. Trailing line endings are ignored.
     File(PathBuf),
-    /// The same, handed over by the service manager.
+    /// A passphrase file provided by the service manager.
     SystemdCredential(PathBuf),
 }
 
@@ -84,7 +80,7 @@ impl PassphraseCost {
         lanes: 4,
     };
 
-    /// The most that a file may ask for, so that a changed file cannot exhaust the machine.
+    /// Caps the cost that a file can specify, so that a tampered file cannot exhaust the host's resources.
     const MAX_MEMORY_KIB: u32 = 4 * 1024 * 1024;
     const MAX_PASSES: u32 = 64;
     const MAX_LANES: u32 = 64;
@@ -96,44 +92,41 @@ impl PassphraseCost {
     }
 }
 
-/// Why a KEK or the file it seals cannot be used.
+/// An error loading a KEK or the file that it seals.
 #[derive(Debug, Error)]
 pub enum KekError {
-    /// The file exists and cannot be read.
+    /// The file exists but cannot be read.
     #[error("cannot read {}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    /// A file cannot be written.
     #[error("cannot write {}", path.display())]
     Write { path: PathBuf, source: io::Error },
     /// The key file does not hold 32 bytes.
     #[error("{} holds neither 32 bytes nor 64 hexadecimal digits", path.display())]
     WrongKeyLength { path: PathBuf },
-    /// Others than its owner may read the key file.
+    /// The key file is readable by users other than its owner.
     #[error("{} has mode {mode:o}; a secret must be readable by its owner only: chmod 600 it", path.display())]
     InsecurePermissions {
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
     },
-    /// The passphrase is empty.
     #[error("the passphrase is empty")]
     EmptyPassphrase,
-    /// The sealed file is damaged or of an unknown format.
+    /// The sealed file is corrupt or has an unknown format.
     #[error("the sealed vault key {} is damaged or of a newer format", path.display())]
     DamagedKeyFile { path: PathBuf },
     /// The KEK is not the one that sealed the file.
     #[error("the key-encryption key is not the one that sealed {}", path.display())]
     WrongKey { path: PathBuf },
-    /// A file made from key bytes is opened with a passphrase, or the other way round.
+    /// The file was sealed with a key file but a passphrase is configured, or vice versa.
     #[error("{} was sealed under a {sealed_kek_kind}, but a {configured_kek_kind} is configured", path.display())]
     SourceKindMismatch {
         path: PathBuf,
         /// Kind of KEK that sealed the file.
         sealed_kek_kind: &'static str,
-        /// What the configuration names.
+        /// Kind of KEK that is configured.
         configured_kek_kind: &'static str,
     },
-    /// The cryptographic library failed.
     #[error("the cryptographic library failed")]
     Crypto,
 }
@@ -155,7 +148,7 @@ impl KekMaterial {
 }
 
 impl KekSource {
-    /// Reads the secret. `None`: it is absent, which seals the server.
+    /// Reads the secret. Returns `None` if it is missing, which leaves the server sealed.
     fn load(&self, disk: &dyn Disk) -> Result<Option<KekMaterial>, KekError> {
         let (secret, passphrase) = match self {
             Self::File(path) => (read_key(disk, path, true)?, None),
@@ -180,11 +173,10 @@ impl KekSource {
         Ok(secret.map(|secret| KekMaterial { secret, passphrase }))
     }
 
-    /// Makes a key file where a key file is configured and none exists. Called only when the
-    /// server's keys are made for the first time.
+    /// Generates the configured key file if it does not exist. Called only when the server's keys are first created.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// If the file cannot be written.
     pub fn create_if_absent(&self, disk: &dyn Disk, entropy: &dyn Entropy) -> Result<(), KekError> {
         let Self::File(path) = self else {
             return Ok(());
@@ -234,7 +226,7 @@ fn read_key(
     key.map(Some)
 }
 
-/// A key, raw or as hexadecimal digits.
+/// Parses a raw or hex-encoded key.
 fn parse_key(bytes: &[u8]) -> Option<SecretBytes> {
     if bytes.len() == KEY_BYTES {
         return Some(SecretBytes::from(bytes.to_vec()));
@@ -244,7 +236,7 @@ fn parse_key(bytes: &[u8]) -> Option<SecretBytes> {
     key.map(SecretBytes::from)
 }
 
-/// Refuses a file that others than its owner may read: what it holds is no secret.
+/// Rejects a file that other users can read, because its contents may have leaked.
 fn check_private(disk: &dyn Disk, path: &Path) -> Result<(), KekError> {
     let path = path.to_owned();
     match disk.mode_if_exposed(&path) {
@@ -271,7 +263,7 @@ fn read_passphrase(
     Ok(Some(trim_passphrase(&bytes)))
 }
 
-/// The passphrase in a file: a trailing line end is not part of it.
+/// Strips trailing line endings from the contents of a passphrase file.
 #[must_use]
 pub fn trim_passphrase(bytes: &[u8]) -> SecretBytes {
     let end = bytes
@@ -281,12 +273,12 @@ pub fn trim_passphrase(bytes: &[u8]) -> SecretBytes {
     SecretBytes::from(text.unwrap_or_default().to_vec())
 }
 
-/// What is on disk.
+/// The on-disk format.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SealedFile {
     format: u32,
-    /// Absent: sealed under key bytes.
+    /// `None` if the file was sealed with a key file.
     argon2id: Option<PassphraseCost>,
     salt: String,
     check: String,
@@ -294,7 +286,7 @@ struct SealedFile {
     sealed: String,
 }
 
-/// The vault key pair on disk.
+/// The vault key pair as stored on disk.
 pub struct SealedKeyPair {
     path: PathBuf,
     cost: Option<PassphraseCost>,
@@ -305,10 +297,10 @@ pub struct SealedKeyPair {
 }
 
 impl SealedKeyPair {
-    /// Reads the sealed file. `None`: there is none yet.
+    /// Reads the sealed file, or returns `None` if it does not exist yet.
     ///
     /// # Errors
-    /// When the file cannot be read or is not of this format.
+    /// If the file cannot be read or is malformed.
     pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, KekError> {
         let Some(bytes) = read_optional(disk, path)? else {
             return Ok(None);
@@ -331,10 +323,10 @@ impl SealedKeyPair {
         }))
     }
 
-    /// Makes a key pair, seals it under the KEK and writes it.
+    /// Generates a key pair, seals it under the KEK and writes it. Returns `None` if the KEK is missing.
     ///
     /// # Errors
-    /// When the KEK is absent or malformed, or the file cannot be written.
+    /// If the KEK is malformed or the file cannot be written.
     pub fn create(
         disk: &dyn Disk,
         path: &Path,
@@ -375,17 +367,17 @@ impl SealedKeyPair {
         Ok(Some((sealed_pair, pair)))
     }
 
-    /// The public half, which is known without the KEK.
+    /// Returns the public key, which is available without the KEK.
     #[must_use]
     pub fn public_key(&self) -> &VaultPublicKey {
         &self.public
     }
 
-    /// Opens the pair. `None`: the KEK is absent.
+    /// Decrypts the key pair, or returns `None` if the KEK is missing.
     ///
     /// # Errors
-    /// [`KekError::WrongKey`] for another KEK, [`KekError::DamagedKeyFile`] when the KEK is right and
-    /// the file is not.
+    /// [`KekError::WrongKey`] if the KEK is wrong, or [`KekError::DamagedKeyFile`] if the KEK is right but the file is
+    /// corrupt.
     pub fn open(
         &self,
         disk: &dyn Disk,
@@ -439,7 +431,7 @@ fn context() -> SealContext<'static> {
     }
 }
 
-/// The KEK, and a value that shows that it is the right one without saying anything of it.
+/// Derives the KEK and a check value that identifies it without revealing it.
 fn derive(
     material: &KekMaterial,
     cost: Option<PassphraseCost>,

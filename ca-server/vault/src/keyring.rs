@@ -1,9 +1,7 @@
-//! Opened keys: what this server can sign with.
+//! The decrypted signing keys of this server.
 //!
-//! Always: a key is opened from the sealed record that replicated state holds, at most once while it is
-//! in use, and is dropped when its authority is. A sealed server has none.
-//!
-//! Not here: which authority signs (the state), what is signed (`ca_server`).
+//! An authority's key is decrypted from its sealed record in the replicated state, cached while in use, and dropped
+//! with its authority. A sealed server has no keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,46 +19,42 @@ use super::trust_domain_key::{TrustDomainKey, TrustDomainKeyError};
 use crate::seal::SealKey;
 use crate::{Vault, VaultError, open_record, seal_record};
 
-/// Why a key cannot be used.
+/// An error loading a key.
 #[derive(Debug, Error)]
 pub enum KeyringError {
-    /// The vault cannot open it.
     #[error("the key cannot be read from the vault")]
     Vault(#[from] VaultError),
-    /// The state holds no such record.
     #[error("vault record {name} does not exist")]
     NoRecord { name: String },
-    /// The state holds no data key for this server.
+    /// The state holds no data key wrapped to this server.
     #[error("this server was not admitted to the vault")]
     NoWrappedDataKey,
-    /// The opened bytes are not a key.
+    /// The decrypted record is not a valid key.
     #[error("vault record {name} holds no usable key")]
     UnusableKey {
-        /// Name of the vault record.
         name: String,
         source: KeyError,
     },
-    /// The opened bytes are not a log key.
+    /// The decrypted record is not a valid log key.
     #[error("the log key cannot be used")]
     LogKey(#[source] SignError),
-    /// The trust-domain key and its certificate do not fit.
+    /// The trust-domain key or its certificate is invalid.
     #[error("the trust-domain key cannot be used")]
     TrustDomainKey(#[from] TrustDomainKeyError),
-    /// The cluster does not exist yet.
     #[error("the cluster is not initialised")]
     NotInitialized,
 }
 
 impl KeyringError {
-    /// Whether the reason is that the KEK is absent.
+    /// Returns true if the cause is a missing KEK.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         matches!(self, Self::Vault(VaultError::Sealed))
     }
 }
 
-/// A sealed record with what is needed to open it; copied out of the state, so that no lock is held
-/// while it is opened.
+/// A sealed record and the wrapped data key that opens it. Both are copied out of the state, so that no lock is held
+/// during decryption.
 #[derive(Debug)]
 pub struct SealedRecord {
     cluster_id: Vec<u8>,
@@ -69,17 +63,17 @@ pub struct SealedRecord {
 }
 
 impl SealedRecord {
-    /// Copies record `name` out of the state, for the server `node_id`.
+    /// Copies record `name` out of the state for the server `node_id`.
     ///
     /// # Errors
-    /// When there is no such record, or no data key for this server.
+    /// If the record does not exist, or this server has no data key for it.
     pub fn find(state: &State, node_id: u64, name: &str) -> Result<Self, KeyringError> {
         let record = state
             .vault_record(name)
             .ok_or_else(|| KeyringError::NoRecord {
                 name: name.to_owned(),
             })?;
-        // While records are sealed again, there are two data keys.
+        // Two data keys exist while records are being resealed.
         let wrapped = state
             .wrapped_data_keys(node_id)
             .find(|key| key.version == record.data_key_version)
@@ -102,7 +96,7 @@ impl SealedRecord {
     }
 }
 
-/// Everything this server can sign with.
+/// The signing keys that are available to this server.
 #[derive(Debug)]
 pub struct Keyring {
     vault: Arc<Vault>,
@@ -111,7 +105,6 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// A keyring over this server's vault.
     #[must_use]
     pub fn new(vault: Arc<Vault>, node_id: u64) -> Self {
         Self {
@@ -126,22 +119,21 @@ impl Keyring {
         &self.vault
     }
 
-    /// This server's node id.
     #[must_use]
     pub fn node_id(&self) -> u64 {
         self.node_id
     }
 
-    /// An authority's key, if it is open already.
+    /// Returns an authority's key if it has already been decrypted.
     #[must_use]
     pub fn cached_authority_key(&self, authority_id: &str) -> Option<Arc<AuthorityKey>> {
         self.lock().get(authority_id).cloned()
     }
 
-    /// Opens an authority's key.
+    /// Decrypts and caches an authority's key.
     ///
     /// # Errors
-    /// When the server is sealed or the record is not usable.
+    /// If the server is sealed or the record is invalid.
     pub fn authority_key(
         &self,
         authority_id: &str,
@@ -163,23 +155,23 @@ impl Keyring {
         Ok(key)
     }
 
-    /// Drops the keys of all authorities but these.
+    /// Drops the cached keys of all authorities except these.
     pub fn retain_authority_keys(&self, authority_ids: &BTreeSet<String>) {
         self.lock().retain(|id, _| authority_ids.contains(id));
     }
 
-    /// Opens a record, to seal it again.
+    /// Decrypts a record for resealing.
     ///
     /// # Errors
-    /// When the server is sealed or the record is not usable.
+    /// If the server is sealed or the record is invalid.
     pub fn open_record(&self, sealed: &SealedRecord) -> Result<SecretBytes, KeyringError> {
         sealed.open(&self.vault)
     }
 
-    /// Opens the trust-domain key. It is used rarely, so it is not kept.
+    /// Decrypts the trust-domain key. It is rarely used, so it is not cached.
     ///
     /// # Errors
-    /// When the server is sealed or the record is not usable.
+    /// If the server is sealed or the record is invalid.
     pub fn trust_domain_key(
         &self,
         certificate: &[u8],
@@ -195,10 +187,10 @@ impl Keyring {
         Ok(TrustDomainKey::new(certificate, key)?)
     }
 
-    /// Opens the log's key.
+    /// Decrypts the audit log's signing key.
     ///
     /// # Errors
-    /// When the server is sealed or the record is not usable.
+    /// If the server is sealed or the record is invalid.
     pub fn log_signer(
         &self,
         origin: &str,
@@ -215,10 +207,10 @@ impl Keyring {
         NoteSigner::from_seed(origin, seed).map_err(KeyringError::LogKey)
     }
 
-    /// Seals the key of a new authority under the data key that this server holds.
+    /// Seals a record, such as a new authority's key, under the data key that this server holds.
     ///
     /// # Errors
-    /// When the server is sealed.
+    /// If the server is sealed.
     pub fn seal_record(
         &self,
         cluster_id: &[u8],
@@ -238,10 +230,10 @@ impl Keyring {
         )?)
     }
 
-    /// The cluster's data key, to wrap it to a server that joins.
+    /// Returns the cluster's data key, so that it can be wrapped to a joining server.
     ///
     /// # Errors
-    /// When the server is sealed.
+    /// If the server is sealed.
     pub fn data_key(
         &self,
         cluster_id: &[u8],
@@ -251,14 +243,14 @@ impl Keyring {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<AuthorityKey>>> {
-        // Every critical section leaves the map whole.
+        // Poisoning is harmless: every critical section leaves the map consistent.
         self.authorities
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The vault record that holds an authority's key.
+/// Returns the name of the vault record that holds an authority's key.
 #[must_use]
 pub fn authority_record_name(authority: &Authority) -> String {
     if authority.vault_record.is_empty() {

@@ -1,10 +1,8 @@
-//! The vault of one server: its key pair, and through it the cluster's data keys and records. The [`keyring`] has what is
-//! opened.
+//! A server's vault: its key pair, which unwraps the cluster's data keys, which in turn decrypt vault records.
 //!
-//! Always: a server whose KEK is absent is *sealed*. It replicates everything and opens nothing,
-//! and says so; it may be unsealed later without a restart. Opened data keys stay in memory only.
-//!
-//! Not here: the sealed records themselves (replicated state), what they mean (`ca_server::authority`).
+//! A server whose KEK is missing is *sealed*. It replicates everything but decrypts nothing, reports that it is sealed,
+//! and can be unsealed later without a restart. Unwrapped data keys are kept only in memory, and decrypted signing keys
+//! in the [`keyring`]. The sealed records are stored in the replicated state and interpreted by `ca_server::authority`.
 
 #![allow(
     missing_docs,
@@ -32,22 +30,18 @@ use self::kek::{KekError, KekSource, SealedKeyPair};
 use self::seal::{SealContext, SealError, SealKey};
 use self::wrap::{VaultKeyPair, VaultPublicKey, WrapContext, WrapError};
 
-/// Why something in the vault cannot be used.
+/// An error using the vault.
 #[derive(Debug, Error)]
 pub enum VaultError {
-    /// The KEK is absent.
     #[error("this server is sealed: its key-encryption key is absent")]
     Sealed,
-    /// The state holds no data key for this server.
+    /// The state holds no data key wrapped to this server.
     #[error("data key {version} was not wrapped to this server")]
     NoWrappedDataKey {
-        /// The version of the data key.
         version: u32,
     },
-    /// The wrapped data key does not open.
     #[error("the cluster's data key cannot be decrypted")]
     UndecryptableDataKey(#[source] WrapError),
-    /// A record does not open.
     #[error("vault record {name} cannot be decrypted")]
     UndecryptableRecord { name: String, source: SealError },
 }
@@ -63,15 +57,15 @@ pub struct Vault {
 #[derive(Default)]
 struct OpenedKeys {
     pair: Option<Arc<VaultKeyPair>>,
-    /// By cluster and version; a server knows one cluster, and the key of the map shows it.
+    /// Keyed by cluster ID and version. A server only ever belongs to one cluster.
     data_keys: BTreeMap<(Vec<u8>, u32), SealKey>,
 }
 
 impl Vault {
-    /// Opens the vault that is on disk, or makes one.
+    /// Opens the vault on disk, or creates one.
     ///
     /// # Errors
-    /// When the KEK is wrong, the file is damaged, or a new vault has no KEK to be sealed under.
+    /// If the KEK is wrong, the file is corrupt, or there is no KEK to seal a new vault under.
     pub fn open_or_create(
         disk: &dyn Disk,
         file: &Path,
@@ -106,16 +100,16 @@ impl Vault {
         }
     }
 
-    /// Whether the KEK is absent.
+    /// Returns true if the KEK is missing.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.lock().pair.is_none()
     }
 
-    /// Looks for the KEK again. Returns whether the vault is open now.
+    /// Tries to load the KEK again, and returns true if the vault is now unsealed.
     ///
     /// # Errors
-    /// When a KEK has appeared and is the wrong one.
+    /// If a KEK is now present but wrong.
     pub fn try_unseal(&self, disk: &dyn Disk) -> Result<bool, KekError> {
         if !self.is_sealed() {
             return Ok(true);
@@ -126,16 +120,16 @@ impl Vault {
         Ok(found)
     }
 
-    /// The key that others wrap data keys to.
+    /// Returns the public key that other servers wrap data keys to.
     #[must_use]
     pub fn public_key(&self) -> &VaultPublicKey {
         self.sealed.public_key()
     }
 
-    /// Opens the data key that `wrapped` holds for this server.
+    /// Unwraps and caches a data key that was wrapped to this server.
     ///
     /// # Errors
-    /// [`VaultError::Sealed`] without a KEK; otherwise the key is not for this server.
+    /// [`VaultError::Sealed`] without a KEK. Any other error means that the key was not wrapped to this server.
     pub fn data_key(
         &self,
         cluster_id: &[u8],
@@ -158,13 +152,13 @@ impl Vault {
         Ok(key)
     }
 
-    /// Forgets opened data keys before this version, which nothing is sealed under any more.
+    /// Drops cached data keys older than `version`, once no record is sealed under them.
     pub fn forget_data_keys_before(&self, version: u32) {
         self.lock().data_keys.retain(|(_, own), _| *own >= version);
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, OpenedKeys> {
-        // Every critical section only reads or replaces whole values.
+        // Poisoning is harmless: every critical section only reads or replaces whole values.
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -178,7 +172,7 @@ impl fmt::Debug for Vault {
     }
 }
 
-/// Why the vault on disk cannot be opened or made.
+/// An error opening or creating the vault.
 #[derive(Debug, Error)]
 pub enum OpenVaultError {
     /// The KEK or the sealed file cannot be used.
@@ -192,7 +186,7 @@ pub enum OpenVaultError {
 /// Seals `plaintext` as the vault record `name`.
 ///
 /// # Errors
-/// When the cipher fails.
+/// If encryption fails.
 pub fn seal_record(
     data_key: &SealKey,
     version: u32,
@@ -219,10 +213,10 @@ pub fn seal_record(
     })
 }
 
-/// Opens a vault record.
+/// Decrypts a vault record.
 ///
 /// # Errors
-/// When the record was sealed under another key, cluster or name, or was changed.
+/// If the record was modified, or was sealed under another key, cluster or name.
 pub fn open_record(
     data_key: &SealKey,
     cluster_id: &[u8],

@@ -1,10 +1,7 @@
-//! Authenticated encryption of one record under one key: AES-256-GCM with a drawn nonce.
+//! Authenticated encryption of records, using AES-256-GCM with a random nonce.
 //!
-//! Always: what a record is called, which cluster it belongs to and which version of the key
-//! sealed it are bound into the ciphertext, so that no sealed record can stand in for another.
-//! A sealed record is `nonce (12) || ciphertext || tag (16)`.
-//!
-//! Not here: where keys come from (`kek`, `wrap`), where sealed records are kept (the state).
+//! The record's name, cluster ID and key version are authenticated as associated data, so one sealed record cannot be
+//! substituted for another. The format is `nonce (12) || ciphertext || tag (16)`. Keys come from `kek` and `wrap`.
 
 use std::fmt;
 
@@ -14,39 +11,38 @@ use mintmark_identity::secret::SecretBytes;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Bytes of a key of AES-256-GCM.
+/// Length of an AES-256-GCM key in bytes.
 pub const KEY_BYTES: usize = 32;
 
-/// Domain of the associated data, so that a sealed record never opens in another role.
+/// Domain separator for the associated data, so that a sealed record cannot be opened in another context.
 const CONTEXT: &[u8] = b"mintmark-vault-v1\0";
 
-/// Why bytes could not be sealed or opened.
+/// An error sealing or opening a record.
 #[derive(Debug, Error, PartialEq, Eq, Clone, Copy)]
 pub enum SealError {
     /// The bytes are too short to be a sealed record.
     #[error("a sealed record is shorter than a nonce and a tag")]
     Truncated,
-    /// The tag did not verify: wrong key, wrong record, or changed bytes.
+    /// Authentication failed: the key or context is wrong, or the data was modified.
     #[error("a sealed record cannot be decrypted with this key and name")]
     NotAuthentic,
-    /// The cipher refused to encrypt.
     #[error("the cipher refused to seal")]
     EncryptionFailed,
 }
 
-/// What a sealed record is bound to.
+/// The context that a sealed record is bound to.
 #[derive(Debug, Clone, Copy)]
 pub struct SealContext<'a> {
-    /// 16 bytes that name the cluster; empty for records that precede it.
+    /// The 16-byte cluster ID, or empty for records that predate the cluster.
     pub cluster_id: &'a [u8],
-    /// Version of the key that seals.
+    /// Version of the sealing key.
     pub version: u32,
     /// Name of the record.
     pub name: &'a str,
 }
 
 impl SealContext<'_> {
-    /// Length-prefixed, so that no two contexts have the same bytes.
+    /// The cluster ID is length-prefixed, so that no two contexts have the same encoding.
     fn associated_data(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(CONTEXT.len() + 16 + 8 + self.name.len());
         out.extend_from_slice(CONTEXT);
@@ -63,25 +59,23 @@ impl SealContext<'_> {
 pub struct SealKey(Zeroizing<[u8; KEY_BYTES]>);
 
 impl SealKey {
-    /// Takes the key's bytes.
     #[must_use]
     pub fn new(bytes: [u8; KEY_BYTES]) -> Self {
         Self(Zeroizing::new(bytes))
     }
 
-    /// Takes the key's bytes from a slice of exactly [`KEY_BYTES`].
+    /// Returns `None` unless the slice has exactly [`KEY_BYTES`] bytes.
     #[must_use]
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self::new)
     }
 
-    /// Draws a fresh key.
     #[must_use]
     pub fn generate(entropy: &dyn Entropy) -> Self {
         Self(Zeroizing::new(draw_bytes::<KEY_BYTES>(entropy)))
     }
 
-    /// The key's bytes, to be wrapped or derived from.
+    /// Returns the raw key, for wrapping or key derivation.
     #[must_use]
     pub fn expose(&self) -> &[u8; KEY_BYTES] {
         &self.0
@@ -90,7 +84,7 @@ impl SealKey {
     /// Encrypts `plaintext` for `context`.
     ///
     /// # Errors
-    /// [`SealError::EncryptionFailed`] when the cipher fails, which it does only for absurd lengths.
+    /// [`SealError::EncryptionFailed`] if the cipher fails, which happens only for extremely large inputs.
     pub fn seal(
         &self,
         context: &SealContext<'_>,
@@ -114,11 +108,11 @@ impl SealKey {
         Ok(out)
     }
 
-    /// Decrypts what [`SealKey::seal`] made for the same `context`.
+    /// Decrypts the output of [`SealKey::seal`] for the same `context`.
     ///
     /// # Errors
-    /// [`SealError::Truncated`] for bytes that cannot be a record,
-    /// [`SealError::NotAuthentic`] for a wrong key, another context or changed bytes.
+    /// [`SealError::Truncated`] if the input is too short, or [`SealError::NotAuthentic`] if the key or context is
+    /// wrong or the data was modified.
     pub fn open(&self, context: &SealContext<'_>, sealed: &[u8]) -> Result<SecretBytes, SealError> {
         if sealed.len() < NONCE_LEN + AES_256_GCM.tag_len() {
             return Err(SealError::Truncated);

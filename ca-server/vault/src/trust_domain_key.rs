@@ -1,10 +1,7 @@
-//! The trust-domain key: the one long-lived key, which signs peer certificates and statements.
+//! The trust-domain key: the only long-lived key, which signs peer certificates and statements.
 //!
-//! Always: it is a pair of P-256 and ML-DSA-65, both of which must verify; it is never in the trust
-//! bundle and signs no SVID. Its certificate is what servers verify each other by, and its hash is
-//! what join lines pin.
-//!
-//! Not here: its successor, the sealed bytes (replicated vault).
+//! It is a hybrid of P-256 and ML-DSA-65, and both signatures must verify. It is never in the trust bundle and signs no
+//! SVIDs. Servers authenticate each other against its certificate, and joining nodes pin its hash.
 
 use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::entropy::Entropy;
@@ -24,25 +21,21 @@ use thiserror::Error;
 /// Name of the vault record that holds the key.
 pub const TRUST_DOMAIN_KEY_RECORD: &str = "trust-domain-key";
 
-/// Why the trust-domain key cannot be made or used.
+/// An error creating or using the trust-domain key.
 #[derive(Debug, Error)]
 pub enum TrustDomainKeyError {
     /// A key could not be generated, read or used.
     #[error("the trust-domain key cannot be used")]
     Key(#[source] KeyError),
-    /// Its own certificate could not be made.
     #[error("the certificate of the trust-domain key cannot be made")]
     SelfSign(#[source] SelfSignError),
-    /// Its own certificate could not be read.
     #[error("the certificate of the trust-domain key cannot be read")]
     Certificate(#[source] CaCertificateError),
-    /// A peer certificate breaks a rule.
+    /// A peer certificate violates the certificate profile.
     #[error("the peer certificate breaks a rule")]
     Profile(#[source] ProfileError),
-    /// A peer certificate could not be signed.
     #[error("the peer certificate cannot be signed")]
     Sign(#[source] SignError),
-    /// The certificate of a server cannot be read.
     #[error("the certificate of server {0} cannot be read")]
     UnreadablePeerCertificate(u64),
     /// The key lacks its ML-DSA-65 half.
@@ -58,10 +51,10 @@ pub struct TrustDomainKey {
 }
 
 impl TrustDomainKey {
-    /// Makes the key of a new trust domain.
+    /// Generates the key and self-signed certificate of a new trust domain.
     ///
     /// # Errors
-    /// When the cryptographic library fails.
+    /// If the cryptographic library fails.
     pub fn generate(
         trust_domain: &TrustDomain,
         entropy: &dyn Entropy,
@@ -78,10 +71,10 @@ impl TrustDomainKey {
         Self::new(&certificate, key)
     }
 
-    /// Puts the certificate and the opened key together.
+    /// Combines a certificate with its decrypted key.
     ///
     /// # Errors
-    /// When the certificate does not parse or the key has no alternative half.
+    /// If the certificate is malformed, or it or the key is not hybrid.
     pub fn new(certificate: &[u8], key: AuthorityKey) -> Result<Self, TrustDomainKeyError> {
         let authority =
             CaCertificate::parse(certificate).map_err(TrustDomainKeyError::Certificate)?;
@@ -97,24 +90,24 @@ impl TrustDomainKey {
         self.authority.certificate_der()
     }
 
-    /// The key itself, to be sealed or to sign statements.
+    /// Returns the private key, for sealing or for signing statements.
     #[must_use]
     pub fn key(&self) -> &AuthorityKey {
         &self.key
     }
 
-    /// Certifies a server's key under `name`. The certificate does not end: committed membership
-    /// decides who counts, not time.
+    /// Issues a peer certificate for a server's key. It does not expire, because committed cluster membership
+    /// determines which servers are trusted.
     ///
     /// # Errors
-    /// When the certificate cannot be built or signed.
+    /// If the certificate cannot be built or signed.
     pub fn certify_peer(
         &self,
         name: &PeerName,
         public_key_spki: &[u8],
         entropy: &dyn Entropy,
     ) -> Result<Vec<u8>, TrustDomainKeyError> {
-        // A key that was made before certificates held always can give no more than it has.
+        // Older trust-domain keys have a certificate that expires, and a peer certificate must not outlive it.
         let validity = UNLIMITED_VALIDITY.intersection(self.authority.validity());
         prepare_peer_certificate(
             name,

@@ -1,10 +1,8 @@
-//! The vault key pair of one server, and wrapping a data key to it.
+//! A server's vault key pair, and the wrapping of data keys to it.
 //!
-//! Always: a wrap is a hybrid of X25519 and ML-KEM-768, combined by HKDF-SHA256 over both shared
-//! secrets, both ciphertexts and the recipient's public key; breaking one of the two is not
-//! enough. Wrapping needs only the public half, so admission never touches a KEK.
-//!
-//! Not here: who holds the private half and under what (`kek`).
+//! Wrapping is a hybrid of X25519 and ML-KEM-768. HKDF-SHA256 combines both shared secrets, both ciphertexts and the
+//! recipient's public key, so breaking one algorithm is not enough. Wrapping needs only the public key, so admitting a
+//! server never requires its KEK. `kek` protects the private key at rest.
 
 use std::fmt;
 
@@ -24,18 +22,18 @@ const KEM_PUBLIC_BYTES: usize = 1184;
 const KEM_SECRET_BYTES: usize = 2400;
 const KEM_CIPHERTEXT_BYTES: usize = 1088;
 
-/// Bytes of a public vault key: X25519, then the ML-KEM-768 encapsulation key.
+/// Length of a public vault key: the X25519 key followed by the ML-KEM-768 encapsulation key.
 pub const PUBLIC_KEY_BYTES: usize = X25519_BYTES + KEM_PUBLIC_BYTES;
 
-/// First byte of a wrap and of a serialised key pair.
+/// The format version, which is the first byte of a wrapped key and of a serialised key pair.
 const FORMAT: u8 = 1;
 const HKDF_SALT: &[u8] = b"mintmark-wrap-v1\0";
 const RECORD_NAME: &str = "data-key";
 
-/// Why a data key could not be wrapped or unwrapped.
+/// An error wrapping or unwrapping a data key.
 #[derive(Debug, Error, PartialEq, Eq, Clone, Copy)]
 pub enum WrapError {
-    /// The public vault key has a wrong length or is not a point of the curve.
+    /// The public vault key has the wrong length or an invalid encoding.
     #[error("the public vault key is malformed")]
     MalformedPublicKey,
     /// The private vault key has a wrong length or format.
@@ -47,29 +45,28 @@ pub enum WrapError {
     /// One of the two key exchanges failed.
     #[error("the key exchange failed")]
     KeyExchangeFailed,
-    /// The data key does not open: it was wrapped to another server, cluster or version.
+    /// The data key was wrapped for another server, cluster or version.
     #[error("the wrapped data key is not for this server, cluster and version")]
     WrongRecipient,
 }
 
-/// What a wrapped data key is bound to, beside the recipient's public key.
+/// The context that a wrapped data key is bound to, in addition to the recipient's public key.
 #[derive(Debug, Clone, Copy)]
 pub struct WrapContext<'a> {
-    /// 16 bytes that name the cluster.
+    /// The 16-byte cluster ID.
     pub cluster_id: &'a [u8],
-    /// The version of the data key.
     pub data_key_version: u32,
 }
 
-/// A public vault key, checked.
+/// A validated public vault key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct VaultPublicKey(Vec<u8>);
 
 impl VaultPublicKey {
-    /// Checks length and encoding.
+    /// Validates the length and encoding.
     ///
     /// # Errors
-    /// [`WrapError::MalformedPublicKey`] when either half cannot be used.
+    /// [`WrapError::MalformedPublicKey`] if either is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Self, WrapError> {
         if bytes.len() != PUBLIC_KEY_BYTES {
             return Err(WrapError::MalformedPublicKey);
@@ -79,16 +76,16 @@ impl VaultPublicKey {
         Ok(Self(bytes.to_vec()))
     }
 
-    /// The bytes as they stand in the server's record.
+    /// Returns the encoding that is stored in the server's record.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Wraps `data_key` so that only the holder of the private half can use it.
+    /// Wraps `data_key` so that only the holder of the private key can recover it.
     ///
     /// # Errors
-    /// [`WrapError::KeyExchangeFailed`] when a key exchange fails.
+    /// [`WrapError::KeyExchangeFailed`] if a key exchange fails.
     pub fn wrap(
         &self,
         context: &WrapContext<'_>,
@@ -134,17 +131,16 @@ impl fmt::Debug for VaultPublicKey {
 pub struct VaultKeyPair {
     x25519: PrivateKey,
     kem: DecapsulationKey,
-    /// Everything needed to make the pair again; kept because a KEM key that was
-    /// read back cannot tell its public half.
+    /// The serialised pair. It is kept because a deserialised KEM key cannot derive its public key.
     serialised: SecretBytes,
     public: VaultPublicKey,
 }
 
 impl VaultKeyPair {
-    /// Makes a fresh pair.
+    /// Generates a key pair.
     ///
     /// # Errors
-    /// [`WrapError::KeyExchangeFailed`] when the cryptographic library fails.
+    /// [`WrapError::KeyExchangeFailed`] if the cryptographic library fails.
     pub fn generate() -> Result<Self, WrapError> {
         let x25519 = PrivateKey::generate(&X25519).map_err(|_| WrapError::KeyExchangeFailed)?;
         let kem =
@@ -167,10 +163,10 @@ impl VaultKeyPair {
         Self::from_bytes(&bytes)
     }
 
-    /// Reads back what [`VaultKeyPair::to_bytes`] gave.
+    /// Parses the output of [`VaultKeyPair::to_bytes`].
     ///
     /// # Errors
-    /// [`WrapError::MalformedPrivateKey`] when format or length is wrong.
+    /// [`WrapError::MalformedPrivateKey`] if the format or length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, WrapError> {
         let malformed = WrapError::MalformedPrivateKey;
         let rest = bytes.strip_prefix(&[FORMAT]).ok_or(malformed)?;
@@ -202,17 +198,16 @@ impl VaultKeyPair {
         &self.serialised
     }
 
-    /// The half that others wrap to.
     #[must_use]
     pub fn public_key(&self) -> &VaultPublicKey {
         &self.public
     }
 
-    /// Opens a data key that was wrapped to this pair.
+    /// Unwraps a data key that was wrapped to this pair.
     ///
     /// # Errors
-    /// [`WrapError::MalformedWrappedKey`] for bytes of a wrong shape, [`WrapError::WrongRecipient`] when the
-    /// data key was wrapped to another key, cluster or version.
+    /// [`WrapError::MalformedWrappedKey`] if the input is malformed, or [`WrapError::WrongRecipient`] if it was wrapped
+    /// for another key, cluster or version.
     pub fn unwrap(&self, context: &WrapContext<'_>, wrapped: &[u8]) -> Result<SealKey, WrapError> {
         let rest = wrapped
             .strip_prefix(&[FORMAT])
