@@ -1,9 +1,8 @@
-//! The paths of agents, from templates such as `/x509pop/{{ .Fingerprint }}`.
+//! Templates for the paths of agent IDs, such as `/x509pop/{{ .Fingerprint }}`.
 //!
-//! Always: a value fills one segment or part of one, and is refused if it has any character that a SPIFFE ID cannot
-//! have: nothing is escaped, shortened or normalised. No segment has two values, so two nodes never get one path.
-//!
-//! Not here: which values an attestor has.
+//! A value fills at most one segment. It is rejected if it contains a character that is invalid in a SPIFFE ID, and is
+//! never escaped, truncated or normalised. A segment has at most one variable, so different values never yield the same
+//! path.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -11,32 +10,31 @@ use thiserror::Error;
 
 use super::AttestationError;
 
-/// Stands for the name of the method, as in SPIRE's templates.
+/// The variable for the method's name, as in SPIRE's templates.
 const PLUGIN_NAME: &str = "PluginName";
 
-/// What is wrong with a template.
+/// An error parsing a template.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TemplateError {
-    /// It would make paths that belong to something else.
+    /// The template would produce paths outside its method's prefix.
     #[error("the path has to begin with /{0}/")]
     ReservedPath(&'static str),
-    /// There is no such value.
+    /// The template uses an unknown variable.
     #[error("{name:?} is no value of this attestor, which has {known_names}")]
     UnknownValue {
-        /// What the template names.
         name: String,
         /// Names that the template may use.
         known_names: String,
     },
-    /// Two values could run into each other.
+    /// A segment has more than one variable, so their values could be ambiguous.
     #[error("{0:?} has more than one value; put a / between them")]
     AmbiguousValues(String),
-    /// A SPIFFE ID cannot have this.
+    /// A segment is not valid in a SPIFFE ID.
     #[error("{0:?} cannot be a part of a path, which has letters, digits and -._ only")]
     InvalidSegment(String),
 }
 
-/// One segment: a value between two texts, or the first text alone.
+/// A path segment: literal text, optionally followed by a variable and more text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Segment {
     before: String,
@@ -44,16 +42,16 @@ struct Segment {
     after: String,
 }
 
-/// The path of each agent of one method.
+/// The template for the agent paths of one attestation method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentPathTemplate {
     method: &'static str,
-    /// What follows the method.
+    /// The segments after the method's name.
     segments: Vec<Segment>,
 }
 
 impl AgentPathTemplate {
-    /// Reads a template, which may name these values.
+    /// Parses a template that may use these variables.
     ///
     /// # Errors
     /// [`TemplateError`].
@@ -78,10 +76,10 @@ impl AgentPathTemplate {
         })
     }
 
-    /// The agent that these values make.
+    /// Builds an agent's ID from these values.
     ///
     /// # Errors
-    /// When a value is missing, or cannot stand in a SPIFFE ID.
+    /// If a value is missing or not valid in a SPIFFE ID.
     pub fn agent_id(
         &self,
         trust_domain: &TrustDomain,
@@ -134,7 +132,7 @@ impl Segment {
     }
 }
 
-/// The first `{{ .Name }}` of a text, with what is before and behind it.
+/// Splits `text` around its first `{{ .Name }}` into the prefix, the name and the suffix.
 fn named(text: &str) -> Option<(&str, &str, &str)> {
     let (before, rest) = text.split_once("{{")?;
     let (name, after) = rest.split_once("}}")?;

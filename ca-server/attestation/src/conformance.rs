@@ -1,6 +1,6 @@
-//! What every attestor of nodes has to fulfil, and an attestor for tests of what is around it.
+//! A conformance test for node attestors, and a sample attestor for testing the code that uses them.
 //!
-//! Always: each attestor runs [`check_attestor`] with good evidence. What its own rules are, its own tests say.
+//! Every attestor runs [`check_attestor`] with valid evidence, and has its own tests for its specific rules.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -20,10 +20,10 @@ use crate::agent_path::AgentPathTemplate;
 use crate::example::KnownKeyAttestor;
 use crate::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
-/// Damaged pieces of evidence that are tried.
+/// Number of corrupted payloads to try.
 const DAMAGED_EVIDENCE_TRIALS: usize = 60;
 
-/// A node that answers challenges in one way.
+/// A node that responds to challenges with a given function.
 pub struct AnsweringNode<'a>(pub &'a (dyn Fn(&[u8]) -> Vec<u8> + Sync));
 
 #[async_trait]
@@ -37,13 +37,13 @@ impl AttestingNode for AnsweringNode<'_> {
     }
 }
 
-/// Evidence that an attestor has to accept.
+/// Evidence that an attestor must accept.
 pub struct ValidEvidence<'a> {
-    /// What the node sends first.
+    /// The node's first message.
     pub payload: Vec<u8>,
-    /// What it answers to a challenge.
+    /// Computes the response to a challenge.
     pub answer: &'a (dyn Fn(&[u8]) -> Vec<u8> + Sync),
-    /// What of it nobody else may learn.
+    /// The part of the evidence that must stay secret.
     pub secret_bytes: Vec<u8>,
 }
 
@@ -59,10 +59,10 @@ async fn attest(
         .await
 }
 
-/// Checks everything that holds for all attestors.
+/// Checks the properties that every attestor must have.
 ///
 /// # Panics
-/// When something does not.
+/// If the attestor violates one.
 pub async fn check_attestor(attestor: &dyn NodeAttestor, valid_evidence: ValidEvidence<'_>) {
     let method = attestor.method();
     let shown = attest(
@@ -92,7 +92,7 @@ pub async fn check_attestor(attestor: &dyn NodeAttestor, valid_evidence: ValidEv
     reveals_nothing(&shown, &valid_evidence);
     for damaged in damaged(&valid_evidence.payload) {
         match attest(attestor, "example.org", &damaged, valid_evidence.answer).await {
-            // Only a join token that exists makes an agent, which `apply()` knows.
+            // A corrupted join token may be well formed; `apply()` rejects it because it does not exist.
             Ok(other) => assert!(
                 other.agent_id == shown.agent_id
                     || other.join_token_sha256 != shown.join_token_sha256,
@@ -106,7 +106,7 @@ pub async fn check_attestor(attestor: &dyn NodeAttestor, valid_evidence: ValidEv
     }
 }
 
-/// The audit log is read by more people than may know the evidence.
+/// The audit log has readers who must not learn the evidence.
 fn reveals_nothing(shown: &NodeEvidence, good: &ValidEvidence<'_>) {
     let plain =
         [&good.payload, &good.secret_bytes].map(|bytes| <[u8; 32]>::from(Sha256::digest(bytes)));
@@ -114,7 +114,7 @@ fn reveals_nothing(shown: &NodeEvidence, good: &ValidEvidence<'_>) {
     assert_ne!(shown.evidence_sha256, [0; 32]);
 }
 
-/// Pieces of the payload, copies with other bytes, and bytes that never were evidence.
+/// Generates truncated, mutated and random payloads.
 fn damaged(payload: &[u8]) -> Vec<Vec<u8>> {
     let entropy = SeededEntropy::new(1);
     let below = |end: usize| usize::try_from(draw_u64(&entropy) % end.max(1) as u64).unwrap();
@@ -133,7 +133,7 @@ fn damaged(payload: &[u8]) -> Vec<Vec<u8>> {
     all
 }
 
-/// An attestor that knows the node `web-1`, and that node's key.
+/// Returns an attestor that knows the node `web-1`, and that node's key.
 #[must_use]
 pub fn known_key_attestor() -> (impl NodeAttestor, SigningKey) {
     let key = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
@@ -145,7 +145,7 @@ pub fn known_key_attestor() -> (impl NodeAttestor, SigningKey) {
     (attestor, key)
 }
 
-/// What the node answers.
+/// Computes the node's response to a challenge.
 #[must_use]
 pub fn sign_challenge(key: &SigningKey, nonce: &[u8]) -> Vec<u8> {
     key.sign(&[b"known-key\0", nonce].concat()).unwrap()

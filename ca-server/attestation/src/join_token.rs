@@ -1,10 +1,8 @@
-//! Attestation by join token: whoever uses the token first becomes the node.
+//! Attestation by join token: the first node to present the token gets its identity.
 //!
-//! Always: a token is looked up by its hash only, and the agent's SPIFFE ID is made of the token's
-//! own text, as SPIRE's is. `apply()` decides whether the token exists and is still valid, and
-//! which key consumed it, so of two agents with one token exactly one wins.
-//!
-//! Not here: making tokens (`ca_server::api::agent`).
+//! Tokens are looked up only by hash. As in SPIRE, the agent's SPIFFE ID contains the token itself. `apply()` checks
+//! that the token exists and is still valid and records which key consumed it, so exactly one of two agents with the
+//! same token succeeds. Tokens are created in `ca_server::api::agent`.
 
 use async_trait::async_trait;
 use mintmark_identity::selector::{Selector, Selectors};
@@ -14,14 +12,13 @@ use sha2::{Digest, Sha256};
 
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
-/// The name of this kind, which is also in agents' SPIFFE IDs.
+/// The name of this method, which is also part of its agents' SPIFFE IDs.
 pub const METHOD: &str = "join_token";
-/// Kind of the selector that names the agent itself; node aliases made with a token use it.
+/// The kind of the selector that holds the agent's own ID. Node aliases created with a token match on it.
 pub const SPIFFE_ID_SELECTOR: &str = "spiffe_id";
-/// A token is a path segment of a SPIFFE ID; longer ones are refused before they are hashed.
+/// Maximum length of a token, which becomes a SPIFFE ID path segment. Longer tokens are rejected before hashing.
 const TOKEN_MAX: usize = 255;
 
-/// Attests by join token.
 #[derive(Debug)]
 pub struct JoinTokenAttestor;
 
@@ -41,16 +38,16 @@ impl NodeAttestor for JoinTokenAttestor {
     }
 }
 
-/// The hash under which replicated state keeps a token.
+/// Returns the hash under which the replicated state stores a token.
 #[must_use]
 pub fn token_sha256(token: &[u8]) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-/// Shorter ones, which an operator made up, may be guessed.
+/// Shorter tokens were chosen by an operator and may be guessable.
 const UNGUESSABLE_LENGTH_MIN: usize = 32;
 
-/// The same for what may be something else, and only if nobody comes upon it by guessing.
+/// Returns the token hash of a payload that may be a join token, but only if it is long enough to be unguessable.
 #[must_use]
 pub fn hash_if_join_token(payload: &[u8]) -> Option<[u8; 32]> {
     let lengths = UNGUESSABLE_LENGTH_MIN..=TOKEN_MAX;
@@ -59,10 +56,10 @@ pub fn hash_if_join_token(payload: &[u8]) -> Option<[u8; 32]> {
         .then(|| token_sha256(payload))
 }
 
-/// The agent that a token makes.
+/// Returns the ID of the agent that attests with this token.
 ///
 /// # Errors
-/// When the token cannot stand in a SPIFFE ID.
+/// If the token is not a valid SPIFFE ID path segment.
 pub fn agent_id(trust_domain: &TrustDomain, token: &str) -> Result<SpiffeId, AttestationError> {
     if token.is_empty() || token.len() > TOKEN_MAX || token.contains('/') {
         return Err(AttestationError::Malformed(
@@ -73,10 +70,10 @@ pub fn agent_id(trust_domain: &TrustDomain, token: &str) -> Result<SpiffeId, Att
         .map_err(|_| AttestationError::Malformed("a token is 1 to 255 letters, digits or -._"))
 }
 
-/// What an agent's selectors are.
+/// Returns an agent's selectors.
 ///
 /// # Errors
-/// Never for an agent id that [`agent_id`] made.
+/// Never for an ID returned by [`agent_id`].
 pub fn selectors(agent_id: &SpiffeId) -> Result<Selectors, AttestationError> {
     let selector = Selector::new(SPIFFE_ID_SELECTOR, agent_id.as_str());
     let selector =
@@ -84,10 +81,10 @@ pub fn selectors(agent_id: &SpiffeId) -> Result<Selectors, AttestationError> {
     Ok(Selectors::from([selector]))
 }
 
-/// Reads the payload of an attestation by join token.
+/// Parses the payload of a join token attestation.
 ///
 /// # Errors
-/// When it is not a token.
+/// If it is not a well-formed token.
 pub fn verify(
     trust_domain: &TrustDomain,
     payload: &[u8],

@@ -1,10 +1,8 @@
-//! Attestation in Kubernetes: a node shows the service-account token that the cluster made for its agent's pod.
+//! Kubernetes node attestation with the projected service account token of the agent's pod.
 //!
-//! Always: the cluster's API reviews the token, and everything else follows from what it says: the account, the pod,
-//! the node. The node only names the cluster, and each API has one name. A slow API delays the nodes of its own cluster
-//! only.
-//!
-//! Not here: the configuration (`settings`), what follows from the answers (`verify`).
+//! The cluster's API server reviews the token, and the service account, pod and node are all taken from its responses.
+//! The node supplies only the cluster's name, and each API server has exactly one name. A slow API server delays only
+//! the nodes of its own cluster.
 
 mod claims;
 pub(crate) mod objects;
@@ -31,18 +29,18 @@ use self::settings::ClusterSettings;
 use self::verify::KubernetesResponses;
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified};
 
-/// The name of this kind, SPIRE's.
+/// The name of this method, as in SPIRE.
 pub const METHOD: &str = "k8s_psat";
-/// Nodes of one cluster whose tokens are reviewed at a time; others wait for their turn.
+/// Maximum number of concurrent token reviews per cluster. Further nodes wait.
 const CONCURRENT_REVIEWS_MAX: usize = 32;
-/// The same of those at one address, so that whoever sends rubbish from there leaves places for others.
+/// Maximum per source address, so that a flood of invalid tokens from one address leaves capacity for others.
 const REVIEWS_PER_ADDRESS_MAX: usize = CONCURRENT_REVIEWS_MAX / 2;
-/// For everything that one attestation asks an API, and for the wait before. An agent gives a call up after 20 s.
+/// Timeout for all API calls of one attestation, including queueing. An agent abandons its call after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of a token; those of Kubernetes have about 1,200.
+/// Maximum length of a token in bytes. Kubernetes tokens have about 1,200.
 const TOKEN_MAX: usize = 16 * 1024;
 
-/// Attests the nodes of some Kubernetes clusters.
+/// Attests the nodes of the configured Kubernetes clusters.
 #[derive(Debug)]
 pub struct K8sPsatAttestor(Vec<KubernetesCluster>);
 
@@ -54,7 +52,7 @@ struct KubernetesCluster {
     clock: Arc<dyn Clock>,
 }
 
-/// What an agent sends, in JSON.
+/// The JSON payload that an agent sends.
 #[derive(Deserialize)]
 struct AttestationPayload {
     cluster: String,
@@ -62,7 +60,6 @@ struct AttestationPayload {
 }
 
 impl K8sPsatAttestor {
-    /// Creates an attestor for these Kubernetes clusters.
     #[must_use]
     pub fn new(host: &Host, clusters: &[ClusterSettings]) -> Self {
         let cluster = |settings: &ClusterSettings| KubernetesCluster {
@@ -140,7 +137,7 @@ impl KubernetesCluster {
         Ok(KubernetesResponses { review, pod, node })
     }
 
-    /// What the API says about a token that it accepts.
+    /// Submits a TokenReview and returns its status if the token is authenticated.
     async fn review(&self, token: &str) -> Result<ReviewStatus, AttestationError> {
         let audiences = &self.settings.audiences;
         let request = ReviewRequest {
@@ -190,7 +187,8 @@ impl KubernetesCluster {
         ))
     }
 
-    /// The whole reason goes to the server's log: it may name files, and whoever asks is a stranger.
+    /// Logs the full error and returns only a summary, because the error may name files and the caller is
+    /// unauthenticated.
     fn unasked(&self, error: &KubernetesError) -> AttestationError {
         let cluster = &self.settings.name;
         if request_log::may_log_server_state(cluster) {

@@ -1,10 +1,10 @@
-//! Attestation: how a node without an identity shows which node it is, and an [`operator`] who they are.
+//! Node attestation, and the authentication of an [`operator`].
 //!
-//! Always: what an attestor concludes comes from bytes it verified, as [`Verified`], which nothing else can make;
-//! nothing that a node only says of itself decides who it is. Evidence that may be used once is consumed by `apply()`.
+//! An attestor returns its findings as [`Verified`], which only this crate can construct. A node's identity is derived
+//! from verified evidence, never from its own claims. Single-use evidence is consumed by `apply()`.
 //!
-//! Not here: which attestors there are (`registry`), the wire (`ca_server::api`), the record of an attested node
-//! (`mintmark_state::agents`).
+//! The attestors are listed in `registry`. The RPCs are in `ca_server::api`, and the records of attested nodes in
+//! `mintmark_state::agents`.
 
 #![allow(
     missing_docs,
@@ -35,28 +35,30 @@ use mintmark_identity::trust_domain::TrustDomain;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-/// How long an agent that can attest again gets SVIDs by its key while nobody can confirm its evidence. An API that
-/// does not answer then costs no identity, and who stole the key does not keep it for long.
+/// How long an agent that can re-attest may obtain SVIDs with its key alone while its evidence cannot be verified. This
+/// rides out an API outage, but limits how long a stolen key is useful.
 pub const DEFAULT_MAX_TIME_WITHOUT_REATTESTATION: Duration = Duration::from_secs(6 * 3600);
 
-/// Notes that the value of a key in the configuration is wrong, and what would be right.
+/// Reports an invalid configuration key, with a message that explains how to fix it.
 pub type ConfigFaultReporter<'a> = dyn FnMut(&'static str, String) + 'a;
 
-/// One way for a node to show which node it is. `docs/extending.md` explains how to write another.
+/// A node attestation method. `docs/extending.md` explains how to add one.
 #[async_trait]
 pub trait NodeAttestor: Send + Sync + Debug {
-    /// Its name: the `type` on the wire, the kind of its selectors, and the first part of its agents' paths.
+    /// The method's name. It is the `type` on the wire, the kind of its selectors and the first part of its agents'
+    /// paths.
     fn method(&self) -> &'static str;
 
-    /// How long after an attestation an agent may get SVIDs by its key alone, because nobody can confirm its evidence.
+    /// How long after an attestation an agent may obtain SVIDs with its key alone while its evidence cannot be
+    /// verified.
     fn max_time_without_reattestation(&self) -> Duration {
         DEFAULT_MAX_TIME_WITHOUT_REATTESTATION
     }
 
-    /// Verifies what a node sent, and challenges it as often as needed.
+    /// Verifies a node's payload, challenging the node as often as needed.
     ///
     /// # Errors
-    /// Why the node has not shown which it is.
+    /// If the node fails to prove its identity.
     async fn attest(
         &self,
         trust_domain: &TrustDomain,
@@ -65,20 +67,21 @@ pub trait NodeAttestor: Send + Sync + Debug {
     ) -> Result<Verified<NodeEvidence>, AttestationError>;
 }
 
-/// The node at the other end of an attestation.
+/// The node that is being attested.
 #[async_trait]
 pub trait AttestingNode: Send {
-    /// Where it is, as limits count those who show nothing: who keeps others busy there does not keep out those elsewhere.
+    /// The address under which unauthenticated callers are rate-limited, so that load from one address does not lock
+    /// out others.
     fn rate_limit_address(&self) -> &str;
 
-    /// Sends a challenge, and waits for what the node answers.
+    /// Sends a challenge and waits for the response.
     ///
     /// # Errors
-    /// When it answers nothing, something else or too much, or was asked too often.
+    /// If the response is missing, unexpected or too large, or the node has been challenged too often.
     async fn challenge(&mut self, challenge: Vec<u8>) -> Result<Vec<u8>, AttestationError>;
 }
 
-/// What evidence shows, made only by the attestor that verified it.
+/// Verified evidence. Only the attestor that verified it can construct this.
 #[derive(Debug)]
 pub struct Verified<E>(E);
 
@@ -90,14 +93,14 @@ impl<E> Deref for Verified<E> {
     }
 }
 
-/// What an attestor found out about a node.
+/// The result of attesting a node.
 #[derive(Debug)]
 pub struct NodeEvidence {
     /// The agent's SPIFFE ID.
     pub agent_id: SpiffeId,
-    /// What the node is, for node aliases.
+    /// The node's selectors, which node aliases match on.
     pub selectors: Selectors,
-    /// The kind of attestation.
+    /// The attestation method.
     pub method: &'static str,
     /// Whether the node can attest again with evidence of the same kind.
     pub can_reattest: bool,
@@ -108,8 +111,10 @@ pub struct NodeEvidence {
 }
 
 impl Verified<NodeEvidence> {
-    /// A node that can show the same evidence again. `secret` is the part of it that nobody can guess. The audit
-    /// log gets its hash, so whoever has the evidence can find out where it was used.
+    /// Creates the result for a node that can re-attest with the same evidence.
+    ///
+    /// `secret` is the unguessable part of the evidence. Its hash goes into the audit log, so that a holder of the
+    /// evidence can trace where it was used.
     fn repeatable(
         method: &'static str,
         agent_id: SpiffeId,
@@ -132,31 +137,30 @@ impl Verified<NodeEvidence> {
     }
 }
 
-/// Why evidence shows nothing.
+/// An attestation failure.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AttestationError {
-    /// No attestor of this kind.
+    /// No attestor is configured for this method.
     #[error(
         "attestation type {method:?} is not set up on this server, which accepts {accepted_methods}"
     )]
     UnknownMethod {
-        /// What the node named.
+        /// The method that the node requested.
         method: String,
         /// Attestation methods that this server accepts.
         accepted_methods: String,
     },
-    /// The evidence is malformed.
     #[error("the evidence is malformed: {0}")]
     Malformed(&'static str),
-    /// The evidence is not accepted, in words that say what to do.
+    /// The evidence was rejected. The message includes a next step.
     #[error("{0}")]
     Refused(String),
-    /// Whoever has to confirm the evidence cannot be asked now, in words that say what to do.
+    /// The service that verifies the evidence is unavailable. The message includes a next step.
     #[error("{0}")]
     VerifierUnavailable(String),
 }
 
-/// A selector of a node: its parts are joined by colons.
+/// Builds a node selector by joining `parts` with colons.
 fn selector(method: &str, parts: &[&str]) -> Result<Selector, AttestationError> {
     Selector::new(method, parts.join(":")).map_err(|error| {
         let name = parts.first().unwrap_or(&"");

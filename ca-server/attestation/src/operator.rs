@@ -1,9 +1,8 @@
-//! Verifies sign-ins of people and tools.
+//! Verifies the sign-ins of users and tools.
 //!
-//! Always: evidence becomes selectors, and nothing else: what they are good for, grants say. Limits come before
-//! cryptography, and no secret reaches the log.
-//!
-//! Not here: the wire (`ca_server::api::sign_in`), and whether somebody may sign in at all, which `apply()` decides.
+//! A sign-in yields only selectors; grants determine what they allow. Limits are checked before any cryptography, and
+//! secrets are never logged. The RPCs are in `ca_server::api::sign_in`, and `apply()` decides whether the operator may
+//! sign in at all.
 
 pub mod api_key;
 pub mod nonce;
@@ -17,37 +16,36 @@ use thiserror::Error;
 
 use self::provider::ProviderError;
 
-/// Why somebody has not shown who they are.
+/// A sign-in failure.
 #[derive(Debug, Error)]
 pub enum SignInError {
     /// The cluster has no identity provider.
     #[error("no identity provider is set up: people sign in here with API keys only")]
     NoProvider,
-    /// The provider cannot be asked, or answers nonsense.
+    /// The provider is unreachable or returned an invalid response.
     #[error(transparent)]
     Provider(#[from] ProviderError),
-    /// The ID token is not accepted.
     #[error("the ID token is not accepted")]
     Token(#[from] IdTokenError),
-    /// The ID token was made for another key, or is used a second time.
+    /// The ID token is bound to another key, or is being replayed.
     #[error("the ID token was not made for this key, or was used already")]
     TokenKeyMismatch,
-    /// The provider agreed too long ago.
+    /// The ID token is too old for a renewal.
     #[error("the ID token was issued at {at}: a renewal needs a new one")]
     TokenTooOld {
-        /// When it was made.
+        /// When it was issued.
         at: Timestamp,
     },
-    /// The ID token is somebody else's than the session.
+    /// The ID token's subject is not the session's user.
     #[error("the ID token is of another person than the session")]
     SubjectMismatch,
-    /// The provider names groups elsewhere.
+    /// The provider sent the groups as a distributed claim.
     #[error(
         "the provider left out the claim {claim:?}, because the person is in too many groups: let it send the groups \
          that are assigned to this client only"
     )]
     GroupsNotInToken { claim: String },
-    /// The API key is not one of this cluster's that is good.
+    /// The API key is unknown, expired or revoked.
     #[error("the API key does not exist, has ended or was revoked")]
     InvalidApiKey,
     /// There is no session to renew.
@@ -56,7 +54,7 @@ pub enum SignInError {
 }
 
 impl SignInError {
-    /// Whether the caller showed something wrong, which the log has to tell.
+    /// Returns true if the caller presented invalid credentials, which must be logged.
     #[must_use]
     pub const fn is_caller_fault(&self) -> bool {
         !matches!(
@@ -66,7 +64,7 @@ impl SignInError {
     }
 }
 
-/// A selector of a sign-in. What cannot be one cannot be in a grant either, so nothing is lost without it.
+/// Builds a sign-in selector. Dropping an invalid one is harmless, because no grant can contain it.
 fn selector(kind: &str, parts: &[&str]) -> Option<Selector> {
     Selector::new(kind, parts.join(":")).ok()
 }

@@ -1,10 +1,8 @@
-//! Tokens that others make for programs, such as those of CI jobs and of Kubernetes service accounts.
+//! Verifies externally issued workload tokens, such as those of CI jobs and Kubernetes service accounts.
 //!
-//! Always: only issuers count that an admin added, and only for their own audience; where their keys are is never read out
-//! of a token. What a token shows becomes selectors, and nothing else: entries decide what it is good for.
-//!
-//! Not here: whether it counts for the first time, which `apply()` decides, and the rules of issuers
-//! (`mintmark_identity::token_issuer`).
+//! Only issuers that an admin has added are trusted, each for its configured audience. The location of their keys is
+//! never taken from a token. A token yields only selectors; entries determine what they allow. `apply()` detects
+//! replays, and the rules for issuers are in `mintmark_identity::token_issuer`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,34 +20,33 @@ use thiserror::Error;
 use crate::Verified;
 use crate::operator::provider::{OidcProvider, ProviderError};
 
-/// Why a token shows nothing.
+/// An error verifying a workload token.
 #[derive(Debug, Error)]
 pub enum ProgramTokenError {
-    /// It is no token at all.
+    /// The input is not a signed JWT.
     #[error("this is no signed token: a JWT has three parts with dots between them")]
     Malformed,
-    /// Nobody added its issuer.
+    /// The token's issuer has not been added.
     #[error(
         "the token is from the issuer {issuer:?}, which this cluster does not know; it knows {known_issuers}"
     )]
     UnknownIssuer {
         issuer: String,
-        /// The URLs of those it knows.
+        /// The URLs of the known issuers.
         known_issuers: String,
     },
-    /// It is good, but nobody wrote an entry for it.
+    /// The token is valid, but no entry matches it.
     #[error("{0}")]
     NoMatchingEntry(String),
-    /// The issuer cannot be asked for its keys.
+    /// The issuer's keys cannot be fetched.
     #[error(transparent)]
     Issuer(#[from] ProviderError),
-    /// The keys that an admin gave cannot be read any more.
+    /// The keys that an admin provided can no longer be parsed.
     #[error("the keys of issuer {issuer_name} cannot be read")]
     UnreadableIssuerKeys {
         issuer_name: String,
         source: ProviderKeysError,
     },
-    /// It is not accepted.
     #[error("the token of issuer {issuer_name} is not accepted")]
     TokenRejected {
         issuer_name: String,
@@ -58,28 +55,27 @@ pub enum ProgramTokenError {
 }
 
 impl ProgramTokenError {
-    /// Whether the keys of the issuer are missing, which says nothing of the token.
+    /// Returns true if the issuer's keys are unavailable, in which case the token may still be valid.
     #[must_use]
     pub const fn is_issuer_keys_unavailable(&self) -> bool {
         matches!(self, Self::Issuer(_) | Self::UnreadableIssuerKeys { .. })
     }
 }
 
-/// What a token shows.
+/// The verified contents of a workload token.
 #[derive(Debug)]
 pub struct ProgramTokenEvidence {
-    /// Who made it.
     pub issuer: TokenIssuer,
     pub selectors: Selectors,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
-    /// Of all that is signed: whoever changes the signature does not get a second token.
+    /// Covers only the signed part, so altering the signature does not make a used token look new.
     pub token_sha256: [u8; 32],
     /// Its `jti`, if it has one.
     pub token_id: String,
 }
 
-/// Verifies tokens of programs. A clone shares the keys that issuers published.
+/// Verifies workload tokens. Clones share the cache of issuer keys.
 #[derive(Debug, Clone)]
 pub struct ProgramTokenVerifier {
     host: Host,
@@ -87,7 +83,6 @@ pub struct ProgramTokenVerifier {
 }
 
 impl ProgramTokenVerifier {
-    /// A verifier that has asked nobody yet.
     #[must_use]
     pub fn new(host: &Host) -> Self {
         Self {
@@ -96,10 +91,10 @@ impl ProgramTokenVerifier {
         }
     }
 
-    /// Verifies a token of one of these issuers.
+    /// Verifies a token from one of these issuers.
     ///
     /// # Errors
-    /// When it is not accepted, or its issuer does not tell its keys.
+    /// If the token is rejected or its issuer's keys are unavailable.
     pub async fn verify(
         &self,
         token: &str,
@@ -140,7 +135,7 @@ impl ProgramTokenVerifier {
         let provider = self.provider(&issuer.url);
         let known = provider.cached_metadata(&issuer.url).await?;
         match verify(token, &known.keys, issuer, now) {
-            // It may have new keys.
+            // The issuer may have rotated its keys.
             Err(IdTokenError::UnknownKey { .. } | IdTokenError::InvalidSignature) => {
                 let known = provider.refreshed_metadata(&known).await?;
                 verify(token, &known.keys, issuer, now)

@@ -1,8 +1,7 @@
-//! The attestors of a server: the one place where each of them is named.
+//! The registry of a server's attestors, and the only place that lists them all.
 //!
-//! Always: `join_token` is there; every other one only if the configuration sets it up.
-//!
-//! Not here: what the configuration of an attestor means, which its own file knows.
+//! `join_token` is always enabled, and every other attestor only if it is configured. Each attestor's module interprets
+//! its own settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +19,9 @@ use super::{AttestationError, ConfigFaultReporter, NodeAttestor};
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawAttestation {
-    /// Kubernetes, by tokens of service accounts.
+    /// Attestation by Kubernetes service account token.
     pub k8s_psat: k8s_psat::RawPsat,
-    /// Certificates that nodes have.
+    /// Attestation by an existing node certificate.
     pub x509pop: Option<x509pop::RawX509Pop>,
 }
 
@@ -45,7 +44,7 @@ impl RawAttestation {
     }
 }
 
-/// The attestors of one server. A clone is the same.
+/// A server's attestors. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Attestors(Arc<[Box<dyn NodeAttestor>]>);
 
@@ -56,7 +55,7 @@ impl From<Vec<Box<dyn NodeAttestor>>> for Attestors {
 }
 
 impl Attestors {
-    /// Those that the configuration sets up.
+    /// Creates the configured attestors.
     #[must_use]
     pub fn new(
         host: &Host,
@@ -77,18 +76,18 @@ impl Attestors {
         all.into()
     }
 
-    /// How long after an attestation by this method an agent may get SVIDs by its key alone. Nobody whose method was taken
-    /// out of the configuration may.
+    /// Returns how long after attesting with this method an agent may obtain SVIDs with its key alone. It is zero if
+    /// the method has been removed from the configuration.
     #[must_use]
     pub fn max_time_without_reattestation(&self, method: &str) -> Duration {
         self.get(method)
             .map_or(Duration::ZERO, NodeAttestor::max_time_without_reattestation)
     }
 
-    /// The attestor of this method.
+    /// Returns the attestor for this method.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the method is not configured.
     pub fn get(&self, method: &str) -> Result<&dyn NodeAttestor, AttestationError> {
         let found = self.0.iter().find(|one| one.method() == method);
         found.map(Box::as_ref).ok_or_else(|| {

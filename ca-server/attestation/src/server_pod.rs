@@ -1,9 +1,7 @@
-//! How a new server shows that it is a pod of the cluster's StatefulSet.
+//! Verifies that a joining server is a pod of the cluster's StatefulSet.
 //!
-//! Always: the Kubernetes API reviews the token, and says which pod it is for and who owns that pod. A pod that the
-//! StatefulSet is about to remove shows nothing.
-//!
-//! Not here: whether servers may join in this way (`ca-server`).
+//! The Kubernetes API reviews the token and identifies its pod and that pod's owner. A pod that is being scaled away is
+//! rejected. `ca-server` decides whether servers may join in this way.
 
 use std::time::Duration;
 
@@ -18,20 +16,20 @@ use crate::k8s_psat::objects::{
 };
 use crate::{AttestationError, Verified};
 
-/// What these tokens are for. No other service accepts them.
+/// The audience of these tokens. No other service accepts it.
 pub const SERVER_TOKEN_AUDIENCE: &str = "mintmark-server";
-/// For everything that is asked about one token.
+/// Timeout for all API calls about one token.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of a token; those of Kubernetes have about 1,200.
+/// Maximum length of a token in bytes. Kubernetes tokens have about 1,200.
 const TOKEN_MAX: usize = 16 * 1024;
 
-/// What a token shows.
+/// The pod that a verified token belongs to.
 #[derive(Debug)]
 pub struct ServerPodEvidence {
-    /// Name of the pod, which is that of the server.
+    /// The pod's name, which is also the server's name.
     pub name: String,
     pub namespace: String,
-    /// Of the token, for the audit log.
+    /// Recorded in the audit log.
     pub token_sha256: [u8; 32],
 }
 
@@ -42,10 +40,10 @@ pub struct ServerPodVerifier {
     stateful_set: String,
 }
 
-/// How many pods a StatefulSet has, where the number of a pod is below that.
+/// Returns the StatefulSet's replica count. The ordinals of its pods are below this number.
 ///
 /// # Errors
-/// When Kubernetes does not say.
+/// If the Kubernetes API call fails.
 pub async fn count_replicas(
     api: &KubernetesClient,
     stateful_set: &str,
@@ -55,12 +53,12 @@ pub async fn count_replicas(
     Ok(found.spec.replicas)
 }
 
-/// The number that a StatefulSet gave a pod of this name.
+/// Parses the StatefulSet ordinal from a pod's name.
 #[must_use]
 pub fn pod_ordinal(stateful_set: &str, pod: &str) -> Option<u32> {
     let text = pod.strip_prefix(stateful_set)?.strip_prefix('-')?;
     let number: u32 = text.parse().ok()?;
-    // Kubernetes writes no zeros in front: `ca-server-01` is somebody else's.
+    // Ordinals have no leading zeros, so `ca-server-01` is not one of our pods.
     (number.to_string() == text).then_some(number)
 }
 
@@ -69,7 +67,7 @@ fn stateful_set_path(namespace: &str, name: &str) -> String {
 }
 
 impl ServerPodVerifier {
-    /// Asks nothing yet.
+    /// Creates a verifier without contacting the API.
     #[must_use]
     pub fn new(host: &Host, access: KubernetesAccess, stateful_set: String) -> Self {
         let api = KubernetesClient::new(host.clone(), access);
@@ -79,7 +77,7 @@ impl ServerPodVerifier {
     /// Verifies a token.
     ///
     /// # Errors
-    /// Why it shows no pod of the StatefulSet.
+    /// If it does not belong to a current pod of the StatefulSet, or the API is unavailable.
     pub async fn verify(
         &self,
         token: &str,
@@ -105,7 +103,7 @@ impl ServerPodVerifier {
         };
         let review = self.api.create::<Review>(TOKEN_REVIEWS_PATH, &request);
         let review = review.await.map_err(|error| unasked(&error))?.status;
-        // An API that does not know audiences accepts a token for any, and names none.
+        // An API server without audience support accepts a token for any audience and returns none.
         let is_ours = review
             .audiences
             .iter()
@@ -167,7 +165,7 @@ fn unconfirmed(problem: &str) -> AttestationError {
     AttestationError::VerifierUnavailable(format!("the Kubernetes API {problem}"))
 }
 
-/// The whole reason goes to the server's log: whoever asks is a stranger.
+/// Logs the full error and returns only a summary, because the caller is unauthenticated.
 fn unasked(error: &KubernetesError) -> AttestationError {
     let error = describe_with_causes(error);
     tracing::warn!(error, "the token of a new server cannot be reviewed");
@@ -188,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    /// What a server is told for a token of the pod `pod`, in a namespace whose StatefulSet has two pods.
+    /// Verifies a token of the pod `pod`, in a namespace whose StatefulSet has two replicas.
     async fn verify(pod: &'static str, change: fn(&mut Value)) -> Result<String, String> {
         let mut world = json!({
             "review": {"status": {

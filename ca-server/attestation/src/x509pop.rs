@@ -1,10 +1,8 @@
-//! Attestation by a certificate that the node already has: it signs a challenge with the certificate's key.
+//! Node attestation by proof of possession: the node signs a challenge with the key of an existing certificate.
 //!
-//! Always: an authority of the configuration vouches for the certificate at this moment, or the cluster issued it as an
-//! SVID for this purpose. The files of authorities are read for each attestation, so one that is taken out vouches for
-//! nobody from then on. Chains are short, and keys no longer than any real one, before a signature is looked at.
-//!
-//! Not here: the configuration (`settings`), the messages and signatures (`mintmark_identity::x509pop`).
+//! The certificate must be currently valid under a configured CA, or be an SVID that the cluster issued for this
+//! purpose. CA files are read on every attestation, so removing a CA takes effect immediately. Chain length and key
+//! sizes are limited before any signature is verified. The messages are defined in `mintmark_identity::x509pop`.
 
 pub mod settings;
 
@@ -40,9 +38,9 @@ use self::settings::{
 };
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified, selector};
 
-/// Certificates between the node's and the authority's.
+/// Maximum number of intermediates between the node's certificate and the CA.
 const INTERMEDIATES_MAX: usize = 4;
-/// Bytes of an RSA key with 8,192 bits. The time that a signature takes grows faster than its key.
+/// Encoded size of an 8,192-bit RSA key. Verification time grows faster than linearly with key size.
 const RSA_KEY_MAX: usize = 1_040;
 
 /// Attests nodes by their certificates.
@@ -53,16 +51,16 @@ pub struct X509PopAttestor {
     pub cluster_authorities: Arc<dyn ClusterAuthoritiesSource>,
 }
 
-/// Who can vouch for a certificate now.
+/// The CAs that are currently trusted for node certificates.
 #[derive(Debug)]
 pub enum NodeAuthorities {
-    /// The authorities in the files that the configuration names.
+    /// The CAs in the configured files.
     External(Vec<CertificateDer<'static>>),
-    /// The cluster's own.
+    /// The cluster's own authorities.
     Cluster(Arc<ClusterAuthorities>),
 }
 
-/// Whose certificate was shown. It is no evidence before the node has shown the key as well.
+/// The identity in a verified certificate. It is not evidence until the node has proved possession of the key.
 #[derive(Debug)]
 pub struct UnprovenCertificate {
     pub agent_id: SpiffeId,
@@ -76,7 +74,7 @@ impl NodeAttestor for X509PopAttestor {
         METHOD
     }
 
-    /// This server verifies all of the evidence by itself, so there is nobody whose silence could excuse an agent.
+    /// No grace period: the server verifies the evidence locally, so no external outage can prevent re-attestation.
     fn max_time_without_reattestation(&self) -> Duration {
         Duration::ZERO
     }
@@ -147,10 +145,10 @@ impl X509PopAttestor {
 }
 
 impl X509PopSettings {
-    /// What a chain shows, leaf first, if somebody vouches for it.
+    /// Verifies a chain, leaf first, and derives the agent's ID and selectors.
     ///
     /// # Errors
-    /// Why it shows no agent's node.
+    /// If the chain is untrusted or does not map to an agent.
     pub fn verify_chain(
         &self,
         trust_domain: &TrustDomain,
@@ -185,7 +183,7 @@ impl X509PopSettings {
 }
 
 impl ExchangeableSvids {
-    /// The agent that may be had for an SVID.
+    /// Maps an SVID's SPIFFE ID to the ID of its agent.
     fn agent_id(
         &self,
         trust_domain: &TrustDomain,
@@ -204,7 +202,7 @@ impl ExchangeableSvids {
     }
 }
 
-/// Everything that can be told without cryptography.
+/// Enforces the size limits, before any cryptography.
 fn check_size(chain: &[CertificateDer<'_>]) -> Result<(), AttestationError> {
     if chain.is_empty() || chain.len() > INTERMEDIATES_MAX + 1 {
         return Err(AttestationError::Malformed(
@@ -234,7 +232,7 @@ fn verify_by<'a>(
         .map_err(|error| refused(&error.to_string()))
 }
 
-/// What the templates of agents' paths can name.
+/// Returns the values of the variables in agent path templates.
 fn path_values(verified: &NonSvidCertificate<'_>) -> [(&'static str, String); 3] {
     let Certificate { parts, content } = &verified.certificate;
     [
@@ -247,7 +245,7 @@ fn path_values(verified: &NonSvidCertificate<'_>) -> [(&'static str, String); 3]
     ]
 }
 
-/// The agent with SPIRE's selectors, and one more, by which a ban stays in force.
+/// Derives the same selectors as SPIRE, plus a certificate selector that keeps a ban in force.
 fn shown(
     trust_domain: &TrustDomain,
     agent_id: SpiffeId,
@@ -268,7 +266,7 @@ fn shown(
     let prefix = format!("{METHOD}://{trust_domain}/");
     let names = content.names.uris.iter();
     for name in names.filter_map(|uri| uri.strip_prefix(&*prefix)) {
-        // Nothing is decoded, so no two names become one selector.
+        // Nothing is decoded, so two different names cannot yield the same selector.
         if let Some((key, value)) = name
             .split_once('/')
             .filter(|_| !name.contains(['%', '?', '#']))
@@ -285,7 +283,7 @@ fn shown(
     })
 }
 
-/// How SPIRE names certificates: by their SHA-1.
+/// Returns the SHA-1 fingerprint, which is how SPIRE identifies certificates.
 fn fingerprint(der: &[u8]) -> String {
     hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, der))
 }

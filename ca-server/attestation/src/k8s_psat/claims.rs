@@ -1,6 +1,6 @@
-//! What a token that was refused says of itself.
+//! Diagnoses a rejected token from its claims.
 //!
-//! Always: nothing here is verified, so it only serves to tell the node's operator what to change.
+//! The claims are not verified, so they are used only to tell the node's operator what to fix.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -28,7 +28,7 @@ impl Default for Audience {
     }
 }
 
-/// Why a cluster that wants these audiences probably refused a token, and what to do.
+/// Returns the likely reason why the cluster rejected a token, and how to fix it.
 pub(super) fn explain_refused_token(
     token: &str,
     expected_audiences: &[String],

@@ -1,14 +1,13 @@
-//! The objects of a Kubernetes API, as far as an attestation reads them.
+//! The subset of the Kubernetes API objects that attestation reads.
 //!
-//! Always: a name that goes into a path of the API is a name of Kubernetes'.
+//! Names are validated as Kubernetes names before they are used in an API path.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Where tokens are reviewed.
 pub(crate) const TOKEN_REVIEWS_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
-/// How the user of a service account begins.
+/// The username prefix of service accounts.
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 #[derive(Serialize)]
@@ -31,74 +30,67 @@ pub(crate) struct Review {
     pub status: ReviewStatus,
 }
 
-/// What the API says about a token.
+/// The result of a TokenReview.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct ReviewStatus {
-    /// Whether it is good.
     pub authenticated: bool,
     /// The service account and pod that the token belongs to.
     pub user: TokenUser,
-    /// Which of the audiences that were asked for it is for.
+    /// The requested audiences that the token is valid for.
     pub audiences: Vec<String>,
-    /// Why it is not good.
+    /// The reason why the token was rejected.
     pub error: String,
 }
 
-/// Whose a token is.
+/// The user that a token authenticates as.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct TokenUser {
     /// `system:serviceaccount:NAMESPACE:NAME`
     pub username: String,
-    /// The pod, among others.
+    /// Extra attributes, including the pod's name and UID.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
-/// What all objects have.
+/// Standard object metadata.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Metadata {
-    /// Tells an object from a later one of the same name.
+    /// Distinguishes the object from a later one with the same name.
     pub uid: String,
     pub labels: BTreeMap<String, String>,
-    /// Who made it, such as a StatefulSet.
+    /// The object's owners, such as a StatefulSet.
     #[serde(rename = "ownerReferences")]
     pub owner_references: Vec<OwnerReference>,
 }
 
-/// Who made an object.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct OwnerReference {
     /// Such as `StatefulSet`.
     pub kind: String,
-    /// Tells the owner from a later one of the same name.
+    /// Distinguishes the owner from a later one with the same name.
     pub uid: String,
-    /// Whether it manages the object. Other owners only end together with it.
+    /// Whether this owner manages the object. Other owners only affect garbage collection.
     pub controller: bool,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    /// What all objects have.
     pub metadata: Metadata,
-    /// How it is meant to be.
     pub spec: PodSpec,
-    /// The pod's current status.
     pub status: PodStatus,
 }
 
-/// How a pod is meant to be.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
-    /// The node that it was given to.
+    /// The node that the pod is scheduled on.
     pub node_name: String,
 }
 
-/// How a pod is.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct PodStatus {
@@ -110,22 +102,18 @@ pub struct PodStatus {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct StatefulSet {
-    /// What all objects have.
     pub metadata: Metadata,
-    /// How it is meant to be.
     pub spec: StatefulSetSpec,
 }
 
-/// How a StatefulSet is meant to be.
 #[derive(Deserialize)]
 #[serde(default)]
 pub struct StatefulSetSpec {
-    /// How many pods it has.
     pub replicas: u32,
 }
 
 impl Default for StatefulSetSpec {
-    /// What Kubernetes takes it for if nobody says.
+    /// The Kubernetes default.
     fn default() -> Self {
         Self { replicas: 1 }
     }
@@ -134,12 +122,11 @@ impl Default for StatefulSetSpec {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// What all objects have.
     pub metadata: Metadata,
 }
 
 impl TokenUser {
-    /// Namespace and name of the service account, if this is one.
+    /// Returns the namespace and name if the user is a service account.
     pub(crate) fn service_account(&self) -> Option<(&str, &str)> {
         let (namespace, name) = self
             .username
@@ -148,7 +135,7 @@ impl TokenUser {
         Some((as_url_path_segment(namespace)?, as_url_path_segment(name)?))
     }
 
-    /// Name and UID of the pod that the token was made for, if it is for one.
+    /// Returns the name and UID of the pod that the token is bound to, if any.
     pub(crate) fn pod(&self) -> Option<(&str, &str)> {
         let one = |key: &str| match self.extra.get(key).map(Vec::as_slice) {
             Some([value]) => as_url_path_segment(value),
@@ -159,7 +146,7 @@ impl TokenUser {
     }
 }
 
-/// A name that can stand in a path.
+/// Returns `name` if it is safe to use as a URL path segment.
 pub(crate) fn as_url_path_segment(name: &str) -> Option<&str> {
     let is_known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
     let starts = name.starts_with(|c: char| c.is_ascii_alphanumeric());

@@ -1,9 +1,7 @@
-//! Limits how many tokens are reviewed at a time, per address.
+//! Limits concurrent token reviews per cluster and per source address.
 //!
-//! Always: the reviews of one cluster at a time are bounded, and those from one address take half of the places at the
-//! most; whoever waits for one of these keeps nobody elsewhere waiting.
-//!
-//! Not here: how long anybody waits.
+//! One address can hold at most half of a cluster's slots, and a caller that waits on its address's limit does not
+//! block other addresses. The caller enforces the timeout.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,14 +10,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CONCURRENT_REVIEWS_MAX, REVIEWS_PER_ADDRESS_MAX};
 
-/// The places for reviews at one API.
+/// The review slots of one API server.
 #[derive(Debug)]
 pub(super) struct ReviewSlots {
     all: Arc<Semaphore>,
     from: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
-/// A place; dropping it frees it.
+/// A slot that is released on drop.
 #[derive(Debug)]
 pub(super) struct ReviewSlot {
     _of_all: Option<OwnedSemaphorePermit>,
@@ -36,10 +34,10 @@ impl Default for ReviewSlots {
 }
 
 impl ReviewSlots {
-    /// Waits for a place for somebody at this address.
+    /// Waits for a slot for a caller at this address.
     pub(super) async fn acquire(&self, source_address: &str) -> ReviewSlot {
         let from = self.places_from(source_address);
-        // Never closed.
+        // The semaphores are never closed.
         let from = from.acquire_owned().await.ok();
         let of_all = Arc::clone(&self.all).acquire_owned().await.ok();
         ReviewSlot {

@@ -1,9 +1,7 @@
-//! `[attestation.k8s_psat.clusters.NAME]`: which Kubernetes clusters' nodes may attest.
+//! `[attestation.k8s_psat.clusters.NAME]`: the Kubernetes clusters whose nodes may attest.
 //!
-//! Always: without a service account that is named, no node attests; each API belongs to one name, so a node cannot
-//! choose what its cluster is called.
-//!
-//! Not here: whether the API answers.
+//! Only listed service accounts can attest. Each API server has exactly one name, so a node cannot choose its cluster's
+//! name. Validation does not contact the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,9 +13,9 @@ use super::METHOD;
 use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 
-/// What tokens are for when nobody says; SPIRE's agents ask for the same.
+/// The default audience, which SPIRE's agents also use.
 const AUDIENCE: &str = "spire-server";
-/// The value of an agent's path.
+/// The template variable in an agent's path.
 pub(super) const UID_TEMPLATE_VARIABLE: &str = "UID";
 
 const CLUSTERS: &str = "attestation.k8s_psat.clusters";
@@ -26,7 +24,7 @@ const CLUSTERS: &str = "attestation.k8s_psat.clusters";
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawPsat {
-    /// By the names under which agents know them.
+    /// Keyed by the cluster name that agents send.
     pub clusters: BTreeMap<String, RawCluster>,
 }
 
@@ -35,34 +33,33 @@ pub struct RawPsat {
 pub struct RawCluster {
     /// The agents' service accounts, `namespace:name`.
     pub service_accounts: Vec<String>,
-    /// What their tokens have to be for; default: `spire-server`.
+    /// The accepted token audiences; defaults to `spire-server`.
     pub audiences: Option<Vec<String>>,
-    /// How to reach the API; default: as a pod of that cluster does.
+    /// The kubeconfig for the API server; defaults to the in-cluster configuration.
     pub kubeconfig: Option<PathBuf>,
     /// Labels of nodes that become selectors.
     pub node_labels: Vec<String>,
     /// Labels of agents' pods that become selectors.
     pub pod_labels: Vec<String>,
-    /// Whether each pod of an agent is another agent, rather than each node.
+    /// Whether agents are identified by their pod instead of their node.
     pub use_pod_uid: bool,
 }
 
-/// One cluster, checked.
+/// The validated settings of one cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterSettings {
-    /// The name under which agents know it.
+    /// The cluster name that agents send.
     pub name: String,
     /// The agents' service accounts, `namespace:name`.
     pub service_accounts: BTreeSet<String>,
-    /// What their tokens have to be for.
+    /// The accepted token audiences.
     pub audiences: Vec<String>,
-    /// How to reach the API.
     pub access: KubernetesAccess,
     /// Labels of nodes that become selectors.
     pub node_labels: BTreeSet<String>,
     /// Labels of agents' pods that become selectors.
     pub pod_labels: BTreeSet<String>,
-    /// Whether agents are named after their pods.
+    /// Whether agents are identified by their pod instead of their node.
     pub use_pod_uid: bool,
     pub agent_path_template: AgentPathTemplate,
 }

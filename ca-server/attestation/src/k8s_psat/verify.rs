@@ -1,6 +1,6 @@
-//! Verifies the answers of a Kubernetes API about a token.
+//! Verifies the Kubernetes API's responses about a token.
 //!
-//! Always: pure; everything comes from the answers and the configuration, nothing from what the node said.
+//! Verification is a pure function of the responses and the configuration. It trusts no claim made by the node.
 
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -11,12 +11,11 @@ use super::objects::{Node, Pod, ReviewStatus, as_url_path_segment};
 use super::settings::{ClusterSettings, UID_TEMPLATE_VARIABLE};
 use crate::{AttestationError, NodeEvidence, Verified, selector};
 
-/// Everything that an API says about one token.
+/// The API responses for one token.
 #[derive(Deserialize)]
 pub struct KubernetesResponses {
-    /// The answer to the token review.
     pub review: ReviewStatus,
-    /// The pod that it was made for.
+    /// The pod that the token is bound to.
     pub pod: Pod,
     /// The node that the pod runs on.
     pub node: Node,
@@ -31,12 +30,13 @@ pub(super) struct AgentPod<'a> {
 }
 
 impl ClusterSettings {
-    /// The agent that a token belongs to, if it is good, for us, and of an agent.
+    /// Returns the token's pod if the token is authenticated, has one of our audiences and belongs to an allowed
+    /// service account.
     pub(super) fn token_owner<'a>(
         &self,
         review: &'a ReviewStatus,
     ) -> Result<AgentPod<'a>, AttestationError> {
-        // An API that does not know audiences accepts a token for any, and names none.
+        // An API server without audience support accepts a token for any audience and returns none.
         let is_ours = |one| self.audiences.contains(one);
         if !review.authenticated || !review.audiences.iter().any(is_ours) {
             let audiences = self.audiences.join(", ");
@@ -68,16 +68,15 @@ impl ClusterSettings {
         })
     }
 
-    /// The node that a pod runs on.
     pub(super) fn node_name<'a>(&self, pod: &'a Pod) -> Result<&'a str, AttestationError> {
         as_url_path_segment(&pod.spec.node_name)
             .ok_or_else(|| self.refusal_error("the pod is on no node yet"))
     }
 
-    /// What the answers show.
+    /// Derives the node's identity and selectors from the responses.
     ///
     /// # Errors
-    /// Why they show no agent's node.
+    /// If they do not identify the node of an allowed agent.
     pub fn verify_responses(
         &self,
         trust_domain: &TrustDomain,
@@ -86,7 +85,7 @@ impl ClusterSettings {
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
         let KubernetesResponses { review, pod, node } = responses;
         let agent = self.token_owner(review)?;
-        // Another pod may have got the name meanwhile.
+        // The pod may have been replaced by another with the same name.
         if pod.metadata.uid != agent.pod_uid {
             return Err(
                 self.refusal_error("the pod was deleted: the agent in its place has its own token")

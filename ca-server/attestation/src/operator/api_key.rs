@@ -1,9 +1,7 @@
-//! Tools, by an API key.
+//! Authenticates tools by API key.
 //!
-//! Always: only the hash of a secret is compared, and a key that ended or was revoked shows nothing; whichever of the
-//! reasons it is, the answer is the same.
-//!
-//! Not here: the rules of keys (`mintmark_identity::api_key`).
+//! Only hashes of secrets are compared. Unknown, expired and revoked keys all produce the same error. The rules for
+//! keys are in `mintmark_identity::api_key`.
 
 use mintmark_identity::api_key::ApiKeySecret;
 use mintmark_identity::clock::Timestamp;
@@ -12,10 +10,10 @@ use mintmark_state::{State, api_key_selector};
 
 use super::{SignInError, selector};
 
-/// What a key shows, and when its last secret ends.
+/// Verifies a secret, and returns the key's selectors and the expiry of that secret.
 ///
 /// # Errors
-/// `SignInError::Key`.
+/// `SignInError::InvalidApiKey`.
 pub fn verify(
     secret: &ApiKeySecret,
     state: &State,

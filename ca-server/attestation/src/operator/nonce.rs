@@ -1,9 +1,8 @@
-//! Nonces of sign-ins by a browser.
+//! Nonces for browser sign-ins.
 //!
-//! Always: a nonce is good on the server that gave it, for [`NONCE_LIFETIME`], and once. Those that are not used take
-//! no memory, so nobody can push out somebody else's.
-//!
-//! Not here: the nonce in an ID token, which binds it to a key (`oidc`).
+//! A nonce is valid once, for [`NONCE_LIFETIME`], on the server that issued it. Unused nonces take no memory, so an
+//! attacker cannot evict those of other users. The ID token's own nonce claim, which binds it to a key, is covered by
+//! `oidc`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,21 +12,21 @@ use aws_lc_rs::hmac;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 
-/// How long somebody may take at the provider.
+/// How long a user may take to sign in at the provider.
 pub const NONCE_LIFETIME: Duration = Duration::from_secs(10 * 60);
-/// Bytes of a nonce: its end, chance, and the proof that this server gave it.
+/// Length of a nonce in bytes: its expiry, random bytes and this server's HMAC.
 const LENGTH: usize = 8 + 16 + 32;
 
 /// The nonces of one server.
 #[derive(Debug)]
 pub struct SignInNonces {
     key: hmac::Key,
-    /// Used ones, with their ends.
+    /// Consumed nonces and their expiry times.
     used: Mutex<BTreeMap<Vec<u8>, Timestamp>>,
 }
 
 impl SignInNonces {
-    /// Draws the key by which this server recognises its nonces.
+    /// Generates the HMAC key with which this server recognises its nonces.
     #[must_use]
     pub fn new(entropy: &dyn Entropy) -> Self {
         Self {
@@ -36,7 +35,6 @@ impl SignInNonces {
         }
     }
 
-    /// A nonce that is good from now on.
     #[must_use]
     pub fn issue(&self, entropy: &dyn Entropy, now: Timestamp) -> Vec<u8> {
         let end = now
@@ -49,13 +47,13 @@ impl SignInNonces {
         nonce
     }
 
-    /// Whether the nonce is this server's, and not over. Costs next to nothing.
+    /// Returns true if this server issued the nonce and it has not expired. This check is cheap.
     #[must_use]
     pub fn is_valid(&self, nonce: &[u8], now: Timestamp) -> bool {
         self.end(nonce).is_some_and(|end| now < end)
     }
 
-    /// Uses a nonce up, for somebody who has shown the token that belongs to it. Tells whether it was good.
+    /// Consumes a nonce once its ID token has been presented. Returns true if it was valid and unused.
     pub fn consume(&self, nonce: &[u8], now: Timestamp) -> bool {
         let Some(end) = self.end(nonce).filter(|end| now < *end) else {
             return false;
@@ -98,7 +96,7 @@ mod tests {
         }
     }
 
-    /// Ten thousand strangers who ask and do not come back leave nothing behind.
+    /// Ten thousand abandoned sign-ins leave no state behind.
     #[test]
     fn nonces_that_nobody_uses_take_no_memory() {
         let entropy = SeededEntropy::new(1);

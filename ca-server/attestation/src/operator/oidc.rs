@@ -1,9 +1,8 @@
-//! People, by an ID token of the cluster's identity provider.
+//! Authenticates users by an ID token from the cluster's identity provider.
 //!
-//! Always: a token for a first SVID was made for the key that gets it; one for the next SVID is the same person's, and new.
-//! What the provider calls a person stands in selectors as a hash only.
-//!
-//! Not here: the token's own rules (`mintmark_identity::id_token`), and where its keys are from (`provider`).
+//! The token for a first SVID must be bound to that SVID's key. The token for a renewal must be recent and belong to
+//! the same user. The provider's subject appears in selectors only as a hash. Token validation is in
+//! `mintmark_identity::id_token`, and key discovery in `provider`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,18 +19,17 @@ use sha2::{Digest as _, Sha256};
 use super::provider::OidcProvider;
 use super::{SignInError, selector};
 
-/// How long a provider's last answer still counts as consent to a renewal. Tokens of Entra ID are five minutes old
-/// when they are made.
+/// Maximum age of an ID token that authorizes a renewal. Entra ID backdates its tokens by five minutes.
 const RENEWAL_AGE_MAX: Duration = Duration::from_secs(10 * 60);
-/// Claims with what people call somebody; the first that there is counts.
+/// Claims that hold a display name, in order of preference.
 const DISPLAY_NAME_CLAIMS: [&str; 3] = ["name", "preferred_username", "email"];
-/// Bytes of a name that are kept.
+/// Display names are truncated to this many bytes.
 const NAME_MAX: usize = 200;
 
-/// Verifies a token by the keys of the provider, and by its newest when those at hand do not know it.
+/// Verifies a token with the provider's cached keys, and refreshes them if none verifies it.
 ///
 /// # Errors
-/// When the token is not accepted, or the provider cannot be asked.
+/// If the token is rejected or the provider is unavailable.
 pub async fn verify(
     provider: &OidcProvider,
     settings: &settings::Provider,
@@ -44,7 +42,7 @@ pub async fn verify(
     };
     let known = provider.cached_metadata(&settings.issuer).await?;
     match IdToken::verify(token, &known.keys, expected, now) {
-        // A provider that was set up again may give its new key the name of the old one.
+        // A reinstalled provider may reuse the old key ID for a new key.
         Err(IdTokenError::UnknownKey { .. } | IdTokenError::InvalidSignature) => {
             let known = provider.refreshed_metadata(&known).await?;
             Ok(IdToken::verify(token, &known.keys, expected, now)?)
@@ -53,7 +51,7 @@ pub async fn verify(
     }
 }
 
-/// Whether the provider agreed to a renewal just now.
+/// Checks that the token is recent enough to authorize a renewal.
 ///
 /// # Errors
 /// [`SignInError::TokenTooOld`].
@@ -65,7 +63,7 @@ pub fn check_token_age(token: &IdToken, now: Timestamp) -> Result<(), SignInErro
     }
 }
 
-/// The selector that stands for a person, without a name.
+/// Returns the pseudonymous selector that identifies a user.
 #[must_use]
 pub fn subject_selector(issuer: &str, subject: &str) -> Option<Selector> {
     let hash = Sha256::new()
@@ -76,10 +74,10 @@ pub fn subject_selector(issuer: &str, subject: &str) -> Option<Selector> {
     selector("oidc", &["sub", &hex::encode(hash.finalize())])
 }
 
-/// What a token shows. Of a person in more groups than can be kept, those stay that `granted_selectors` names.
+/// Derives a token's selectors. If the user is in too many groups, only those in `granted_selectors` are kept.
 ///
 /// # Errors
-/// When the provider did not send the groups.
+/// If the provider sent the groups as a distributed claim.
 pub fn token_selectors(
     token: &IdToken,
     settings: &settings::Provider,
@@ -120,7 +118,7 @@ pub fn token_selectors(
     Ok(all.take(OPERATOR_SELECTORS_MAX).collect())
 }
 
-/// What people call who signed in.
+/// Returns the user's display name, truncated and without control characters.
 #[must_use]
 pub fn display_name(token: &IdToken) -> Option<String> {
     let mut names = DISPLAY_NAME_CLAIMS

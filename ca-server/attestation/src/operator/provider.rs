@@ -1,10 +1,8 @@
-//! An identity provider, or another issuer of tokens: where it is asked, and by which keys it signs.
+//! Fetches and caches the metadata and signing keys of an identity provider or another token issuer.
 //!
-//! Always: what it publishes is kept, so that signing in does not wait for it each time; whatever strangers show, it is asked
-//! no sooner than a minute after a good answer, and five seconds after a failure; its answers are bounded in size and time, and
-//! are used for a day at most. One that says to be another is not believed.
-//!
-//! Not here: what its tokens say (`oidc`).
+//! Caching keeps the provider out of most sign-ins. Regardless of what unauthenticated callers send, it is queried no
+//! sooner than a minute after a success or five seconds after a failure. Responses are limited in size and time, and
+//! are used for at most a day. A discovery document that names another issuer is rejected.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,47 +19,44 @@ use serde::Deserialize;
 use thiserror::Error;
 use tokio::time::Instant;
 
-/// For each of the two documents.
+/// Timeout for fetching each of the two documents.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of each.
+/// Maximum size of each document in bytes.
 const ANSWER_MAX: usize = 256 * 1024;
-/// How long an answer is used before the provider is asked again.
+/// How long metadata is cached before it is refreshed.
 const METADATA_TTL: Duration = Duration::from_secs(3600);
-/// How long an answer is used while the provider cannot be asked: it may have withdrawn a key since.
+/// How long stale metadata is used while the provider is unavailable. It may have revoked a key in the meantime.
 const STALE_METADATA_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Between two questions that tokens with unknown keys cause.
+/// Minimum interval between refreshes triggered by tokens with unknown keys.
 const REFRESH_PAUSE: Duration = Duration::from_secs(60);
-/// Between two questions while the provider does not answer.
+/// Minimum interval between retries while the provider is unavailable.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// With this scope, a provider agrees to be asked again without the person.
+/// The scope that allows refreshing tokens without the user.
 const OFFLINE_ACCESS_SCOPE: &str = "offline_access";
-/// Where a provider describes itself (OpenID Connect Discovery section 4).
+/// The path of the discovery document (OpenID Connect Discovery section 4).
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 
-/// Why the provider's metadata is not available.
+/// An error fetching a provider's metadata.
 #[derive(Debug, Clone, Error)]
 pub enum ProviderError {
-    /// It does not answer, or did not a moment ago.
+    /// The provider is unreachable, or was on a recent attempt.
     #[error("the identity provider {issuer} cannot be asked: {reason}")]
     Unreachable {
         issuer: String,
-        /// What went wrong.
         reason: String,
     },
-    /// It answers what a provider must not.
+    /// The provider returned an invalid response.
     #[error("the identity provider {issuer} answers nonsense: {reason}")]
     InvalidAnswer {
         issuer: String,
-        /// What is wrong with it.
         reason: String,
     },
 }
 
-/// What a provider says of itself.
 #[derive(Debug, Deserialize)]
 struct DiscoveryDocument {
     issuer: String,
-    /// Those who only sign tokens of programs have none, nor the next one.
+    /// Issuers of workload tokens have neither this nor a token endpoint.
     #[serde(default)]
     authorization_endpoint: String,
     #[serde(default)]
@@ -70,23 +65,24 @@ struct DiscoveryDocument {
     scopes_supported: Option<Vec<String>>,
 }
 
-/// What is known of a provider.
+/// A provider's endpoints and keys.
 #[derive(Debug)]
 pub struct ProviderMetadata {
     issuer: String,
-    /// Where a browser goes.
+    /// The URL that the browser is sent to.
     pub authorization_endpoint: String,
-    /// Where a code becomes a token.
+    /// The URL at which an authorization code is exchanged for a token.
     pub token_endpoint: String,
     pub keys: ProviderKeys,
-    /// Those that it names.
+    /// The scopes that the provider advertises.
     scopes: Option<Vec<String>>,
     asked_at: Instant,
 }
 
 impl ProviderMetadata {
-    /// What to ask it for, unless an operator says: who somebody is, to be asked again, and groups. Some providers refuse
-    /// scopes that they do not name. Dex and Okta tell the groups only if they are asked for them.
+    /// Returns the scopes to request unless an operator configures them: identity, offline access and groups.
+    ///
+    /// Some providers reject scopes that they do not advertise. Dex and Okta include groups only on request.
     #[must_use]
     pub fn default_scopes(&self) -> Vec<String> {
         let names = |scope| {
@@ -109,33 +105,32 @@ impl ProviderMetadata {
     }
 }
 
-/// What a provider is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProviderUse {
-    /// People sign in there.
+    /// Users sign in at this provider.
     SignIn,
-    /// It makes tokens for programs.
+    /// The provider issues tokens to workloads.
     ProgramTokens,
 }
 
-/// The provider as one server knows it.
+/// One server's cached view of a provider.
 #[derive(Debug)]
 pub struct OidcProvider {
     provider_use: ProviderUse,
     web: WebClient,
     metadata: Mutex<Option<Arc<ProviderMetadata>>>,
-    /// Held by whoever asks, with the last failure.
+    /// Serializes fetches, and holds the last failure.
     asking: tokio::sync::Mutex<Option<(String, Instant, ProviderError)>>,
 }
 
 impl OidcProvider {
-    /// A provider that was not asked yet.
+    /// Creates a provider for sign-ins, with an empty cache.
     #[must_use]
     pub fn new(host: &Host) -> Self {
         Self::with_use(host, ProviderUse::SignIn)
     }
 
-    /// The same for an issuer of tokens of programs, who need not let anybody sign in.
+    /// Creates a provider for workload tokens, which does not need sign-in endpoints.
     #[must_use]
     pub fn for_program_tokens(host: &Host) -> Self {
         Self::with_use(host, ProviderUse::ProgramTokens)
@@ -154,10 +149,10 @@ impl OidcProvider {
         }
     }
 
-    /// What is known of this issuer; it is asked when that is nothing, or too old.
+    /// Returns the issuer's metadata, fetching it if it is missing or stale.
     ///
     /// # Errors
-    /// When it cannot be asked, and has not answered within the last day.
+    /// If the fetch fails and there is no metadata from the last day.
     pub async fn cached_metadata(
         &self,
         issuer: &str,
@@ -166,7 +161,7 @@ impl OidcProvider {
         match known {
             Some(known) if known.asked_at.elapsed() < METADATA_TTL => Ok(known),
             Some(known) => match self.ask(issuer, METADATA_TTL).await {
-                // A short outage must not stop everybody whose key is known.
+                // Ride out a short outage with the keys that are already known.
                 Err(_) if known.asked_at.elapsed() < STALE_METADATA_AGE_MAX => Ok(known),
                 asked => asked,
             },
@@ -174,10 +169,11 @@ impl OidcProvider {
         }
     }
 
-    /// The same for somebody who shows a key that `previous_metadata` has not: the provider may have a new one.
+    /// Refreshes the metadata after a token used a key that is not in `previous_metadata`, in case the provider has
+    /// rotated its keys.
     ///
     /// # Errors
-    /// When it cannot be asked.
+    /// If the fetch fails.
     pub async fn refreshed_metadata(
         &self,
         previous_metadata: &ProviderMetadata,
@@ -190,7 +186,7 @@ impl OidcProvider {
         known.clone().filter(|known| known.issuer == issuer)
     }
 
-    /// Asks the provider, unless that was done less than `pause` ago. Whoever comes meanwhile waits for the same answer.
+    /// Fetches the metadata unless that was done less than `pause` ago. Concurrent callers share one fetch.
     async fn ask(
         &self,
         issuer: &str,
@@ -246,7 +242,7 @@ impl OidcProvider {
             let found: String = document.issuer.chars().take(200).collect();
             return Err(nonsense(format!("it says that it is {found:?}")));
         }
-        // A provider elsewhere must not lead anybody to what is on their own machine.
+        // A remote provider must not be able to direct clients to services on their own host.
         let checked = |name: &str, address: &str| match address.parse::<WebAddress>() {
             Ok(address) if address.is_https() || !place.is_https() => Ok(address),
             Ok(_) => Err(nonsense(format!("its {name} is not encrypted"))),
@@ -275,7 +271,7 @@ impl OidcProvider {
         })
     }
 
-    /// Reads a document at `address` for the issuer that describes itself at `home`.
+    /// Fetches the document at `address` for the issuer whose discovery document is at `home`.
     async fn get(
         &self,
         issuer: &str,
@@ -283,7 +279,8 @@ impl OidcProvider {
         address: &WebAddress,
     ) -> Result<Bytes, ProviderError> {
         let mut web = self.web.clone();
-        // An admin chose the issuer's host. The issuer chose any other, and its name may resolve to a private address.
+        // An admin chose the issuer's host. Any other host was chosen by the issuer and may resolve to a private
+        // address.
         let is_elsewhere = address.host_and_port().host() != home.host_and_port().host();
         if self.provider_use == ProviderUse::ProgramTokens && is_elsewhere {
             web.host.network = Arc::new(PublicNetwork(Arc::clone(&self.web.host.network)));
@@ -298,8 +295,10 @@ impl OidcProvider {
     }
 }
 
-/// Whether an issuer at `issuer` can have its keys there. It must not lead a server to what only the server reaches, and
-/// addresses of that are mostly numbers. This judges only the text; what a name resolves to is checked when connecting.
+/// Returns true if `issuer` may host its keys at `keys`.
+///
+/// An issuer must not direct the server to internal services, which are usually addressed by IP. This checks only the
+/// URL; resolved addresses are checked when connecting.
 fn may_have_keys_at(issuer: &WebAddress, keys: &WebAddress) -> bool {
     let (own, other) = (issuer.host_and_port().host(), keys.host_and_port().host());
     let is_number = other.parse::<std::net::IpAddr>().is_ok();
@@ -314,7 +313,7 @@ mod tests {
 
     use super::*;
 
-    /// An issuer on a network in memory, and how a server knows it.
+    /// Returns a fake issuer on an in-memory network, and a provider that uses it.
     async fn issuer_and_provider() -> (FakeIdentityProvider, OidcProvider) {
         let host = Host {
             network: Arc::new(MemoryNetwork::new()),
@@ -353,7 +352,7 @@ mod tests {
         let refused = provider.cached_metadata(&fake.issuer).await.unwrap_err();
         assert!(matches!(refused, ProviderError::Unreachable { .. }));
 
-        // It is asked again after the short pause, and no sooner.
+        // It is retried after the short pause, and no sooner.
         fake.behaviour().is_down = false;
         provider.cached_metadata(&fake.issuer).await.unwrap_err();
         tokio::time::advance(RETRY_PAUSE).await;

@@ -1,9 +1,7 @@
-//! `[attestation.x509pop]`: whose certificates make agents.
+//! `[attestation.x509pop]`: the certificates with which nodes may attest.
 //!
-//! Always: one source of trust. Nodes with certificates of an external authority and nodes with SVIDs could otherwise get
-//! the ID of each other's agent.
-//!
-//! Not here: reading the authorities, which happens for each attestation.
+//! There is exactly one source of trust. Otherwise a node with an external certificate and a node with an SVID could
+//! obtain each other's agent ID. The CA files are read on each attestation, not here.
 
 use std::path::PathBuf;
 
@@ -14,7 +12,7 @@ use serde::Deserialize;
 use crate::ConfigFaultReporter;
 use crate::agent_path::AgentPathTemplate;
 
-/// What templates of paths call the values of a certificate, as SPIRE's do.
+/// The template variables for certificate fields, named as in SPIRE.
 pub(super) const FINGERPRINT_VARIABLE: &str = "Fingerprint";
 pub(super) const SERIAL_NUMBER_VARIABLE: &str = "SerialNumberHex";
 pub(super) const COMMON_NAME_VARIABLE: &str = "Subject.CommonName";
@@ -26,27 +24,27 @@ const DEFAULT_SVID_PREFIX: &str = "/spire-exchange";
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawX509Pop {
-    /// Who vouches for the nodes.
+    /// The issuer of the nodes' certificates.
     pub mode: CertificateIssuerMode,
-    /// Files with the certificates of the authorities.
+    /// Files with the CA certificates.
     pub ca_bundle_paths: Vec<PathBuf>,
-    /// What agents are called; default: by the fingerprint of the certificate.
+    /// The template for agent IDs; defaults to the certificate's fingerprint.
     pub agent_path_template: Option<String>,
-    /// What the SPIFFE IDs of nodes begin with; default: `/spire-exchange`.
+    /// The path prefix of the nodes' SPIFFE IDs; defaults to `/spire-exchange`.
     pub svid_prefix: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CertificateIssuerMode {
-    /// Authorities outside of the cluster.
+    /// CAs outside the cluster.
     #[default]
     ExternalPki,
     /// The cluster itself, which has issued SVIDs to the nodes.
     Spiffe,
 }
 
-/// The same, checked.
+/// The validated `[attestation.x509pop]` settings.
 #[derive(Debug, Clone)]
 pub struct X509PopSettings {
     pub trusted_nodes: TrustedNodes,
@@ -55,24 +53,24 @@ pub struct X509PopSettings {
 /// Which nodes may attest.
 #[derive(Debug, Clone)]
 pub enum TrustedNodes {
-    /// Those with a certificate of one of these authorities.
+    /// Nodes with a certificate from one of these CAs.
     External {
         ca_files: Vec<PathBuf>,
         path: AgentPathTemplate,
     },
-    /// Those with an SVID for this purpose.
+    /// Nodes with an SVID that was issued for this purpose.
     Spiffe(ExchangeableSvids),
 }
 
-/// Which SVIDs are good for an agent.
+/// The SVIDs that can be exchanged for an agent identity.
 #[derive(Debug, Clone)]
 pub struct ExchangeableSvids {
-    /// What their paths begin with, up to the slash before the agent's name.
+    /// Their path prefix, including the slash before the agent's name.
     pub(super) svid_prefix: String,
 }
 
 impl X509PopSettings {
-    /// Files with the authorities that vouch for nodes, if others than the cluster's do.
+    /// Returns the files with the external CAs, or none if the cluster's own authorities are trusted.
     #[must_use]
     pub fn ca_files(&self) -> &[PathBuf] {
         match &self.trusted_nodes {
@@ -132,7 +130,7 @@ impl RawX509Pop {
         let prefix = self.svid_prefix.as_deref().unwrap_or(DEFAULT_SVID_PREFIX);
         let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
         let svid_prefix = format!("{prefix}/");
-        // Below /spire are agents and servers: an agent would stay one for good by its own SVID.
+        // Agents and servers are under /spire. With such a prefix, an agent could re-attest forever with its own SVID.
         let is_free = !svid_prefix.starts_with("/spire/");
         let example = SpiffeId::parse(&format!("spiffe://example.org{prefix}"));
         if !is_free || !example.is_ok_and(|id| id.has_path()) {
