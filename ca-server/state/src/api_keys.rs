@@ -1,9 +1,7 @@
-//! The keys that tools sign in with.
+//! Creates, rotates and revokes the API keys that tools sign in with.
 //!
-//! Responsible for: making, rotating and revoking keys, and ending what was begun with one.
-//! Always holds: a revoked key opens nothing any more, and whoever signed in with it has no role from then on; nobody
-//! signs in under the id of a key but with it.
-//! Not here: the rules of one key (`mintmark_identity::api_key`), and comparing secrets (`ca-server`).
+//! Revoking a key also removes its operator, so existing sessions lose their roles. Signing in under a key's ID
+//! requires that key. The rules for a single key are in `mintmark_identity::api_key`, and `ca-server` verifies secrets.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +15,12 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::refusals::{CommandRefusal, Decision};
 
-/// Keys of one cluster.
+/// Maximum number of API keys per cluster.
 pub const API_KEYS_MAX: usize = 10_000;
 
 pub(super) type ApiKeys = BTreeMap<OperatorId, ApiKey>;
 
-/// What somebody shows who signs in with this key.
+/// Returns the selector of a sign-in with this key.
 #[must_use]
 pub fn api_key_selector(id: &OperatorId) -> Option<Selector> {
     Selector::new(API_KEY_SELECTOR_KIND, format!("id:{id}")).ok()
@@ -95,7 +93,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// The id of a key that exists.
+    /// Parses a key ID and checks that the key exists.
     fn key_named(&self, id: &str) -> Decision<OperatorId> {
         self.check_governance_enabled()?;
         let parsed = id.parse::<OperatorId>();
@@ -106,7 +104,7 @@ impl State {
         }
     }
 
-    /// Whether a sign-in may show a key, if it does: the key has to be good still, and the session ends with it.
+    /// Checks a sign-in that involves an API key: the key must still be valid, and the session must not outlast it.
     pub(super) fn check_api_key_use(&self, operator: &Operator, now: Timestamp) -> Decision<()> {
         let shown = operator.selectors.iter();
         let mut shown = shown.filter(|selector| selector.kind() == API_KEY_SELECTOR_KIND);
@@ -127,7 +125,7 @@ impl State {
         }
     }
 
-    /// Forgets keys that have ended: their secrets cannot be rotated any more.
+    /// Removes expired keys, which can no longer be rotated.
     pub(super) fn prune_api_keys(&mut self, now: Timestamp) {
         self.api_keys
             .retain(|_, key| key.valid_until(now).is_some());
@@ -142,20 +140,19 @@ fn broken(error: &ApiKeyError) -> CommandRefusal {
     }
 }
 
-/// How a leaf names a key.
 pub(super) fn api_key_leaf_subject(id: &str) -> String {
     format!("key/{id}")
 }
 
 /// Read access to API keys.
 impl State {
-    /// The key with this id.
+    /// Returns the key with this ID.
     #[must_use]
     pub fn api_key(&self, id: &OperatorId) -> Option<&ApiKey> {
         self.api_keys.get(id)
     }
 
-    /// All keys, in order of their ids.
+    /// Iterates over all keys, ordered by ID.
     pub fn api_keys(&self) -> impl ExactSizeIterator<Item = &ApiKey> {
         self.api_keys.values()
     }

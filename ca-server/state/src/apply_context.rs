@@ -1,8 +1,5 @@
-//! One command while it is being applied.
-//!
-//! Responsible for: what a command brings (time, actor, request hash), and what it
-//! leaves behind (leaves, events).
-//! Not here: the decisions themselves, and refusals (`refusals`).
+//! The context of the command that is being applied: its time, actor and request hash, and the audit leaves and events
+//! that it produces.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -20,32 +17,32 @@ use mintmark_proto::mintmark::raft::v1::Actor;
 use super::event::Event;
 use super::refusals::{CommandRefusal, Decision};
 
-/// How far the issuing server's clock may be from command time, in either direction.
+/// Maximum skew between the issuing server's clock and command time, in either direction.
 pub const ISSUANCE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 
 /// An approval that a command uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct UsedApproval {
     pub(super) request: RequestId,
-    /// Whether it is worth nothing afterwards.
+    /// Whether the command consumes the approval.
     pub(super) is_used_up: bool,
 }
 
-/// The command being applied: its inputs and, as it proceeds, its traces.
+/// The inputs of the command being applied, and the outputs that it has produced so far.
 pub(super) struct ApplyContext<'a> {
     /// Command time: the greatest seen so far.
     pub(super) now: Timestamp,
     /// Raft log index.
     pub(super) log_index: u64,
-    /// On whose behalf the command was proposed.
+    /// The actor on whose behalf the command was proposed.
     pub(super) actor: &'a Actor,
-    /// What an operator may do by the state before the command; of other actors the kind alone decides.
+    /// An operator's roles in the state before the command. Other actors are authorized by their kind alone.
     pub(super) roles: ScopedRoles,
-    /// Identities that lead to power, once somebody asked for them.
+    /// Identities that lead to privileges, computed on first use.
     pub(super) role_granting_ids: OnceCell<BTreeSet<SpiffeId>>,
-    /// Identities that lead to secrets which the actor may not manage, once somebody asked for them.
+    /// Identities that lead to secrets that the actor may not manage, computed on first use.
     pub(super) secret_granting_ids: OnceCell<BTreeSet<SpiffeId>>,
-    /// The approval that the command uses, if others had to approve it.
+    /// The approval that the command uses, if it needs one.
     pub(super) approval: Option<UsedApproval>,
     /// SHA-256 of the encoded body.
     pub(super) request_sha256: [u8; 32],
@@ -60,14 +57,14 @@ impl ApplyContext<'_> {
         self.events.push(event);
     }
 
-    /// Whether the actor may know of an entry.
+    /// Returns true if the entry is visible to the actor.
     pub(super) fn can_see(&self, entry: &RegistrationEntry) -> bool {
         let reach = self.roles.scopes_for(Permission::Read);
         reach.can_see_entry(&entry.spiffe_id, &entry.parent_id)
     }
 }
 
-/// A leaf of a command that has nothing but a subject.
+/// Builds an audit leaf with only an action and a subject.
 pub(super) fn leaf_with_subject(context: &ApplyContext<'_>, action: &str, subject: String) -> Leaf {
     Leaf {
         action: action.to_owned(),
@@ -77,7 +74,6 @@ pub(super) fn leaf_with_subject(context: &ApplyContext<'_>, action: &str, subjec
     }
 }
 
-/// The array in a byte field that has to hold a SHA-256 digest.
 pub(super) fn parse_sha256(field: &str, bytes: &[u8]) -> Decision<[u8; 32]> {
     <[u8; 32]>::try_from(bytes).map_err(|_| {
         CommandRefusal::invalid(format!("{field} must have 32 bytes, not {}", bytes.len()))

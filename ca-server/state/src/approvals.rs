@@ -1,10 +1,10 @@
-//! Critical actions that other people approve.
+//! The approval rule and the requests for critical actions.
 //!
-//! Responsible for: what such actions need, and the requests for them.
-//! Always holds: while there is no rule, nothing needs an approval; a rule demands at least one approval or a delay, so
-//! that nothing critical happens from afar at once; a request of one epoch is worth nothing in the next.
-//! Not here: which actions are critical (`critical`), who asks (`requests`) and approves (`signatures`), and what follows
-//! (`execution`).
+//! Without a rule, no action needs approval. A rule requires at least one approval or a delay, so that a remote
+//! operator cannot perform a critical action immediately. Requests do not carry over into a new epoch.
+//!
+//! `critical` classifies commands, `requests` opens requests, `signatures` checks approvals, and `execution` carries
+//! out approved actions.
 
 mod authenticators;
 mod critical;
@@ -44,35 +44,36 @@ use super::command::refused_command_leaf;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
-/// The most approvals that a rule may demand.
+/// Maximum number of approvals that a rule can require.
 pub const APPROVALS_MAX: u32 = 5;
-/// How long an action may be delayed instead: nobody stops one in less time, or waits for one longer.
+/// The allowed delay of a rule without approvals. A shorter one leaves no time to intervene, and a longer one is
+/// impractical.
 pub const APPROVAL_DELAY_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_mins(1)..=Duration::from_hours(24);
-/// For how long a request can be approved. With a delay it is the time after it.
+/// How long a request can be approved. If the rule has a delay, this starts when the delay ends.
 pub const REQUEST_TTL: Duration = Duration::from_hours(8);
-/// Somebody else has to confirm an emergency in this time.
+/// The time within which another operator must confirm an emergency action.
 pub const EMERGENCY_CONFIRMATION_TIMEOUT: Duration = Duration::from_hours(24);
-/// How long requests are kept that have ended, to be shown and verified.
+/// How long finished requests are retained for display and verification.
 const ENDED_REQUEST_RETENTION: Duration = Duration::from_hours(90 * 24);
-/// How many of them at most.
+/// Maximum number of finished requests to retain.
 const ENDED_REQUESTS_MAX: usize = 500;
 
-/// The rule, and all requests.
+/// The approval rule and all requests.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Approvals {
     rule: Option<ApprovalRule>,
     requests: BTreeMap<RequestId, ActionRequest>,
-    /// When grants were changed so that others have them. A change keeps the time when a grant was made.
+    /// When each grant last changed holders. This is tracked separately because an update preserves `created_at`.
     new_holders: BTreeMap<GrantId, Timestamp>,
     authenticators: authenticators::Authenticators,
-    /// Where people approve with them; empty: nowhere.
+    /// The origin of the approval page for authenticators, or empty if there is none.
     page: String,
     policy: Policy,
 }
 
 impl Approvals {
-    /// Nothing for a cluster that never had any: older formats know nothing of it.
+    /// Returns `None` if approvals were never used, because older formats do not have this field.
     pub(super) fn encode(&self) -> Option<pb::Snapshot> {
         (*self != Self::default()).then(|| pb::Snapshot {
             rule: self.rule,
@@ -110,7 +111,7 @@ impl Approvals {
         })
     }
 
-    /// Notes that a grant was changed, which gives its role to others or gives it anew.
+    /// Records a grant update that changes its holders or role, or revives it.
     pub(super) fn record_grant_change(&mut self, old: &Grant, new: &Grant, now: Timestamp) {
         if !old.is_live(now) || (&old.who, old.role) != (&new.who, new.role) {
             self.new_holders.insert(new.id, now);
@@ -121,7 +122,7 @@ impl Approvals {
         self.new_holders.remove(id);
     }
 
-    /// Since when those have a grant who have it now.
+    /// Returns since when the grant's current holders have held it.
     fn held_since(&self, grant: &Grant) -> Timestamp {
         self.new_holders
             .get(&grant.id)
@@ -129,11 +130,11 @@ impl Approvals {
             .unwrap_or(grant.created_at)
     }
 
-    /// Whether a grant cannot approve `request`, because an emergency that nobody has confirmed yet gave or extended it.
+    /// Returns true if an unconfirmed emergency created or extended the grant, so that it cannot approve `request`.
     fn is_unconfirmed(&self, grant: &Grant, request: &ActionRequest) -> bool {
         let since = self.held_since(grant).unix_millis();
-        // An emergency is confirmed by the rights from before it. Otherwise nobody could confirm one that extends the only
-        // grant of all approvers.
+        // An emergency is confirmed with the grants as they were before it. Otherwise an emergency that extends the
+        // approvers' only grant could never be confirmed.
         let before = match request.confirm_by_ms {
             0 => i64::MAX,
             _ => request.opened_at_ms,
@@ -149,7 +150,7 @@ impl Approvals {
         })
     }
 
-    /// Forgets the requests that ended first, if there are too many.
+    /// Drops the oldest finished requests beyond the limit.
     fn forget_surplus(&mut self) {
         let ended = self.requests.iter().filter(|(_, one)| !is_unsettled(one));
         let mut ended: Vec<_> = ended.map(|(id, one)| (one.ended_at_ms, *id)).collect();
@@ -162,7 +163,7 @@ impl Approvals {
         }
     }
 
-    /// Makes requests and what was allowed by them worthless.
+    /// Voids all pending requests, including approved ones that have not been used yet.
     pub(super) fn void_all_requests(&mut self, now: Timestamp) {
         for request in self.requests.values_mut() {
             if is_pending(request) {
@@ -171,7 +172,7 @@ impl Approvals {
         }
     }
 
-    /// The same for what somebody asked for, and takes back what that one has approved.
+    /// Voids the pending requests of `party`, and removes its approvals from the others.
     fn void_those_of(&mut self, party: &str, now: Timestamp) {
         for request in self.requests.values_mut().filter(|one| is_pending(one)) {
             request.approvals.retain(|one| one.operator != party);
@@ -194,12 +195,12 @@ fn decode_holders(wire: &pb::NewHolders) -> Option<(GrantId, Timestamp)> {
     Some((wire.grant.parse().ok()?, since))
 }
 
-/// Whether anything can still follow from a request.
+/// Returns true if the request can still lead to an action.
 fn is_pending(request: &ActionRequest) -> bool {
     matches!(request.state(), RequestState::Open | RequestState::Approved)
 }
 
-/// Whether people still have something to do about a request.
+/// Returns true if the request is pending or awaits an emergency confirmation.
 fn is_unsettled(request: &ActionRequest) -> bool {
     is_pending(request) || request.confirm_by_ms != 0
 }
@@ -210,7 +211,7 @@ fn end(request: &mut ActionRequest, state: RequestState, now: Timestamp) {
 }
 
 impl State {
-    /// Makes worthless what a suspended operator asked for or approved, if nothing came of it yet.
+    /// Voids a suspended operator's pending requests and approvals.
     pub(super) fn void_requests_of(&mut self, operator: &OperatorId, now: Timestamp) {
         if let Some(domain) = self.trust_domain() {
             let party = SpiffeId::operator_id(domain, operator);
@@ -235,7 +236,7 @@ impl State {
                 return Err(CommandRefusal::no_approval_page());
             }
         }
-        // They were made for another rule.
+        // Pending requests were opened under the previous rule.
         self.approvals.void_all_requests(context.now);
         self.approvals.rule = body.rule;
         self.approvals.page = page.map(|page| page.to_string()).unwrap_or_default();
@@ -244,7 +245,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// What the requests' time has done to them: carries out what nobody stopped, and ends what nobody approved.
+    /// Processes deadlines: executes delayed requests that were not denied, and expires unapproved ones.
     pub(super) fn prune_requests(&mut self, context: &mut ApplyContext<'_>) {
         let ids: Vec<RequestId> = self.approvals.requests.keys().copied().collect();
         for id in ids {
@@ -279,7 +280,7 @@ impl State {
         self.append_request_leaf(context, action, id, |_| {});
     }
 
-    /// Appends a leaf about a request. It names what was asked for, so that people can be told.
+    /// Appends an audit leaf about a request. It names the requested action, so that notifications can describe it.
     fn append_request_leaf(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -309,7 +310,7 @@ impl State {
     }
 }
 
-/// Zero approvals cannot be written down, nor can a delay that somebody could forget.
+/// A rule needs either approvals or a delay, and the delay must be short enough that a request is not forgotten.
 fn check_rule(rule: &ApprovalRule) -> Decision<()> {
     let delay = Duration::from_secs(rule.delay_seconds);
     let is_complete = match (rule.approvals, rule.delay_seconds) {
@@ -337,31 +338,30 @@ fn rule_subject(body: &ChangeApprovalRule) -> String {
     }
 }
 
-/// How a leaf names a request.
 pub(super) fn request_leaf_subject(id: &str) -> String {
     format!("request/{id}")
 }
 
 /// Read access to requests.
 impl State {
-    /// What critical actions need; `None` while they are carried out at once.
+    /// Returns the approval rule, or `None` if critical actions need no approval.
     #[must_use]
     pub fn approval_rule(&self) -> Option<&ApprovalRule> {
         self.approvals.rule.as_ref()
     }
 
-    /// The request with this id.
+    /// Returns the request with this ID.
     #[must_use]
     pub fn action_request(&self, id: &RequestId) -> Option<&ActionRequest> {
         self.approvals.requests.get(id)
     }
 
-    /// All requests that are remembered, in order of their ids.
+    /// Iterates over all retained requests, ordered by ID.
     pub fn action_requests(&self) -> impl ExactSizeIterator<Item = &ActionRequest> {
         self.approvals.requests.values()
     }
 
-    /// Emergencies that nobody has confirmed yet: how many, and of these how many are overdue.
+    /// Returns the number of unconfirmed emergencies, and how many of those are overdue.
     #[must_use]
     pub fn unconfirmed_and_overdue_emergencies(&self) -> (usize, usize) {
         let waiting = || self.action_requests().filter(|one| one.confirm_by_ms != 0);
@@ -371,7 +371,7 @@ impl State {
         )
     }
 
-    /// People with a session who could approve what somebody else asks for now.
+    /// Counts the signed-in users who could currently approve another operator's request.
     #[must_use]
     pub fn possible_approver_count(&self, now: Timestamp) -> usize {
         let Some(domain) = self.trust_domain() else {
@@ -387,7 +387,7 @@ impl State {
         self.operators().filter(can_approve).count()
     }
 
-    /// What people sign to approve a request.
+    /// Returns the hash that approvers sign for a request.
     #[must_use]
     pub fn action_sha256(&self, request: &ActionRequest) -> [u8; 32] {
         let cluster_id = self.cluster_id().unwrap_or_default();
@@ -405,7 +405,7 @@ impl State {
         statement.sha256()
     }
 
-    /// What the cluster said to an action that was carried out.
+    /// Returns the result of an executed request.
     #[must_use]
     pub fn request_result(&self, request: &ActionRequest) -> CommandResult {
         let mut result = CommandResult::decode(&*request.result).unwrap_or_default();
@@ -414,7 +414,7 @@ impl State {
     }
 }
 
-/// The bytes of a command that has nothing but its body, as requests have them.
+/// Encodes an action as requests store it: a command with only its body set.
 #[must_use]
 pub fn encode_action(body: Body) -> Vec<u8> {
     let command = Command {
@@ -424,20 +424,20 @@ pub fn encode_action(body: Body) -> Vec<u8> {
     command.encode_to_vec()
 }
 
-/// The command that these bytes are, if they are nothing else.
+/// Decodes an action. Returns `None` unless the bytes are its canonical encoding.
 #[must_use]
 pub fn decode_action(action: &[u8]) -> Option<Body> {
     let body = Command::decode(action).ok()?.body?;
     (encode_action(body.clone()) == action).then_some(body)
 }
 
-/// Whether an operator is somebody whom the identity provider knows. A tool cannot approve: whoever has its key may be
-/// whoever asks.
+/// Returns true for a user of the identity provider. Tools cannot approve, because the requester might hold their API
+/// key.
 fn is_person(operator: &Operator) -> bool {
     operator.session_key_sha256.is_some() && operator.person_selector().is_some()
 }
 
-/// What the log calls an action that is allowed once, and what that is about.
+/// Returns the audit action and subject of an action that is allowed once.
 pub(super) fn audit_action_and_subject(allowed: &AllowOnce) -> (&'static str, &str) {
     match &allowed.action {
         Some(Allowed::Mint(mint)) => ("svid.mint", &mint.spiffe_id),

@@ -1,13 +1,10 @@
-//! The life of an authority.
+//! The lifecycle of an authority: prepared, published, active, old, and finally retired or revoked. It can also be
+//! tainted.
 //!
-//! Responsible for: prepared, published, active, old, retired, revoked and
-//! tainted, and the commands that move between them.
-//! Always holds: states only go forward; of one kind at most one authority is
-//! active and at most one is on its way there; no two share a key; the bundle
-//! changes in the same command as the authority; the active one leaves the bundle
-//! only after another took its place.
-//! Not here: who must have acknowledged a bundle before an authority signs
-//! (`acknowledgements`), and when a job moves an authority.
+//! States only advance. For each kind, at most one authority is active and at most one untainted successor is pending.
+//! No two authorities share a key. The bundle changes in the same command as the authority, and the active authority
+//! leaves the bundle only after it has been replaced. `acknowledgements` defines who must acknowledge a bundle before
+//! activation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,23 +27,23 @@ use super::event::{Event, StatePosition};
 use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
 use super::refusals::{CommandRefusal, Decision};
 
-/// Longest id: 64 hex digits would be a SHA-256, and ours are shorter.
+/// Maximum length of an ID. A hex SHA-256 has 64 digits, and ours are shorter.
 const AUTHORITY_ID_MAX: usize = 128;
 
-/// Longest certificate or key: an ML-DSA-65 pair with its signature fits twice.
+/// Maximum size of a certificate or key, about twice that of an ML-DSA-65 pair with its signature.
 const AUTHORITY_PART_MAX: usize = 32 * 1024;
 
-/// Certificates above an authority, the root included.
+/// Maximum length of an authority's upstream chain, including the root.
 const UPSTREAM_MAX: usize = 4;
 
-/// Longest proof that a server can send.
+/// Maximum size of a server's proof of possession.
 const PROOF_MAX: usize = 16 * 1024;
 
-/// All authorities that are not pruned yet.
+/// All authorities that have not been pruned yet.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Authorities {
     by_id: BTreeMap<String, Authority>,
-    /// Authorities of others, which sign nothing here.
+    /// Foreign authorities, which never sign here.
     pub(super) foreign_by_id: BTreeMap<String, Authority>,
 }
 
@@ -59,7 +56,8 @@ impl Authorities {
         self.by_id.values()
     }
 
-    /// A time for what is to count from `now` on, later than every authority was prepared: command time may stand still.
+    /// Returns `now`, or a later time if needed to come after every authority's preparation. Command time may not have
+    /// advanced.
     pub(super) fn time_after_last_prepared_ms(&self, now: Timestamp) -> i64 {
         let prepared = self.iter().map(|one| one.prepared_at_ms);
         let newest = prepared.max().unwrap_or_default();
@@ -75,27 +73,26 @@ impl Authorities {
             .filter(move |authority| authority.kind() == kind)
     }
 
-    /// The one in state active, tainted or expired as it may be.
+    /// Returns the authority in the active state, even if it is tainted or expired.
     pub(super) fn active(&self, kind: AuthorityKind) -> Option<&Authority> {
         self.of_kind(kind)
             .find(|authority| authority.state() == AuthorityState::Active)
     }
 
-    /// Whether it may sign now.
     pub(super) fn may_sign(&self, authority: &Authority, now: Timestamp) -> bool {
         authority.state() == AuthorityState::Active
             && !authority.tainted
             && authority.not_after_ms > now.unix_millis()
     }
 
-    /// Remembers until when something that it signed is valid.
+    /// Records the latest expiry of any SVID that the authority has signed.
     pub(super) fn record_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
         if let Some(authority) = self.by_id.get_mut(id) {
             authority.last_svid_not_after_ms = authority.last_svid_not_after_ms.max(not_after_ms);
         }
     }
 
-    /// The same of what Kubernetes writes into the files of pods.
+    /// Records the latest expiry of any SVID that Kubernetes writes into a pod's files.
     pub(super) fn record_pod_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
         if let Some(authority) = self.by_id.get_mut(id) {
             let last = &mut authority.last_pod_svid_not_after_ms;
@@ -103,7 +100,7 @@ impl Authorities {
         }
     }
 
-    /// Remembers the first sequence of a bundle that had each authority.
+    /// Records the sequence number of the first bundle that contained each authority.
     pub(super) fn record_bundle_sequence(&mut self, sequence: u64) {
         for authority in self.by_id.values_mut() {
             if is_in_bundle(authority) && authority.published_sequence == 0 {
@@ -112,7 +109,7 @@ impl Authorities {
         }
     }
 
-    /// Forgets authorities that are out of the bundle and expired.
+    /// Removes authorities that have left the bundle and expired.
     pub(super) fn prune(&mut self, now: Timestamp) {
         self.by_id.retain(|_, authority| {
             is_pending_or_in_bundle(authority) || authority.not_after_ms >= now.unix_millis()
@@ -120,13 +117,11 @@ impl Authorities {
     }
 }
 
-/// Whether the trust bundle has it.
 pub(super) fn is_in_bundle(authority: &Authority) -> bool {
     use AuthorityState::{Active, Old, Published};
     matches!(authority.state(), Published | Active | Old)
 }
 
-/// Whether it is still of use, or will be.
 pub(super) fn is_pending_or_in_bundle(authority: &Authority) -> bool {
     authority.state() == AuthorityState::Prepared || is_in_bundle(authority)
 }
@@ -142,8 +137,8 @@ impl State {
         let replaced_before_ms = self.replacement.as_ref().map_or(0, |one| one.started_at_ms);
         let mut authority = Authority {
             state: AuthorityState::Prepared.into(),
-            // No server that left before knows it, and no replacement that began before is about it, even if
-            // command time has stood still since.
+            // Even if command time has not advanced, the authority must not appear to predate an earlier server
+            // departure or replacement.
             prepared_at_ms: context
                 .now
                 .unix_millis()
@@ -238,7 +233,7 @@ impl State {
         let mut authority = self.require_authority(&body.authority_id)?;
         if !matches!(
             authority.state(),
-            // An active one too: a server that joined later has yet to show that it can sign.
+            // Includes the active authority, because a server that joined later still has to prove that it can sign.
             AuthorityState::Prepared | AuthorityState::Published | AuthorityState::Active
         ) {
             return Err(CommandRefusal::authority_is_over());
@@ -291,7 +286,7 @@ impl State {
         let mut authority = self.require_authority(&body.authority_id)?;
         let before = authority_state_name(&authority);
         match authority.state() {
-            // One that never signed may be given up at any time.
+            // An authority that has never signed can be abandoned at any time.
             AuthorityState::Prepared | AuthorityState::Published => {}
             AuthorityState::Old if authority.last_svid_not_after_ms < context.now.unix_millis() => {
             }
@@ -319,7 +314,7 @@ impl State {
             });
         }
         authority.tainted = true;
-        // Servers of an older build would not set these, and their states would differ.
+        // Older releases do not set these fields, so setting them earlier would make replicas diverge.
         if self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT {
             let position = StatePosition {
                 epoch: self.epoch(),
@@ -360,7 +355,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Takes an authority out of use for good: its private key goes too.
+    /// Takes an authority out of service permanently and deletes its private key.
     fn end_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -376,7 +371,7 @@ impl State {
         self.record_authority_transition(context, &id, action, before, "");
     }
 
-    /// Follows every step: updates the bundle, appends the leaf and emits the event.
+    /// Completes a state transition: updates the bundle, appends the audit leaf and emits the event.
     pub(super) fn record_authority_transition(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -474,10 +469,10 @@ fn check_revocable(authority: &Authority) -> Decision<()> {
             ..wrong_state(authority, "revoked")
         })
     } else if !authority.tainted {
-        // Tainting first makes agents replace what the authority signed.
+        // Tainting first makes agents replace the SVIDs that the authority signed.
         Err(CommandRefusal::not_tainted(&authority.id, state))
     } else if authority.state() == AuthorityState::Active {
-        // Nothing in the bundle could verify the next SVIDs.
+        // Otherwise the bundle could not verify newly issued SVIDs.
         Err(CommandRefusal::authority_in_use(&authority.id, state))
     } else {
         Ok(())
@@ -492,7 +487,7 @@ fn wrong_state(authority: &Authority, wish: &str) -> CommandRefusal {
     }
 }
 
-/// The field's word for a state.
+/// Returns the name of an authority's state, as used in audit leaves and messages.
 pub(super) fn authority_state_name(authority: &Authority) -> &'static str {
     match authority.state() {
         AuthorityState::Unspecified => "none",
@@ -505,7 +500,7 @@ pub(super) fn authority_state_name(authority: &Authority) -> &'static str {
     }
 }
 
-/// The field's word for a kind.
+/// Returns the name of an authority kind, as used in audit leaves and messages.
 #[must_use]
 pub fn authority_kind_name(kind: AuthorityKind) -> &'static str {
     match kind {
@@ -516,7 +511,7 @@ pub fn authority_kind_name(kind: AuthorityKind) -> &'static str {
     }
 }
 
-/// A duration for sums with instants that nobody has checked yet: they cannot overflow.
+/// Converts to `i128`, so that sums with unvalidated timestamps cannot overflow.
 pub(super) fn millis(duration: Duration) -> i128 {
     i128::try_from(duration.as_millis()).unwrap_or(i128::MAX / 4)
 }

@@ -1,7 +1,4 @@
-//! How long authorities last.
-//!
-//! Responsible for: the validity of those that exist, and the life of those that are made now.
-//! Not here: when they are replaced (`rotation`).
+//! The validity of existing authorities and the lifetime of new ones. `rotation` decides when they are replaced.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -10,12 +7,11 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, JwtKey, Settings};
 
-/// How long keys last that sign tokens for services outside, at least and at most. Each is published for days before it
-/// signs.
+/// The allowed lifetime of keys that sign tokens for external services. Each is published days before it signs.
 pub const JWT_KEY_LIFETIME_RANGE: RangeInclusive<Duration> =
     Duration::from_hours(7 * 24)..=Duration::from_hours(366 * 24);
 
-/// How long an authority lasts that is made now.
+/// Returns the lifetime of a newly created authority.
 #[must_use]
 pub fn new_authority_lifetime(settings: &Settings, kind: AuthorityKind) -> Duration {
     let seconds = match kind {
@@ -27,7 +23,7 @@ pub fn new_authority_lifetime(settings: &Settings, kind: AuthorityKind) -> Durat
     Duration::from_secs(seconds)
 }
 
-/// From when until when an authority is valid.
+/// Returns an authority's validity period.
 #[must_use]
 pub fn authority_validity(authority: &Authority) -> Validity {
     Validity {

@@ -1,10 +1,8 @@
-//! The trust bundle that follows from the authorities, and whom the cluster itself obeys.
+//! Derives the trust bundle, and the set of authorities that the cluster itself trusts, from the authorities.
 //!
-//! Responsible for: which authorities are in them, and their sequence number.
-//! Always holds: the sequence is epoch · 2^40 + n; n rises by one exactly when
-//! anything else of the bundle changes, and since format 5 also when the cluster
-//! obeys other authorities: below an upstream root the bundle does not show that.
-//! Not here: documents and other formats of a bundle (`mintmark_identity`).
+//! The sequence number is epoch · 2^40 + n, where n increases by one exactly when anything else in the bundle changes.
+//! Since format 5 it also increases when the cluster's own authorities change, which the bundle does not reflect under
+//! an upstream root. Bundle encodings are in `mintmark_identity`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +20,13 @@ use super::event::Event;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Bits of a sequence number below the epoch.
+/// Number of low bits of a sequence number that hold the counter; the epoch is above them.
 const COUNTER_BITS: u32 = 40;
 
-/// The shortest refresh hint: shorter than this is a flood, not a refresh.
+/// Minimum refresh hint. A shorter one would flood the servers.
 const REFRESH_MIN: Duration = Duration::from_secs(1);
 
-/// The bundle as it stands, with whom the cluster obeys, and how often they changed in this epoch.
+/// The current bundle, the cluster's own authorities, and how often they have changed in this epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TrustDomainBundle {
     trust: Arc<ClusterAuthorities>,
@@ -36,7 +34,7 @@ pub(super) struct TrustDomainBundle {
 }
 
 impl TrustDomainBundle {
-    /// The bundle of these authorities after `bundle_change_count` changes.
+    /// Builds the bundle of these authorities after `bundle_change_count` changes.
     pub(super) fn from_authorities(
         trust_domain: &TrustDomain,
         authorities: &Authorities,
@@ -52,11 +50,11 @@ impl TrustDomainBundle {
         let mut bundle = Bundle::empty(trust_domain.clone());
         let foreign = authorities.foreign().filter(|one| is_in_bundle(one));
         for authority in members.iter().copied().chain(foreign) {
-            // Each was converted once before it was accepted.
+            // These conversions were validated when the authority was accepted.
             match authority.kind() {
                 AuthorityKind::X509 => {
                     let anchor = BundleCertificate::try_from(authority).ok();
-                    // Several authorities may be below one root.
+                    // Several authorities may share one root.
                     let is_new = |new: &BundleCertificate| {
                         bundle
                             .x509
@@ -81,7 +79,7 @@ impl TrustDomainBundle {
     }
 }
 
-/// The certificates of those among them that sign X.509-SVIDs.
+/// Returns the certificates of the X.509 authorities among them.
 fn certificates<'a>(
     authorities: impl IntoIterator<Item = &'a Authority>,
 ) -> impl Iterator<Item = &'a [u8]> {
@@ -90,8 +88,7 @@ fn certificates<'a>(
     signers.map(|authority| authority.certificate.as_slice())
 }
 
-/// Ten looks in the life of an authority, at most every second and at least
-/// every five minutes.
+/// Returns a tenth of the CA's TTL, clamped to between one second and five minutes.
 fn refresh_hint(settings: &Settings) -> Duration {
     let tenth = Duration::from_secs(settings.ca_ttl_seconds / 10);
     tenth.clamp(REFRESH_MIN, DEFAULT_REFRESH_PERIOD)
@@ -101,8 +98,8 @@ fn sequence(epoch: u64, counter: u64) -> u64 {
     (epoch << COUNTER_BITS).saturating_add(counter)
 }
 
-/// Checks that an authority can stand in a bundle: its certificate is a signing
-/// certificate for its key, or its key signs tokens.
+/// Checks that an authority is valid in a bundle: its certificate is a signing certificate for its key, or its key can
+/// sign tokens.
 pub(super) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
     let refuse = |error: mintmark_proto::convert::ConvertError| {
         CommandRefusal::invalid(error.full_message())
@@ -122,24 +119,24 @@ pub(super) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
 }
 
 impl State {
-    /// The trust bundle of this trust domain, which workloads get; `None` before initialisation. It lets nobody in:
-    /// [`Self::cluster_authorities`] does.
+    /// Returns the trust bundle that workloads receive, or `None` before initialisation. Do not authenticate callers
+    /// with it; use [`Self::cluster_authorities`].
     #[must_use]
     pub fn trust_bundle(&self) -> Option<Arc<Bundle>> {
         let cluster = self.cluster.as_ref()?;
         Some(Arc::clone(cluster.bundle.trust.bundle()))
     }
 
-    /// Whom this cluster obeys: those whose SVIDs one of its own authorities signed that is not revoked. It is made
-    /// again with every change. `None` before initialisation.
+    /// Returns the authorities that authenticate the cluster's callers: its own unrevoked ones. The value is rebuilt on
+    /// every change, and is `None` before initialisation.
     #[must_use]
     pub fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
         let cluster = self.cluster.as_ref()?;
         Some(Arc::clone(&cluster.bundle.trust))
     }
 
-    /// Trust in what some of our authorities signed, also of those that are out of use, and in `vouched_authorities` ones that this state
-    /// has lost.
+    /// Builds a trust set from the authorities that match `is_included`, even if they are out of service, and from
+    /// `vouched_authorities`, which this state has lost.
     #[must_use]
     pub fn trust_from_authorities(
         &self,
@@ -162,7 +159,8 @@ impl State {
         ))
     }
 
-    /// The bundle document for those who obey the cluster. It lists whom they have to, once every server tells them.
+    /// Returns the bundle document for agents and operator tools. It lists the cluster's own authorities once all
+    /// servers support that.
     #[must_use]
     pub fn bundle_document(&self) -> Option<Vec<u8>> {
         let trust = self.cluster_authorities()?;
@@ -180,7 +178,7 @@ impl State {
             .unwrap_or(0)
     }
 
-    /// Brings the bundle in line with the authorities and settings.
+    /// Updates the bundle to match the authorities and settings.
     pub(super) fn refresh_bundle(&mut self, context: &mut ApplyContext<'_>) {
         let is_told = self.format_version() >= FORMAT_WITHDRAWALS;
         let Some(cluster) = &mut self.cluster else {
@@ -202,12 +200,12 @@ impl State {
             let trust = next.trust.with_bundle(Arc::clone(present.bundle()));
             cluster.bundle.trust = Arc::new(trust);
         }
-        // An authority below a root that is in the bundle already is published all the same.
+        // An authority counts as published even if its root was already in the bundle.
         let sequence = self.bundle_sequence();
         self.authorities.record_bundle_sequence(sequence);
     }
 
-    /// Tells agents which authorities the cluster trusts; older formats did not.
+    /// Announces the cluster's own authorities to agents, which older formats did not do.
     pub(super) fn announce_cluster_trust(&mut self, context: &mut ApplyContext<'_>) {
         let clusters = self.cluster.as_mut();
         if let Some(cluster) = clusters.filter(|one| !one.bundle.trust.bundle().is_empty()) {

@@ -1,10 +1,7 @@
-//! Signed checkpoints of the audit log.
+//! Accepts signed checkpoints of the audit log into the replicated state.
 //!
-//! Responsible for: accepting a checkpoint into the replicated state.
-//! Always holds: an accepted checkpoint is signed by the log's key, is larger
-//! than the last one, and is about the root that the tree had at that size; so
-//! all accepted checkpoints extend each other.
-//! Not here: making checkpoints, and cosignatures (`witnesses`).
+//! An accepted checkpoint is signed by the log's key, is larger than the previous one, and has the root that the tree
+//! had at its size. Each one therefore extends all earlier ones. Cosignatures are handled in `witnesses`.
 
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal, SignCheckpoint};
 use mintmark_proto::mintmark::state::v1::Checkpoint;
@@ -15,7 +12,7 @@ use super::event::Event;
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
-    /// Leaves no leaf when it is accepted: the tree would grow for being signed.
+    /// Appends no leaf on success; otherwise signing the tree would grow it.
     pub(super) fn sign_checkpoint(
         &mut self,
         context: &mut ApplyContext<'_>,

@@ -1,10 +1,7 @@
-//! From a command to the decision about it.
+//! Authorizes commands by the kind of actor, dispatches them, and names them in the audit log.
 //!
-//! Responsible for: what a command is called in the log, who may send it, and
-//! handing it to the module that decides.
-//! Always holds: an actor that may not send a command changes nothing by it; an
-//! administrator counts as one only while an admin entry says so.
-//! Not here: the decisions, and permissions finer than the kind of actor (`rights`).
+//! An unauthorized command changes nothing. An admin SVID is authorized only while an admin entry for it exists.
+//! Finer-grained permissions are checked in `rights`.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -35,15 +32,14 @@ use super::reports::report_leaf_subject;
 use super::secrets::{secret_access_action, secret_access_leaf_subject, secret_leaf_subject};
 use super::token_exchanges::{exchange_leaf, token_issuer_leaf_subject};
 
-/// Version of the commands that this build makes and understands.
+/// The command version that this build writes and understands.
 pub const COMMAND_VERSION: u32 = 1;
 
-/// Entries that one pruning removes: each leaves a leaf, and the next pruning
-/// takes the rest.
+/// Maximum number of entries per pruning, because each appends a leaf. The next pruning removes the rest.
 const PRUNED_ENTRIES_MAX: usize = 1_000;
 
-/// Whether this build knows what the command means. A server that meets one
-/// that it does not understand must stop: others may apply it.
+/// Returns true if this build understands the command. A server must stop at an unknown command, because other servers
+/// may apply it.
 #[must_use]
 pub fn is_known_command(command: &Command) -> bool {
     let is_known = match &command.body {
@@ -54,7 +50,7 @@ pub fn is_known_command(command: &Command) -> bool {
 }
 
 impl State {
-    /// Hands the command to the module that decides about it.
+    /// Passes the command to the module that implements it.
     #[expect(clippy::too_many_lines, reason = "a line for each command")]
     pub(super) fn dispatch(
         &mut self,
@@ -146,7 +142,7 @@ impl State {
         }
     }
 
-    /// Whether an actor of this kind may send a command of this kind.
+    /// Checks that this kind of actor may send this kind of command.
     pub(super) fn check_actor(&self, context: &ApplyContext<'_>, body: &Body) -> Decision<()> {
         let (now, actor) = (context.now, context.actor);
         if self.needs_approval(actor, body) {
@@ -169,7 +165,7 @@ impl State {
                 offered && self.is_admin(now, &actor.spiffe_id)
             }
             Kind::Agent => is_of_agent(body, &actor.spiffe_id),
-            // An authenticator says whose it is.
+            // The authenticator identifies its owner.
             Kind::Nobody if is_by_authenticator(body) => true,
             Kind::Nobody => matches!(
                 body,
@@ -192,7 +188,7 @@ impl State {
         Err(CommandRefusal::new(Refusal::NotAuthorized, detail))
     }
 
-    /// Whether an entry that has not expired makes this identity an operator's.
+    /// Returns true if an unexpired admin entry exists for this identity.
     pub(super) fn is_admin(&self, now: Timestamp, id: &str) -> bool {
         let Ok(id) = SpiffeId::parse(id) else {
             return false;
@@ -246,8 +242,8 @@ impl State {
     }
 }
 
-/// Commands that an SVID marked `admin` sends. The others are for the private socket, or come from jobs and agents. The
-/// API offers the same: a test in `ca-server`'s `policy` compares the two.
+/// Returns true for commands that an `admin` SVID may send. The others come from the admin socket, jobs or agents. A
+/// test in `ca-server`'s `policy` checks that the API exposes the same set.
 pub(super) fn is_admin_command(body: &Body) -> bool {
     matches!(
         body,
@@ -284,7 +280,7 @@ pub(super) fn is_admin_command(body: &Body) -> bool {
     )
 }
 
-/// What earlier formats accept from one as well, although no API offers it.
+/// Returns true for further commands that earlier formats accept from an `admin` SVID, although no API exposes them.
 fn was_for_admins(body: &Body) -> bool {
     matches!(
         body,
@@ -304,7 +300,7 @@ fn was_for_admins(body: &Body) -> bool {
     )
 }
 
-/// Commands that an agent sends about itself.
+/// Returns true for commands that an agent may send about itself.
 fn is_of_agent(body: &Body, agent: &str) -> bool {
     match body {
         Body::AttestNode(body) => body.agent_id == agent,
@@ -313,7 +309,7 @@ fn is_of_agent(body: &Body, agent: &str) -> bool {
             .acknowledgements
             .iter()
             .all(|item| item.agent_id == agent),
-        // Each intent is checked by itself, and each secret.
+        // Each intent and each secret is authorized individually.
         Body::IssueBatch(_) | Body::RecordDenial(_) | Body::ReleaseSecret(_) => true,
         _ => false,
     }
@@ -323,13 +319,13 @@ fn is_by_authenticator(body: &Body) -> bool {
     matches!(body, Body::ApproveAction(body) if body.assertion.is_some())
 }
 
-/// A command that operators send about themselves.
+/// Returns true for commands that operators send about themselves.
 fn is_of_operator(body: &Body, operator: &str) -> bool {
     let id = SpiffeId::parse(operator).ok().and_then(|id| id.operator());
     matches!((body, id), (Body::EndSession(body), Some(id)) if body.id == id.to_string())
 }
 
-/// The leaf of a command that was refused as a whole.
+/// Builds the audit leaf for a command that was refused as a whole.
 #[expect(clippy::too_many_lines, reason = "a line for each command")]
 pub(super) fn refused_command_leaf(context: &ApplyContext<'_>, body: &Body) -> Leaf {
     let plain =
@@ -444,7 +440,7 @@ pub(super) fn refused_command_leaf(context: &ApplyContext<'_>, body: &Body) -> L
             let (action, subject) = audit_action_and_subject(body);
             plain(action, subject)
         }
-        // Which one it would have been, the state alone tells.
+        // The subject is empty because the ID is only determined when the command is applied.
         Body::AddAuthenticator(_) => plain("authenticator.add", ""),
         Body::WithdrawAuthenticator(body) => plain(
             "authenticator.withdraw",

@@ -1,9 +1,8 @@
-//! Replacing the vault's data key, which a server that was removed may have kept.
+//! Rotates the vault's data key, which a removed server may still know.
 //!
-//! Responsible for: the steps from one data key to the next, each of them one command, and which is due.
-//! Always holds: every record can be opened with a data key that every server which stays has, or gets from
-//! another one; a data key is forgotten only when no record needs it; there are never more than two.
-//! Not here: drawing, wrapping and sealing (`ca_server::authority::data_key`).
+//! Each step is one command. Every record stays decryptable with a data key that each remaining server has or can get
+//! from another. A data key is dropped only when no record needs it, and there are never more than two. The
+//! cryptography is in `ca_server::authority::data_key`.
 
 use std::collections::BTreeSet;
 
@@ -19,32 +18,32 @@ use super::format::FORMAT_AUTHORITY_REPLACEMENT;
 use super::refusals::{CommandRefusal, Decision};
 use super::vault::check_wrapped_key;
 
-/// Records in one command: there are a handful, and each is a few kilobytes.
+/// Maximum number of records per command. A record is typically a few kilobytes.
 pub const RESEALED_RECORDS_MAX: usize = 16;
 
-/// What is due for the data key.
+/// A step in rotating the data key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataKeyStep {
-    /// Wrap the present one to a server that joined while it was replaced.
+    /// Wrap the current key to a server that joined during the rotation.
     WrapForServer {
-        /// Node id of that server.
+        /// The server's node ID.
         node_id: u64,
     },
-    /// Seal records under the present one.
+    /// Reseal records under the current key.
     ResealRecords {
         /// Names of the vault records, at most [`RESEALED_RECORDS_MAX`].
         names: Vec<String>,
     },
-    /// Forget those before this version.
+    /// Drop the keys before this version.
     DropOldVersions {
-        /// The present version, which stays.
+        /// The current version, which is kept.
         before_version: u32,
     },
-    /// Draw the next one, because a server that was removed has the present one.
+    /// Generate a new key, because a removed server has the current one.
     ReplaceKey,
 }
 
-/// The step that is due, if any is.
+/// Returns the step that is due, if any.
 #[must_use]
 pub fn next_data_key_step(state: &State) -> Option<DataKeyStep> {
     let version = state.data_key_version();
@@ -55,7 +54,7 @@ pub fn next_data_key_step(state: &State) -> Option<DataKeyStep> {
         let newest = state.wrapped_data_key(server.node_id);
         newest.is_some_and(|key| key.version >= version)
     };
-    // First of all: a server without the present key could not open what is sealed under it next.
+    // This comes first, because a server without the current key could not open resealed records.
     if let Some(server) = state
         .servers_with_vault_access()
         .find(|server| !has_present(server))
@@ -87,21 +86,21 @@ pub fn next_data_key_step(state: &State) -> Option<DataKeyStep> {
 }
 
 impl State {
-    /// Version of the data key that records are sealed under now; 0 when there is none.
+    /// Returns the version of the current data key, or 0 if there is none.
     #[must_use]
     pub fn data_key_version(&self) -> u32 {
         let versions = self.vault.all_wrapped_keys().map(|key| key.version);
         versions.max().unwrap_or(0)
     }
 
-    /// Whether a server that was removed has the present data key.
+    /// Returns true if a removed server has the current data key.
     #[must_use]
     pub fn may_data_key_be_exposed(&self) -> bool {
         let known = self.vault.exposed_data_key_version;
         known != 0 && known >= self.data_key_version()
     }
 
-    /// Servers that stay and are fully admitted: they have a part in the vault.
+    /// Returns the servers that hold data keys: those that are fully admitted and not leaving.
     pub fn servers_with_vault_access(&self) -> impl Iterator<Item = &Server> {
         self.servers().filter(|server| {
             let is_admitted = !server.peer_certificate.is_empty();
@@ -165,7 +164,7 @@ impl State {
             self.check_vault_record(record)?;
         }
         for record in &body.records {
-            // The key of an authority that was retired meanwhile must not come back.
+            // Do not restore the key of an authority that was retired in the meantime.
             if self.vault.record(&record.name).is_some() {
                 self.vault.put_record(record.clone());
             }

@@ -1,9 +1,8 @@
-//! People who let programs act for them.
+//! Delegations, with which a user lets a workload obtain tokens on their behalf for one service and a limited time.
 //!
-//! Responsible for: which program may get tokens for whom, at which service, and until when.
-//! Always holds: only the person begins a delegation, and only to a program that a role of theirs reaches. It ends with that
-//! role and with their session. So nothing brings back what was ended, not even a restore: that ends all sessions.
-//! Not here: who may have the program's identity (`issuance`), and what is in the token (`ca-server`).
+//! Only the user can create a delegation, and only to a workload within the scope of one of their roles. It ends with
+//! that role or with their session. A restore ends all sessions, so it cannot revive an ended delegation. `issuance`
+//! authorizes the workload's own identity.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,18 +24,18 @@ use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Delegations of one person.
+/// Maximum number of delegations per user.
 pub const DELEGATIONS_PER_PERSON_MAX: usize = 100;
-/// The longest life of a token for a program that acts for somebody: so long it can be used after the delegation ended.
+/// Maximum TTL of a delegated token. It bounds how long the token is usable after the delegation ends.
 pub const DELEGATED_TOKEN_TTL_MAX: Duration = Duration::from_mins(5);
 
-/// What one person lets one program do.
+/// One user's delegation to one workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Delegation {
     program: SpiffeId,
     audience: String,
     until: Timestamp,
-    /// The beginning of the person's session.
+    /// The start of the user's session.
     signed_in_at: Timestamp,
 }
 
@@ -60,7 +59,7 @@ impl Delegation {
     }
 }
 
-/// The delegations of each person who has any.
+/// The delegations of each user who has any.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Delegations(BTreeMap<OperatorId, Vec<Delegation>>);
 
@@ -69,7 +68,7 @@ impl Delegations {
         self.0.get(id).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Keeps those of a person that pass. Returns how many went.
+    /// Keeps the user's delegations that match `keep`, and returns the number removed.
     fn retain(&mut self, id: &OperatorId, keep: impl Fn(&Delegation) -> bool) -> usize {
         let Some(own) = self.0.get_mut(id) else {
             return 0;
@@ -179,7 +178,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// The person who sends a command.
+    /// Returns the user who sent the command.
     fn acting_person(&self, context: &ApplyContext<'_>) -> Decision<&Operator> {
         let actor = Some(context.actor).filter(|actor| actor.kind() == Kind::Operator);
         let id = actor.and_then(|actor| SpiffeId::parse(&actor.spiffe_id).ok()?.operator());
@@ -188,7 +187,8 @@ impl State {
         person.ok_or_else(CommandRefusal::only_people_approve)
     }
 
-    /// Refuses a token for a program that acts for somebody who does not let it, or who may not decide about it any more.
+    /// Rejects a delegated token unless the user has a live delegation for it and still has a role that covers the
+    /// workload.
     pub(super) fn check_delegation(
         &self,
         now: Timestamp,
@@ -220,7 +220,7 @@ impl State {
         Some(is_member && ends_in_time && reach.contains_id(program) && live.any(is_asked))
     }
 
-    /// Forgets delegations that have ended.
+    /// Removes delegations that have ended.
     pub(super) fn prune_delegations(&mut self, now: Timestamp) {
         let operators = &self.operators;
         self.delegations.0.retain(|id, own| {
@@ -233,7 +233,7 @@ impl State {
 
 /// Read access to delegations.
 impl State {
-    /// Those of this person that have not ended.
+    /// Returns the user's live delegations.
     #[must_use]
     pub fn delegations_of(&self, id: &OperatorId, now: Timestamp) -> Vec<wire::Delegation> {
         let Some(person) = self.operator(id) else {
@@ -244,7 +244,7 @@ impl State {
         live.map(|one| one.to_wire(id)).collect()
     }
 
-    /// Whether an intent that was accepted is still for somebody who lets the program act.
+    /// Returns true if an accepted intent is not delegated, or its delegation is still valid.
     #[must_use]
     pub fn is_still_delegated(&self, intent: &Intent, now: Timestamp) -> bool {
         let program = SpiffeId::parse(&intent.spiffe_id);

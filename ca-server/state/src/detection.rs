@@ -1,9 +1,8 @@
-//! What detection rules have read and found, and whom they keep out for an hour.
+//! Records the progress and findings of detection rules, and the lockouts that they impose.
 //!
-//! Responsible for: recording each finding once, whichever server leads; withdrawing access by a rule.
-//! Always holds: a rule only withdraws, from one operator at a time and at most [`LOCKOUTS_MAX`] times in
-//! [`LOCKOUT_DURATION`], after which the operator can sign in again: a false alarm must not become the outage.
-//! Not here: the rules (`mintmark_audit::detection`).
+//! Each finding is recorded once, even across leader changes. A rule can only lock out one operator at a time, for
+//! [`LOCKOUT_DURATION`], and rules can do so at most [`LOCKOUTS_MAX`] times in that period, so that a false alarm
+//! cannot cause an outage. The rules are in `mintmark_audit::detection`.
 
 use std::time::Duration;
 
@@ -20,17 +19,17 @@ use super::format::FORMAT_WITHDRAWALS;
 use super::operators::operator_leaf_subject;
 use super::refusals::{CommandRefusal, Decision};
 
-/// How long a rule withdraws access.
+/// How long a lockout lasts.
 pub const LOCKOUT_DURATION: Duration = Duration::from_hours(1);
-/// How often rules may do that within this time.
+/// Maximum number of lockouts within that period.
 pub const LOCKOUTS_MAX: usize = 3;
-/// Findings in one command.
+/// Maximum number of findings per command.
 pub const FINDINGS_MAX: usize = 100;
 
-/// How far the rules have come.
+/// The progress of the detection rules through the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct DetectionProgress {
-    /// The first leaf that they have not seen.
+    /// The first leaf that they have not processed.
     pub(super) next_leaf: u64,
     withheld: Vec<WithheldAccess>,
 }
@@ -39,7 +38,7 @@ pub(super) struct DetectionProgress {
 struct WithheldAccess {
     operator: OperatorId,
     since: Timestamp,
-    /// An admin let the operator back in. It still counts for the limit.
+    /// An admin ended the lockout. It still counts towards the limit.
     ended: bool,
 }
 
@@ -77,7 +76,7 @@ impl DetectionProgress {
         })
     }
 
-    /// Until when rules keep this operator out, if they do.
+    /// Returns the end of the operator's lockout, if there is one.
     pub(super) fn locked_out_until(
         &self,
         operator: &OperatorId,
@@ -108,7 +107,7 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let (seen, size) = (self.detection.next_leaf, self.audit.frontier.size());
         if body.findings.len() > FINDINGS_MAX || body.next_leaf <= seen || body.next_leaf > size {
-            // Another leader was faster, or this one reads what was never written.
+            // Another leader recorded these first, or this one read leaves that were never committed.
             return Err(CommandRefusal::invalid("the leaves were read already"));
         }
         self.detection.next_leaf = body.next_leaf;
@@ -134,7 +133,7 @@ impl State {
         let now = context.now;
         let withheld = self.detection.withheld.iter();
         let lately = withheld.filter(|one| now < one.until()).count();
-        // A person who repeats what a restore has lost is no rule.
+        // The limit does not apply to an operator who repeats a lockout that a restore lost.
         let is_rule = context.actor.kind() != Kind::Local;
         if is_rule && lately >= LOCKOUTS_MAX {
             return Err(CommandRefusal::withheld_often(LOCKOUTS_MAX));
@@ -161,13 +160,13 @@ impl State {
 
 /// Read access for the job that runs the rules, and for lists of operators.
 impl State {
-    /// The first leaf that detection rules have not seen.
+    /// Returns the first leaf that the detection rules have not processed.
     #[must_use]
     pub fn detection_next_leaf(&self) -> u64 {
         self.detection.next_leaf
     }
 
-    /// Until when detection rules keep this operator out, if they do.
+    /// Returns the end of the operator's lockout, if there is one.
     #[must_use]
     pub fn operator_locked_out_until(&self, id: &OperatorId, now: Timestamp) -> Option<Timestamp> {
         self.detection.locked_out_until(id, now)

@@ -1,11 +1,10 @@
-//! Going on from a state that a part of its past is missing from.
+//! Recovery from a state that has lost part of its history.
 //!
-//! Responsible for: noticing that this is so, beginning a new epoch, and taking agents back that renewed their
-//! SVIDs in the time that is lost.
-//! Always holds: while issuing is held nothing is issued, until an operator begins an epoch; every position of
-//! an epoch is later than all of the one before; what could let somebody in (join tokens, results for repeated
-//! requests) does not outlive its epoch; who was denied in the lost time is not taken back.
-//! Not here: where the state comes from (`ca_server::restore`).
+//! This module holds issuance when data loss is detected, starts a new epoch, and readmits agents that renewed their
+//! SVIDs during the lost period. A hold lasts until an operator starts an epoch. Every position in an epoch is later
+//! than all positions in the previous one. Anything that could grant access, such as join tokens and idempotent
+//! results, does not outlive its epoch, and agents denied during the lost period are not readmitted. The state itself
+//! is restored by `ca_server::restore`.
 
 use std::collections::BTreeSet;
 
@@ -32,19 +31,19 @@ use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use super::servers::{check_server, first_id_of_epoch};
 use super::settings::{EPOCH_MAX, check_log_key};
 
-/// Denials that one epoch remembers.
+/// Maximum number of denied agents that an epoch records.
 pub const EPOCH_DENIED_AGENTS_MAX: usize = 10_000;
 
-/// Keys that one backup can be encrypted for.
+/// Maximum number of recipients of an encrypted backup.
 pub const BACKUP_RECIPIENTS_MAX: usize = 32;
 
-/// Servers that a state remembers although the cluster went on without them.
+/// Maximum number of former servers that the state records.
 const FORMER_SERVERS_MAX: usize = 32;
 
-/// Longest word for how an epoch began, and longest recipient.
+/// Maximum length of an epoch's reason and of a backup recipient.
 const TEXT_MAX: usize = 128;
 
-/// What the state remembers of its missing past.
+/// The state's record of data loss, restores and backups.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct EpochHistory {
     pub(super) hold: Option<Hold>,
@@ -80,8 +79,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Refuses the serial number of a known SVID. Another server may have issued it in the meantime, and the one
-    /// that asks hears of it later.
+    /// Rejects the serial number of a known SVID. Another server may have issued it without the proposer knowing yet.
     pub(super) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
         match self.serials.contains(&serial(serial_bytes)?) {
             true => Err(CommandRefusal::svid_known()),
@@ -89,7 +87,7 @@ impl State {
         }
     }
 
-    /// Refuses while an operator has not confirmed a restore.
+    /// Fails while issuance is held until an operator confirms a restore.
     pub(super) fn check_issuance_not_held(&self) -> Decision<()> {
         if self.epochs.hold.is_none() {
             return Ok(());
@@ -123,10 +121,10 @@ impl State {
         cluster.log_key = log_key;
         cluster.log_verifier = log_verifier;
         self.vault.put_record(record);
-        // The new log has checkpoints of its own, under its own name and key.
+        // The new log has its own origin, key and checkpoints.
         self.audit.last_checkpoint = None;
         self.witnesses.reset(context.now, None);
-        // These may have been used, ended or answered differently in the time that is lost.
+        // These may have been consumed, revoked or answered differently during the lost period.
         self.tokens = super::join_tokens::JoinTokens::default();
         self.end_all_sessions(context.now);
         self.approvals.void_all_requests(context.now);
@@ -181,8 +179,8 @@ impl State {
         })
     }
 
-    /// Of the last bundle before the time that is lost. An epoch that begins only for its number, after an earlier
-    /// restore from the same backup, loses nothing more. Earlier formats do not remember it.
+    /// Returns the sequence number of the last bundle before the lost period, or 0 in earlier formats. An epoch that
+    /// only renumbers, after an earlier restore from the same backup, loses nothing further.
     fn known_bundle_sequence(&self, body: &BeginEpoch) -> u64 {
         if self.format_version() < FORMAT_WITHDRAWALS {
             return 0;
@@ -192,7 +190,7 @@ impl State {
         last.map_or_else(|| self.bundle_sequence(), |last| last.known_bundle_sequence)
     }
 
-    /// Authorities that were withdrawn before this state heard of them. Earlier formats do not remember any.
+    /// Returns the revoked authorities that this state has never seen. Earlier formats record none.
     fn unknown_authorities(&self, withdrawn: &[String]) -> Vec<String> {
         if self.format_version() < FORMAT_WITHDRAWALS {
             return Vec::new();
@@ -204,7 +202,7 @@ impl State {
         unknown.into_iter().cloned().collect()
     }
 
-    /// The servers that are left behind when the cluster goes on with only this one.
+    /// Returns the servers that are dropped when the cluster continues with only this one.
     fn former_servers(&self, only_server: Option<&Server>) -> Vec<FormerServer> {
         if self.format_version() < FORMAT_WITHDRAWALS {
             return Vec::new();
@@ -262,7 +260,7 @@ impl State {
         }))
     }
 
-    /// From here on the cluster is this server.
+    /// Makes this server the only member of the cluster.
     fn keep_only(&mut self, server: Server, body: &BeginEpoch) {
         let gone: Vec<u64> = self.servers.by_id.keys().copied().collect();
         for node in gone {
@@ -276,8 +274,8 @@ impl State {
         }
     }
 
-    /// Takes authorities out of the bundle that were revoked in the lost time, even the active one: nobody relies
-    /// on it yet in this epoch.
+    /// Removes authorities that were revoked during the lost period from the bundle. That includes the active one,
+    /// because nothing in this epoch relies on it yet.
     fn revoke_lost(&mut self, ids: &[String]) {
         for id in ids {
             self.authorities.revoke_foreign(id);
@@ -291,7 +289,7 @@ impl State {
         }
     }
 
-    /// The next epoch has denials of its own, and these still have to count.
+    /// Records the denials as evictions, so that they still apply when the next epoch replaces the list.
     fn remember_denied(&mut self, rebirth: &Rebirth, now: Timestamp) {
         let Some(evictions) = &mut self.evictions else {
             return;
@@ -302,8 +300,8 @@ impl State {
         }
     }
 
-    /// Authorities and data keys of the epoch before are replaced at once, as when a server was removed: nobody knows who else
-    /// has a copy of what this state was made from.
+    /// Schedules the previous epoch's authorities and data keys for immediate rotation, as after removing a server.
+    /// Others may have a copy of the data that this state was restored from.
     fn mistrust_keys(&mut self, now: Timestamp) {
         self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(now);
         let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
@@ -366,7 +364,7 @@ impl State {
         })
     }
 
-    /// Every rule about taking an agent back with an SVID that the state never gave; changes nothing.
+    /// Validates the readmission of an agent whose SVID this state never issued, without changing the state.
     pub(super) fn check_adoption(&self, body: &AdoptAgent, now: Timestamp) -> Decision<SpiffeId> {
         let agent = self.parse_agent_id(&body.agent_id)?;
         parse_sha256("key_spki_sha256", &body.key_spki_sha256)?;
@@ -377,7 +375,7 @@ impl State {
         if now.since(Timestamp::from_unix_millis(rebirth.began_at_ms)) > RESUME_OFFLINE_MAX {
             return Err(CommandRefusal::restored_long_ago());
         }
-        // The server that issued it may have had a clock that was ahead.
+        // The issuing server's clock may have been ahead.
         let skew = i64::try_from(ISSUANCE_CLOCK_SKEW_MAX.as_millis()).unwrap_or(i64::MAX);
         if body.issued_at_ms > rebirth.began_at_ms.saturating_add(skew) {
             return Err(CommandRefusal::svid_of_known_time());
@@ -402,7 +400,7 @@ impl State {
         Ok(agent)
     }
 
-    /// Remembers that an agent was evicted: an old SVID does not bring it back.
+    /// Records an eviction, so that the agent cannot be readmitted with an old SVID.
     pub(super) fn deny_agent_readmission(&mut self, agent: &SpiffeId, now: Timestamp) {
         if let Some(evictions) = &mut self.evictions {
             evictions.insert(agent, now);
@@ -443,26 +441,26 @@ impl State {
 
 /// Read access to the epoch.
 impl State {
-    /// Since when nothing is issued, and why, if that is so.
+    /// Returns the start and cause of the issuance hold, if there is one.
     #[must_use]
     pub fn issuance_hold(&self) -> Option<&Hold> {
         self.epochs.hold.as_ref()
     }
 
-    /// How this epoch began, unless the cluster was made with it.
+    /// Returns how this epoch started, or `None` if the cluster was created in it.
     #[must_use]
     pub fn epoch_start(&self) -> Option<&Rebirth> {
         self.epochs.rebirth.as_ref()
     }
 
-    /// When the last backup was made.
+    /// Returns the time of the last completed backup.
     #[must_use]
     pub fn last_backup_time(&self) -> Option<Timestamp> {
         let at = self.epochs.backed_up_at_ms;
         (at != 0).then(|| Timestamp::from_unix_millis(at))
     }
 
-    /// The id that the first server of an epoch gets.
+    /// Returns the node ID for the first server of an epoch.
     #[must_use]
     pub fn first_server_id(&self, epoch: u64) -> u64 {
         self.servers.next_id.max(first_id_of_epoch(epoch))
@@ -474,14 +472,14 @@ fn serial(bytes: &[u8]) -> Decision<[u8; SERIAL_LENGTH]> {
     serial.map_err(|_| CommandRefusal::invalid("the serial number must be 16 bytes"))
 }
 
-/// An agent that attested in the time that is lost. Of its selectors nothing is known.
+/// Builds the record of an agent that attested during the lost period. Its selectors are unknown.
 fn unknown_agent(agent: &SpiffeId, now: Timestamp) -> AttestedAgent {
     let method = agent.path().split('/').nth(3).unwrap_or_default();
     AttestedAgent {
         record: AttestedNode {
             agent_id: agent.to_string(),
             attestation_type: method.to_owned(),
-            // Everything but a token can be shown again, also with another key.
+            // Every method except join tokens can re-attest, even with a new key.
             can_reattest: method != JOIN_TOKEN_METHOD,
             attested_at_ms: now.unix_millis(),
             ..AttestedNode::default()

@@ -1,9 +1,7 @@
-//! Agents that were evicted.
+//! Records evicted agents for as long as one could return with an old SVID.
 //!
-//! Responsible for: remembering them for as long as somebody could come back with one of their old SVIDs.
-//! Always holds: every eviction since `complete_since` is here. Dropping one moves that time on, so a gap in this
-//! memory can only keep an agent out.
-//! Not here: telling what the state lost from what it forgot (`lost`).
+//! Every eviction since `complete_since` is recorded. Dropping one advances that time, so a gap in the record can only
+//! cause an agent to be rejected. `unknown_agents` uses this to distinguish lost agents from evicted ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +14,10 @@ use super::State;
 use super::agents::RESUME_OFFLINE_MAX;
 use super::apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 
-/// Evictions that are remembered at once. Each takes about 150 bytes of every server's memory.
+/// Maximum number of recorded evictions. Each takes about 150 bytes of memory on every server.
 pub const EVICTIONS_MAX: usize = 100_000;
 
-/// Evictions, by the hash of the agent's SPIFFE ID: its path may hold a join token.
+/// Evictions, keyed by the hash of the agent's SPIFFE ID, because its path may contain a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Evictions {
     complete_since: Timestamp,
@@ -28,7 +26,7 @@ pub(super) struct Evictions {
 }
 
 impl Evictions {
-    /// Remembers every eviction from this time on.
+    /// Creates a record that is complete from this time on.
     pub(super) fn starting_at(complete_since: Timestamp) -> Self {
         Self {
             complete_since,
@@ -62,7 +60,7 @@ impl Evictions {
         }
     }
 
-    /// Drops those after which an agent would have been silent for too long to come back.
+    /// Drops evictions so old that the agent would have been offline for too long to resume anyway.
     pub(super) fn prune(&mut self, now: Timestamp) {
         let is_over = |at: Timestamp| now.since(latest_issue(at)) > RESUME_OFFLINE_MAX;
         while self.by_time.first().is_some_and(|(at, _)| is_over(*at)) {
@@ -70,7 +68,7 @@ impl Evictions {
         }
     }
 
-    /// Whether this agent was evicted after it got an SVID at this time.
+    /// Returns true if the agent was evicted after an SVID was issued to it at this time.
     pub(super) fn was_evicted_since(&self, agent: &SpiffeId, issued_at: Timestamp) -> bool {
         let evicted_at = self.by_agent.get(&hash(agent));
         evicted_at.is_some_and(|at| issued_at <= latest_issue(*at))
@@ -98,7 +96,7 @@ impl Evictions {
 }
 
 impl State {
-    /// Begins to remember evictions. In a new cluster that is all of them: no agent has an SVID yet.
+    /// Starts recording evictions. In a new cluster the record is complete, because no agent has an SVID yet.
     pub(super) fn start_recording_evictions(&mut self, now: Timestamp) {
         let is_new = self
             .authorities
@@ -112,7 +110,7 @@ impl State {
         self.evictions = Some(Evictions::starting_at(complete_since));
     }
 
-    /// Whether this agent was evicted, as far as that is remembered, and has not attested since.
+    /// Returns true if the agent has a recorded eviction and has not attested since.
     #[must_use]
     pub fn was_evicted(&self, agent: &SpiffeId) -> bool {
         let evictions = self.evictions.as_ref();
@@ -121,8 +119,8 @@ impl State {
     }
 }
 
-/// The latest time that an SVID from before an eviction can bear: the clock of the server that signed it may have been
-/// ahead.
+/// Returns the latest issue time that an SVID from before an eviction can have, given that the signing server's clock
+/// may have been ahead.
 fn latest_issue(evicted_at: Timestamp) -> Timestamp {
     evicted_at.saturating_add(ISSUANCE_CLOCK_SKEW_MAX)
 }

@@ -1,8 +1,6 @@
-//! Which entries match, which nearly match, and why not.
+//! Explains why a workload does not get an identity, by finding the entries that match or nearly match its selectors.
 //!
-//! Responsible for: the answer to "why does this workload not get that identity".
-//! Always holds: work is bounded, whatever is asked.
-//! Not here: what selectors a workload has (the agent finds them).
+//! The work per query is bounded.
 
 use std::collections::BTreeSet;
 
@@ -12,24 +10,23 @@ use mintmark_identity::spiffe_id::SpiffeId;
 
 use super::State;
 
-/// Entries that one question may look at: a selector that everything has would
-/// otherwise make it a scan of all.
+/// Maximum number of entries examined per query. Otherwise a very common selector would cause a full scan.
 const EXAMINED_ENTRIES_MAX: usize = 10_000;
 
-/// An entry, and what keeps it from matching.
+/// An entry and the reasons why it may not match.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NearMatch<'a> {
     /// The entry that nearly matches.
     pub entry: &'a RegistrationEntry,
-    /// The selectors that were not found; none: it matches.
+    /// The selectors that the workload lacks; empty if the entry matches.
     pub missing_selectors: Vec<Selector>,
-    /// The agents that may serve it; none: nobody can.
+    /// The agents that may serve the entry; empty if none can.
     pub agents: BTreeSet<SpiffeId>,
 }
 
 impl State {
-    /// Entries of an identity that `passes` lets through, with what `have` lacks for
-    /// each and the agents that may serve it.
+    /// Returns the visible entries for an identity, each with the selectors that the workload lacks and the agents that
+    /// may serve it.
     #[must_use]
     pub fn explain_spiffe_id(
         &self,
@@ -43,8 +40,8 @@ impl State {
         self.nearest(entries, workload_selectors, usize::MAX, limit)
     }
 
-    /// Entries that `passes` lets through and `have` matches, or matches but for at
-    /// most `missing_selectors_max` selectors; the nearest first.
+    /// Returns the visible entries that the workload matches except for at most `missing_selectors_max` selectors,
+    /// closest first.
     #[must_use]
     pub fn explain_selectors(
         &self,

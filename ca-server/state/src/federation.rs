@@ -1,10 +1,8 @@
-//! Other trust domains, whose bundles workloads get.
+//! Federated trust domains: their endpoints, latest bundles and fetch status.
 //!
-//! Responsible for: where each bundle is fetched, the last one, and how fetching goes.
-//! Always holds: such a bundle tells workloads whom to trust, and gives nobody a right in this cluster
-//! ([`State::cluster_authorities`] has none of them); an older bundle takes the place of a newer one only if an operator says so;
-//! once an operator has ended a federation, nobody but an operator begins it again.
-//! Not here: fetching (`ca-server`), and which agent gets which bundle (`fanout`).
+//! A federated bundle is only served to workloads and grants no access to this cluster; it is never part of
+//! [`State::cluster_authorities`]. Only an operator can replace a bundle with an older one, or re-create a federation
+//! that an operator has ended. `ca-server` fetches bundles, and `fanout` distributes them to agents.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,20 +26,20 @@ use super::event::{Event, StatePosition};
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Trust domains that one can federate with at the same time.
+/// Maximum number of federated trust domains.
 pub const FEDERATED_DOMAINS_MAX: usize = 500;
-/// Bytes of one bundle: dozens of authorities.
+/// Maximum size of one bundle in bytes, enough for dozens of authorities.
 pub const FEDERATED_BUNDLE_BYTES_MAX: usize = 256 * 1024;
-/// Bytes of all bundles. An agent may get them all in one message.
+/// Maximum total size of all bundles, which an agent may receive in a single message.
 const FEDERATED_BUNDLES_MAX: usize = 8 * 1024 * 1024;
-/// Ended federations that are remembered, the last ones.
+/// Number of most recently ended federations to record.
 const ENDED_FEDERATIONS_MAX: usize = 1_000;
-/// Longest name of what manages a federation.
+/// Maximum length of `managed_by`.
 const MANAGER_MAX: usize = 256;
-/// Longest reason why a bundle could not be fetched.
+/// Maximum length of a stored fetch error.
 const PROBLEM_MAX: usize = 300;
 
-/// Another trust domain.
+/// A federated trust domain.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FederatedTrustDomain {
     trust_domain: TrustDomain,
@@ -51,7 +49,7 @@ pub struct FederatedTrustDomain {
 }
 
 impl FederatedTrustDomain {
-    /// Reads a record; `None` when no state can hold it.
+    /// Parses a record, or returns `None` if it is invalid.
     fn from_record(record: FederatedDomain) -> Option<Self> {
         let trust_domain = TrustDomain::parse(&record.trust_domain).ok()?;
         let endpoint = record.endpoint.as_ref().map(BundleEndpoint::try_from);
@@ -72,31 +70,31 @@ impl FederatedTrustDomain {
         })
     }
 
-    /// The other trust domain.
+    /// Returns the name of the trust domain.
     #[must_use]
     pub const fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain
     }
 
-    /// Where its bundle is fetched; `None` if only operators change it.
+    /// Returns its bundle endpoint, or `None` if only operators update the bundle.
     #[must_use]
     pub const fn endpoint(&self) -> Option<&BundleEndpoint> {
         self.endpoint.as_ref()
     }
 
-    /// The last bundle; `None` if there was none yet.
+    /// Returns the latest bundle, if there is one yet.
     #[must_use]
     pub const fn bundle(&self) -> Option<&Arc<Bundle>> {
         self.bundle.as_ref()
     }
 
-    /// Everything else that is known of it.
+    /// Returns the full stored record.
     #[must_use]
     pub const fn record(&self) -> &FederatedDomain {
         &self.record
     }
 
-    /// The trust domain that vouches for the endpoint; `None` in profile `https_web`.
+    /// Returns the trust domain that authenticates the endpoint, or `None` for the `https_web` profile.
     #[must_use]
     pub fn endpoint_domain(&self) -> Option<&TrustDomain> {
         match &self.endpoint.as_ref()?.profile {
@@ -106,11 +104,10 @@ impl FederatedTrustDomain {
     }
 }
 
-/// All of them.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FederatedDomains {
     by_name: BTreeMap<TrustDomain, FederatedTrustDomain>,
-    /// When an operator ended a federation.
+    /// When an operator ended each former federation.
     ended: BTreeMap<TrustDomain, Timestamp>,
 }
 
@@ -127,7 +124,7 @@ impl FederatedDomains {
         ended.collect()
     }
 
-    /// Reads what a snapshot has of them; `None` when no state can hold it.
+    /// Restores the federations from a snapshot, or returns `None` if they are invalid.
     pub(super) fn decode(snapshot: &Snapshot) -> Option<Self> {
         let domains = snapshot.federated_domains.iter().cloned();
         let domains = domains.map(|record| {
@@ -176,7 +173,7 @@ impl FederatedDomains {
         }
     }
 
-    /// Leaves to operators what they have made or ended.
+    /// Prevents a manager from changing a federation that it did not create, or re-creating one that an operator ended.
     fn check_manager(&self, domain: &TrustDomain, managed_by: &str) -> Decision<()> {
         if managed_by.is_empty() {
             return Ok(());
@@ -195,7 +192,7 @@ impl FederatedDomains {
         }
     }
 
-    /// Whether there is room for a bundle of this size.
+    /// Checks the limits on the size of one bundle and of all bundles.
     fn check_bundle_size(&self, domain: &TrustDomain, size: usize) -> Decision<()> {
         if size > FEDERATED_BUNDLE_BYTES_MAX {
             let most = FEDERATED_BUNDLE_BYTES_MAX;
@@ -270,7 +267,7 @@ impl State {
             next.record.endpoint.clone_from(&body.endpoint);
             next.record.fetched_at_ms = 0;
         }
-        // It has not failed since the change.
+        // Earlier failures predate this change.
         next.record.problem.clear();
         next.record.failing_since_ms = 0;
         if bundle.is_some() && next.record.bundle != body.bundle {
@@ -340,7 +337,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Leaves a leaf only when there is another bundle.
+    /// Appends a leaf only if the bundle has changed.
     pub(super) fn record_bundle_fetch(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -414,32 +411,32 @@ fn federation_leaf(
 
 /// Read access to other trust domains.
 impl State {
-    /// All trust domains that this one federates with, by their names.
+    /// Iterates over all federated trust domains, ordered by name.
     pub fn federated_domains(&self) -> impl ExactSizeIterator<Item = &FederatedTrustDomain> {
         self.federation.by_name.values()
     }
 
-    /// What is known of this trust domain.
+    /// Returns the federation with this trust domain.
     #[must_use]
     pub fn federated_domain(&self, domain: &TrustDomain) -> Option<&FederatedTrustDomain> {
         self.federation.by_name.get(domain)
     }
 
-    /// The bundle of another trust domain.
+    /// Returns the bundle of a federated trust domain.
     #[must_use]
     pub fn federated_bundle(&self, domain: &TrustDomain) -> Option<&Arc<Bundle>> {
         self.federated_domain(domain)?.bundle()
     }
 
-    /// The same bundle as text, which costs less than to write it again for each agent.
+    /// Returns the stored bundle document, which is cheaper than serializing the bundle for each agent.
     #[must_use]
     pub fn federated_bundle_document(&self, domain: &TrustDomain) -> Vec<u8> {
         let known = self.federated_domain(domain);
         known.map_or_else(Vec::new, |known| known.record.bundle.clone())
     }
 
-    /// What a fetch of its bundle goes by: the last change that an operator made to it, or to the trust domain that vouches
-    /// for its endpoint.
+    /// Returns the revision that a fetch is based on: the last operator change to this federation or to the one that
+    /// authenticates its endpoint.
     #[must_use]
     pub fn federation_revision(&self, domain: &FederatedTrustDomain) -> u64 {
         let vouching = domain.endpoint_domain();
@@ -448,7 +445,7 @@ impl State {
         domain.record.revision.max(vouching)
     }
 
-    /// Entries whose workloads get the bundle of this trust domain.
+    /// Returns the entries whose workloads receive this trust domain's bundle.
     pub fn entries_federating_with(
         &self,
         domain: &TrustDomain,

@@ -1,9 +1,7 @@
-//! Authorities of others in this trust domain's bundle, such as those of a SPIRE server that this cluster replaces.
+//! Foreign authorities in this trust domain's bundle, such as those of a SPIRE server that this cluster replaces.
 //!
-//! Responsible for: adding them, and taking them away for good.
-//! Always holds: workloads accept what they sign, and the cluster itself nothing of it; one that was revoked does not come
-//! back, whoever still has it in a bundle; none outlives its certificate or key.
-//! Not here: the bundles of other trust domains (`federation`).
+//! Workloads trust them, but the cluster itself does not. A revoked one cannot be added again, even from a bundle that
+//! still contains it, and none outlives its certificate or key. The bundles of other trust domains are in `federation`.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
@@ -16,12 +14,12 @@ use super::bundles::check_bundle_authority;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Foreign authorities that are known at once, revoked ones included. A SPIRE server has two or three, and a large
-/// installation a hundred.
+/// Maximum number of foreign authorities, including revoked ones. A SPIRE server has two or three, and a large
+/// installation about a hundred.
 pub const FOREIGN_AUTHORITIES_MAX: usize = 500;
 
 impl Authorities {
-    /// Those of others, in the bundle or revoked.
+    /// Iterates over the foreign authorities, including revoked ones.
     pub(super) fn foreign(&self) -> impl Iterator<Item = &Authority> {
         self.foreign_by_id.values()
     }
@@ -30,7 +28,7 @@ impl Authorities {
         self.foreign_by_id.insert(authority.id.clone(), authority);
     }
 
-    /// Takes a foreign authority out of the bundle for good; tells whether there was one.
+    /// Permanently removes a foreign authority from the bundle. Returns true if it was there.
     pub(super) fn revoke_foreign(&mut self, id: &str) -> bool {
         let found = self.foreign_by_id.get_mut(id);
         let found = found.filter(|authority| is_in_bundle(authority));
@@ -41,7 +39,8 @@ impl Authorities {
         is_there
     }
 
-    /// Forgets what has expired, and tells whether the bundle had any of it. Without an end, a key is never forgotten.
+    /// Removes expired foreign authorities, and returns true if any was in the bundle. Keys without an expiry are never
+    /// removed.
     pub(super) fn prune_foreign(&mut self, now: Timestamp) -> bool {
         let has_expired =
             |one: &Authority| one.not_after_ms != 0 && one.not_after_ms <= now.unix_millis();
@@ -56,12 +55,12 @@ impl Authorities {
 }
 
 impl State {
-    /// The authorities of others that this state has, in the bundle or revoked.
+    /// Iterates over the foreign authorities, including revoked ones.
     pub fn foreign_authorities(&self) -> impl Iterator<Item = &Authority> {
         self.authorities.foreign()
     }
 
-    /// Those among them that would change the bundle. The cluster's own are none, nor are those that were revoked.
+    /// Returns the candidates that would change the bundle, which excludes the cluster's own and revoked authorities.
     #[must_use]
     pub fn new_foreign_authorities(
         &self,
@@ -125,7 +124,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Takes the authority of somebody else out of the bundle; `None` if there is none of this id.
+    /// Revokes a foreign authority, or returns `None` if the bundle has none with this ID.
     pub(super) fn revoke_foreign_authority(
         &mut self,
         context: &mut ApplyContext<'_>,

@@ -1,9 +1,8 @@
-//! Who has which role.
+//! Stores grants and looks them up by a caller's selectors.
 //!
-//! Responsible for: making and ending grants, and finding those of somebody by what is shown.
-//! Always holds: there is no grant before governance was enabled, and then one of an admin first; only the private
-//! socket ends the last of an admin, so that whoever has a role cannot lock everybody out.
-//! Not here: what follows from a role (`rights`), and who signed in (`operators`).
+//! No grant exists until governance is enabled, and the first one is for an admin. Only the admin socket can end the
+//! last admin grant, so an operator cannot lock everyone out. Roles are enforced in `rights`, and sign-ins are recorded
+//! in `operators`.
 
 use std::collections::BTreeMap;
 
@@ -25,16 +24,16 @@ use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Grants of one cluster.
+/// Maximum number of grants per cluster.
 pub const GRANTS_MAX: usize = 10_000;
 
-/// Ended grants that one pruning removes: each leaves a leaf.
+/// Maximum number of expired grants per pruning, because each appends a leaf.
 const PRUNED_GRANTS_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Grants {
     by_id: BTreeMap<GrantId, Grant>,
-    /// Each under its first selector only: who shows them all shows that one.
+    /// Indexed by the first selector only, which suffices because a holder must have all of them.
     by_first: SortedMultimap<Selector, GrantId>,
     /// When governance was enabled.
     pub(super) governance_enabled_at: Option<Timestamp>,
@@ -49,7 +48,7 @@ impl Grants {
         self.by_id.values()
     }
 
-    /// Those that somebody who shows this has at `now`.
+    /// Returns the live grants of a caller with these selectors.
     pub(super) fn held_by(
         &self,
         caller_selectors: &Selectors,
@@ -63,7 +62,7 @@ impl Grants {
             .filter(move |grant| grant.is_live(now) && grant.is_held_by(caller_selectors))
     }
 
-    /// Stores a grant in place of the one with its id, which is returned.
+    /// Stores a grant and returns the one that it replaces.
     pub(super) fn put(&mut self, grant: Grant) -> Option<Grant> {
         let old = self.remove(&grant.id);
         if let Some(first) = grant.who.first() {
@@ -81,7 +80,7 @@ impl Grants {
         Some(old)
     }
 
-    /// Whether the cluster would have no admin without this grant, now or for as long as it lasts.
+    /// Returns true if the cluster would lack an admin without this grant, now or at any time before it ends.
     fn is_last_admin(&self, grant: &Grant, now: Timestamp) -> bool {
         let admits = |one: &Grant| one.role == OperatorRole::Admin && one.is_live(now);
         let mut others = self.iter().filter(|one| one.id != grant.id);
@@ -156,8 +155,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Somebody has looked at a grant: it lasts until its next review. One that was ended stays so, whoever confirms it in
-    /// the same moment.
+    /// Confirms a reviewed grant until its next review. A grant that was ended concurrently stays ended.
     pub(super) fn confirm_grant(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -180,7 +178,8 @@ impl State {
         if !new.is_live(context.now) {
             return Err(CommandRefusal::invalid("the next review must be after now"));
         }
-        // A first or an earlier date takes time away, which a restore has to repeat.
+        // A first or earlier review date shortens the grant. Log that as an update, so that it is repeated after a
+        // restore.
         let action = match new.outlasts(old) {
             true => "grant.confirm",
             false => {
@@ -193,7 +192,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Removes grants that have ended. One that only lapsed stays, for somebody to confirm.
+    /// Removes expired grants. A grant with an overdue review is kept so that it can still be confirmed.
     pub(super) fn prune_grants(&mut self, context: &mut ApplyContext<'_>) {
         let has_ended = |grant: &&Grant| grant.until.is_some_and(|end| end <= context.now);
         let ended = self.grants.iter().filter(has_ended).map(|grant| grant.id);
@@ -202,7 +201,7 @@ impl State {
         }
     }
 
-    /// The grant as it will be stored.
+    /// Parses and validates a grant.
     fn acceptable_grant(
         &self,
         context: &ApplyContext<'_>,
@@ -229,7 +228,7 @@ impl State {
         Ok(grant)
     }
 
-    /// Refuses to take the last admin's role, unless somebody at a server does it.
+    /// Refuses to remove the last admin grant, except through the admin socket.
     fn check_admins_left(&self, context: &ApplyContext<'_>, grant: &Grant) -> Decision<()> {
         if context.actor.kind() == Kind::Local || !self.grants.is_last_admin(grant, context.now) {
             return Ok(());
@@ -254,7 +253,6 @@ impl State {
         }
     }
 
-    /// Refuses what has no meaning before somebody has a role by a grant.
     pub(super) fn check_governance_enabled(&self) -> Decision<()> {
         self.check_format(FORMAT_GRANTS)?;
         if self.grants.governance_enabled_at.is_some() {
@@ -278,26 +276,25 @@ pub(super) fn grant_leaf(context: &ApplyContext<'_>, action: &str, grant: &Grant
     }
 }
 
-/// How a leaf names a grant.
 pub(super) fn grant_leaf_subject(id: &str) -> String {
     format!("grant/{id}")
 }
 
 /// Read access to grants.
 impl State {
-    /// When governance was enabled; `None`: nobody has a role by a grant.
+    /// Returns when governance was enabled, or `None` if it is not and there are no grants.
     #[must_use]
     pub fn governance_enabled_at(&self) -> Option<Timestamp> {
         self.grants.governance_enabled_at
     }
 
-    /// The grant with this id.
+    /// Returns the grant with this ID.
     #[must_use]
     pub fn grant(&self, id: &GrantId) -> Option<&Grant> {
         self.grants.get(id)
     }
 
-    /// All grants, in order of their ids.
+    /// Iterates over all grants, ordered by ID.
     pub fn grants(&self) -> impl ExactSizeIterator<Item = &Grant> {
         self.grants.iter()
     }

@@ -1,9 +1,8 @@
-//! Results of commands that may be sent again.
+//! Stores command results so that a retried request gets its original result.
 //!
-//! Responsible for: giving a repeated request its first result.
-//! Always holds: a key stands for one request; results are kept for 24 h, at
-//! most [`RESULTS_MAX`] of them and [`RESULT_BYTES_MAX`] bytes, the oldest go first.
-//! Not here: issuance, whose retries are new intents.
+//! An idempotency key belongs to exactly one request. Results are kept for 24 h, up to [`RESULTS_MAX`] results and
+//! [`RESULT_BYTES_MAX`] bytes, and the oldest are evicted first. Issuance does not use this, because its retries are
+//! new intents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,13 +17,12 @@ use super::refusals::{CommandRefusal, Decision};
 /// How long a result is kept.
 pub const RESULT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
 
-/// Most results that are kept.
+/// Maximum number of stored results.
 pub const RESULTS_MAX: usize = 10_000;
 
-/// Most bytes of results that are kept: a result may hold a thousand entries.
+/// Maximum total size of stored results in bytes. One result may hold a thousand entries.
 pub const RESULT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// An idempotency key.
 pub(super) type IdempotencyKey = [u8; 16];
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -42,7 +40,7 @@ struct RememberedResult {
 }
 
 impl RememberedResults {
-    /// The result of the first command with this key, if there is one.
+    /// Returns the result of the first command with this key, if there is one.
     pub(super) fn find(
         &self,
         key: &IdempotencyKey,
@@ -91,7 +89,7 @@ impl RememberedResults {
         }
     }
 
-    /// Drops what ended at `now` or before.
+    /// Drops results that have expired at `now`.
     pub(super) fn prune(&mut self, now: Timestamp) {
         while let Some((at, key)) = self.by_expiry.first().copied() {
             if at > now.unix_millis() {
@@ -110,7 +108,7 @@ impl RememberedResults {
         })
     }
 
-    /// Takes back a record that [`RememberedResults::records`] gave; whether it is one.
+    /// Restores a record from [`RememberedResults::records`]. Returns false if it is malformed.
     pub(super) fn insert_record(&mut self, record: &IdempotencyRecord) -> bool {
         let key = IdempotencyKey::try_from(&*record.key);
         let request = <[u8; 32]>::try_from(&*record.request_sha256);

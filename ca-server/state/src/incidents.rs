@@ -1,9 +1,7 @@
-//! Incidents: what went wrong, and who has to be told until when.
+//! Incidents with their notes and notification deadlines.
 //!
-//! Responsible for: the list of incidents, with their deadlines and notes.
-//! Always holds: a deadline never moves; a closed incident does not change; the list is bounded, and only closed incidents
-//! leave it.
-//! Not here: telling anybody, which people do; evidence (`mintmark incident export`).
+//! A deadline never changes, and neither does a closed incident. The list is bounded, and only closed incidents are
+//! dropped from it. Operators send the notifications themselves, and export evidence with `mintmark incident export`.
 
 use std::time::Duration;
 
@@ -18,31 +16,31 @@ use super::audit::actor_text;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Incidents that are remembered.
+/// Maximum number of stored incidents.
 pub const INCIDENTS_MAX: usize = 200;
-/// Notes of one incident.
+/// Maximum number of notes per incident.
 pub const INCIDENT_NOTES_MAX: usize = 100;
-/// Bytes of one text.
+/// Maximum length of a description or note in bytes.
 pub const INCIDENT_TEXT_MAX: usize = 500;
 
-/// Who has to be told of an incident.
+/// An obligation to report an incident.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NotificationDuty {
-    /// The data protection authority: article 33 of the GDPR.
+    /// To the data protection authority, under article 33 of the GDPR.
     Gdpr,
-    /// Those concerned, and the department of health: 45 CFR 164.404 and 408.
+    /// To the affected individuals and the department of health, under 45 CFR 164.404 and 408.
     Hipaa,
-    /// The Moroccan data protection authority. The law has no duty to tell it, so this is a wish of one's own.
+    /// To the Moroccan data protection authority. The law does not require this, so it is voluntary.
     Cndp,
-    /// Customers, as a contract says.
+    /// To customers, as required by contract.
     Contract,
 }
 
 impl NotificationDuty {
-    /// All of them.
+    /// All duties.
     pub const ALL: [Self; 4] = [Self::Gdpr, Self::Hipaa, Self::Cndp, Self::Contract];
 
-    /// The word for it, in commands, metrics and leaves.
+    /// Returns the duty's name in commands, metrics and audit leaves.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -53,7 +51,7 @@ impl NotificationDuty {
         }
     }
 
-    /// The time that it leaves, if that is always the same.
+    /// Returns the time allowed for the notification, if it is fixed.
     #[must_use]
     pub const fn notification_period(self) -> Option<Duration> {
         match self {
@@ -63,14 +61,14 @@ impl NotificationDuty {
         }
     }
 
-    /// The duty that is called this.
+    /// Looks up a duty by name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|duty| duty.name() == name)
     }
 }
 
-/// All incidents, the oldest first.
+/// All incidents, oldest first.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct IncidentList {
     last_number: u64,
@@ -98,7 +96,7 @@ impl IncidentList {
         })
     }
 
-    /// Makes room for one more: the oldest closed one goes.
+    /// Drops the oldest closed incident if the list is full.
     fn make_room(&mut self) -> Decision<()> {
         if self.incidents.len() < INCIDENTS_MAX {
             return Ok(());
@@ -213,7 +211,7 @@ fn check_text(text: &str) -> Decision<()> {
     Ok(())
 }
 
-/// Each duty once, with a deadline after the incident was noticed.
+/// Checks that each duty is known, appears once, and is due after the incident was noticed.
 fn checked_duties(incident: &Incident) -> Decision<Vec<IncidentDuty>> {
     let mut duties: Vec<IncidentDuty> = Vec::new();
     for asked in &incident.duties {
@@ -235,19 +233,18 @@ fn checked_duties(incident: &Incident) -> Decision<Vec<IncidentDuty>> {
     Ok(duties)
 }
 
-/// How a leaf names an incident.
 pub(super) fn incident_leaf_subject(number: u64) -> String {
     format!("incident/{number}")
 }
 
 /// Read access to incidents.
 impl State {
-    /// All that are remembered, the oldest first.
+    /// Iterates over the stored incidents, oldest first.
     pub fn incidents(&self) -> impl ExactSizeIterator<Item = &Incident> {
         self.incidents.incidents.iter()
     }
 
-    /// Deadlines that are still to be met: the incident, the duty, and until when.
+    /// Returns the outstanding notifications of open incidents, as (incident number, duty, deadline).
     pub fn pending_notification_duties(
         &self,
     ) -> impl Iterator<Item = (u64, NotificationDuty, Timestamp)> {

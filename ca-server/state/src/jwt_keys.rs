@@ -1,10 +1,8 @@
-//! The keys that sign JWT-SVIDs.
+//! The key type of JWT authorities, and how long a key is published to external services before it signs.
 //!
-//! Responsible for: what kind of key the settings ask for, and how long services outside can read it before it signs.
-//! Always holds: a key that such services may know is followed by one that was published for a day, unless somebody else may
-//! have it: then the next one signs at once.
-//! Not here: the steps of a rotation (`rotation`), how long a key lasts (`authority_lifetime`), and what services read
-//! (`mintmark_identity::openid`).
+//! The successor of a key that external services may have cached is published for a day first. If the current key may
+//! be compromised, the successor signs immediately. See also `rotation`, `authority_lifetime` and
+//! `mintmark_identity::openid`.
 
 use std::time::Duration;
 
@@ -18,21 +16,21 @@ use super::authority_lifetime::{
 };
 use super::format::FORMAT_WITHDRAWALS;
 
-/// So long services outside can see a key before it signs. Most of them read keys once a day at least, or when they meet
-/// one that they do not know.
+/// How long a key is published before it signs. Most external services refresh keys at least daily, or when they see an
+/// unknown one.
 pub const JWT_KEY_LEAD_TIME: Duration = Duration::from_hours(24);
 
-/// So long before its end, a key is followed by the next one in any case.
+/// A key is replaced no later than this long before it expires.
 const TAKEOVER_TIME: Duration = Duration::from_hours(4);
 
-/// Whether the settings ask for another kind of key than this authority has.
+/// Returns true if the settings call for another key type or a much longer lifetime than this authority has.
 pub(super) fn has_outdated_jwt_key_type(settings: &Settings, authority: &Authority) -> bool {
     if authority.kind() != AuthorityKind::Jwt {
         return false;
     }
     let is_rsa = Jwk::from_spki(&authority.public_key_spki).is_ok_and(|key| key.is_rsa());
     let wanted = new_authority_lifetime(settings, AuthorityKind::Jwt);
-    // One that was made before the life was changed a little may end by itself.
+    // After a small change to the lifetime, the existing key may expire normally.
     let is_brief = settings.jwt_key() != JwtKey::ShortLived && life(authority) < wanted / 2;
     is_rsa != (settings.jwt_key() == JwtKey::Rs256) || is_brief
 }
@@ -43,7 +41,7 @@ fn life(authority: &Authority) -> Duration {
 }
 
 impl State {
-    /// From when on `next_authority` may sign in the place of the active authority, as far as services outside are concerned.
+    /// Returns the earliest time at which external services allow `next_authority` to replace the active one.
     pub(super) fn jwt_key_usable_from(&self, next_authority: &Authority) -> Option<Timestamp> {
         if self.format_version() < FORMAT_WITHDRAWALS {
             return None;

@@ -1,11 +1,11 @@
-//! Authorities that signed in the time that is lost.
+//! Readmits authorities that signed during the period lost in a restore.
 //!
-//! Responsible for: taking them into the bundle again, until everything that they signed has expired. Workloads keep
-//! their SVIDs, and believe each other, while their agents return one by one.
-//! Always holds: they sign nothing here; what the state knows of an authority counts, not what is said of it; one that
-//! was tainted or revoked in that time stays away; what the state forgot on purpose does not come back, because only
-//! statements from the time that is lost count.
-//! Not here: who vouches for them (`ca_server::request::lost_authorities`), taking agents back (`epoch`).
+//! They stay in the bundle until all their SVIDs have expired, so workloads keep trusting each other while their agents
+//! return one by one. They never sign here. The state's own record of an authority takes precedence over any reported
+//! one. An authority that was tainted or revoked in the lost period is not readmitted, nor is one that was deliberately
+//! pruned, because only statements from the lost period are accepted.
+//!
+//! `ca_server::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, CommandResult};
@@ -19,10 +19,10 @@ use super::bundles::check_bundle_authority;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Authorities that are taken in at once. A bundle has a few of each kind.
+/// Maximum number of authorities per command. A bundle has only a few of each kind.
 const ADOPTED_AUTHORITIES_MAX: usize = 64;
 
-/// What everybody may know of an authority.
+/// Returns the public fields of an authority.
 fn public_part(authority: &Authority) -> Authority {
     Authority {
         id: authority.id.clone(),
@@ -62,7 +62,7 @@ impl State {
 
 /// Read access to authorities that may have been lost.
 impl State {
-    /// Whether this epoch began so lately that agents from the time before may still return.
+    /// Returns true if this epoch started recently enough that agents from the previous one may still return.
     #[must_use]
     pub fn is_epoch_recent(&self, now: Timestamp) -> bool {
         self.epochs.rebirth.as_ref().is_some_and(|rebirth| {
@@ -71,8 +71,8 @@ impl State {
         })
     }
 
-    /// Whether there was a bundle of this sequence in a time that this state lacks: after the backup, or after now when
-    /// its disks were set back.
+    /// Returns true if this bundle sequence number belongs to a period that the state lacks: after the backup, or
+    /// beyond the current bundle if the disks were rolled back.
     #[must_use]
     pub fn may_have_lost_bundle(&self, bundle_sequence: u64) -> bool {
         let known = match &self.epochs.rebirth {
@@ -83,7 +83,7 @@ impl State {
         bundle_sequence > known
     }
 
-    /// What is public of the authorities in the bundle.
+    /// Returns the public fields of the authorities in the bundle.
     #[must_use]
     pub fn public_bundle_authorities(&self) -> Vec<Authority> {
         let all = self.all_authorities();
@@ -92,7 +92,7 @@ impl State {
             .collect()
     }
 
-    /// Those of `candidates`, as they would stand here, that are missing and still verify something.
+    /// Returns the candidates that are missing and unexpired, in the form in which they would be stored.
     #[must_use]
     pub fn lost_authorities(&self, candidates: &[Authority], now: Timestamp) -> Vec<Authority> {
         let candidates = candidates.iter().take(ADOPTED_AUTHORITIES_MAX);
@@ -107,7 +107,7 @@ impl State {
         lost.map(as_old).collect()
     }
 
-    /// Whether an authority that somebody names is unknown here and was not withdrawn in the time that is lost.
+    /// Returns true if a reported authority is valid, unknown here, and was not tainted or revoked in the lost period.
     #[must_use]
     pub fn may_readmit_authority(&self, candidate: &Authority) -> bool {
         let denied = |rebirth: &Rebirth| {

@@ -1,19 +1,18 @@
-//! A sorted one-to-many map: what secondary indexes are made of.
+//! A sorted one-to-many map for secondary indexes.
 //!
-//! Always holds: a key without values is not kept, and the least value stands first, so equal contents are
-//! equal maps. Most keys have one value, which takes no memory of its own.
-//! Not here: which indexes exist (each table has its own).
+//! The representation is canonical: keys without values are removed and the least value is stored inline, so maps with
+//! equal contents compare equal. Most keys have one value, which needs no extra allocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Key to the set of its values.
+/// Maps each key to a set of values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SortedMultimap<K, V>(BTreeMap<K, Values<V>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Values<V> {
     least: V,
-    /// Behind a pointer, since few keys have any. Never an empty set.
+    /// Boxed, because few keys have more than one value. Never an empty set.
     #[expect(
         clippy::box_collection,
         reason = "most have none, and an empty set is three words"
@@ -78,7 +77,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         self.0.get(key).into_iter().flat_map(Values::iter)
     }
 
-    /// All pairs from this key on, in order.
+    /// Iterates in order over all pairs, starting at key `first`.
     pub(super) fn iter_from(&self, first: Option<&K>) -> impl Iterator<Item = (&K, &V)> {
         use std::ops::Bound::{Included, Unbounded};
         let from = first.map_or(Unbounded, Included);
@@ -104,7 +103,7 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         })
     }
 
-    /// The key as it is held here, whose clones share its memory.
+    /// Returns the stored copy of a key, so that callers can share its allocation.
     pub(super) fn interned_key(&self, key: &K) -> Option<&K> {
         self.0.get_key_value(key).map(|(held, _)| held)
     }

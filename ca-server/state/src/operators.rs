@@ -1,9 +1,7 @@
-//! Operators who signed in.
+//! Records sign-ins and suspends operators.
 //!
-//! Responsible for: taking note of sign-ins, and suspending operators.
-//! Always holds: nobody signs in without a grant, or while suspended; a suspension outlasts every sign-in until an
-//! admin ends it.
-//! Not here: how somebody signs in (`ca-server`), and what an operator may do (`rights`).
+//! Signing in requires a matching grant and is refused while the operator is suspended. A suspension lasts until an
+//! admin lifts it. `ca-server` authenticates sign-ins, and `rights` enforces roles.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +18,10 @@ use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subj
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Operators that are remembered.
+/// Maximum number of stored operators.
 pub const OPERATORS_MAX: usize = 100_000;
 
-/// After this time without a sign-in an operator is forgotten, unless suspended.
+/// Operators are removed after this long without a session, unless they are suspended.
 const INACTIVE_OPERATOR_RETENTION: Duration = Duration::from_hours(90 * 24);
 
 pub(super) type Operators = BTreeMap<OperatorId, Operator>;
@@ -40,7 +38,7 @@ impl State {
             .filter(|old| old.session_key_sha256.is_none() && operator.session_key_sha256.is_none())
             && self.format_version() >= FORMAT_WITHDRAWALS
         {
-            // Another job with the same API key may have a secret that lasts longer.
+            // Another job with the same API key may have a secret that expires later.
             operator.session_until = operator.session_until.max(old.session_until);
         }
         let is_same = old.is_some_and(|old| old.signed_in_at == operator.signed_in_at);
@@ -54,7 +52,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Every rule about a sign-in; changes nothing.
+    /// Validates a sign-in without changing the state.
     pub(super) fn check_sign_in(&self, body: &PutOperator, now: Timestamp) -> Decision<Operator> {
         self.check_governance_enabled()?;
         let wire = body.operator.as_ref();
@@ -82,7 +80,7 @@ impl State {
         self.check_session_renewal(&operator)?;
         self.check_api_key_use(&operator, now)?;
         let id = SpiffeId::operator_id(self.require_trust_domain()?, &operator.id);
-        // An entry from before that path was set aside.
+        // An entry may predate the reservation of that path.
         if self.entries.with_spiffe_id(&id).next().is_some() {
             return Err(CommandRefusal::entry_has_operator_id(id));
         }
@@ -129,14 +127,14 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Has everybody sign in again: what was withdrawn in a time that is lost may be back.
+    /// Ends all sessions, because a restore may have undone revocations.
     pub(super) fn end_all_sessions(&mut self, now: Timestamp) {
         for operator in self.operators.values_mut() {
             operator.session_until = operator.session_until.min(now);
         }
     }
 
-    /// Has everybody sign in again whom an identity provider knows.
+    /// Ends the sessions of all users of the identity provider.
     pub(super) fn end_sso_sessions(&mut self, now: Timestamp) {
         let operators = self.operators.values_mut();
         for operator in operators.filter(|one| one.person_selector().is_some()) {
@@ -144,7 +142,7 @@ impl State {
         }
     }
 
-    /// Forgets operators who have not signed in for long. Who comes back is as new.
+    /// Removes long-inactive operators. One who returns is treated as new.
     pub(super) fn prune_operators(&mut self, now: Timestamp) {
         self.operators.retain(|_, operator| {
             operator.suspended
@@ -156,18 +154,17 @@ impl State {
     }
 }
 
-/// What an operator shows: the evidence of the last sign-in, and the SVID.
+/// Returns an operator's selectors: those of the last sign-in, and the one for the SVID.
 pub(super) fn operator_selectors(id: &SpiffeId, operator: &Operator) -> Selectors {
     let evidence = operator.selectors.iter().cloned();
     evidence.chain(spiffe_id_selector(id)).collect()
 }
 
-/// How a leaf names an operator that it is about.
 pub(super) fn operator_leaf_subject(id: &str) -> String {
     format!("operator/{id}")
 }
 
-/// What a change of an operator's state is called in the log.
+/// Returns the audit action for a change of an operator's state.
 pub(super) fn operator_state_action(body: &SetOperatorState) -> &'static str {
     match body.suspended {
         true => "operator.suspend",
@@ -177,13 +174,13 @@ pub(super) fn operator_state_action(body: &SetOperatorState) -> &'static str {
 
 /// Read access to operators.
 impl State {
-    /// The operator with this id.
+    /// Returns the operator with this ID.
     #[must_use]
     pub fn operator(&self, id: &OperatorId) -> Option<&Operator> {
         self.operators.get(id)
     }
 
-    /// All operators, in order of their ids.
+    /// Iterates over all operators, ordered by ID.
     pub fn operators(&self) -> impl ExactSizeIterator<Item = &Operator> {
         self.operators.values()
     }

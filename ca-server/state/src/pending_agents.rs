@@ -1,10 +1,8 @@
-//! Registration entries for agents that have not joined yet.
+//! Placeholder IDs in entries for agents that have not joined yet.
 //!
-//! Responsible for: the name that stands in an entry for an agent whose join
-//! token is unused, and replacing it when the agent joins.
-//! Always holds: from the format on that has it, such a token is in no entry,
-//! because the agent's path would show it to everybody who reads the log.
-//! Not here: leaves, which commit such paths anyway (`crate::audit`).
+//! A join token is part of its agent's path, so an entry for that agent would expose an unused token to every reader of
+//! the log. In formats that support it, entries use the token's hash instead, and switch to the real ID when the agent
+//! joins. Audit leaves only contain commitments to such paths anyway (`crate::audit`).
 
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::selector::{Selector, Selectors};
@@ -17,11 +15,10 @@ use super::apply_context::ApplyContext;
 use super::format::FORMAT_PENDING_AGENTS;
 use super::join_tokens::{AGENT_ID_SELECTOR, join_token_hash};
 
-/// What stands before the hash of a token in the path of an agent that has yet to join by it.
+/// The prefix of the token hash in the path of an agent that has not joined yet.
 pub const PENDING_AGENT_PREFIX: &str = "sha256-";
 
-/// What entries call this agent until it joins. An identity that is not an agent's, or of one that joins without a
-/// token, keeps its name.
+/// Returns the placeholder for the ID of a join token agent. Any other ID is returned unchanged.
 #[must_use]
 pub fn pending_agent_id(id: &SpiffeId) -> SpiffeId {
     let token = id.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX);
@@ -30,18 +27,18 @@ pub fn pending_agent_id(id: &SpiffeId) -> SpiffeId {
     name.unwrap_or_else(|| id.clone())
 }
 
-/// The name of an agent that has yet to join; none for an agent that joins in another way.
+/// Returns an agent's placeholder ID, or `None` if it does not use a join token.
 fn concealed(agent: &SpiffeId) -> Option<SpiffeId> {
     name_of_token(agent.trust_domain(), &join_token_hash(agent)?)
 }
 
-/// What entries call the agent that will join by the token with this hash.
+/// Returns the placeholder ID of the agent for the token with this hash.
 fn name_of_token(domain: &TrustDomain, hash: &[u8; 32]) -> Option<SpiffeId> {
     let name = format!("{PENDING_AGENT_PREFIX}{}", hex::encode(hash));
     SpiffeId::agent_id(domain, JOIN_TOKEN_METHOD, &name).ok()
 }
 
-/// Gives the parent of an entry, and nodes that it selects by their identity, other names.
+/// Maps the parent ID of an entry, and the agent IDs in its selectors.
 fn rename(entry: &mut RegistrationEntry, name: impl Fn(&SpiffeId) -> SpiffeId) {
     entry.parent_id = name(&entry.parent_id);
     entry.selectors = rename_selectors(std::mem::take(&mut entry.selectors), name);
@@ -62,7 +59,7 @@ fn rename_selectors(selectors: Selectors, name: impl Fn(&SpiffeId) -> SpiffeId) 
 }
 
 impl State {
-    /// What this identity is called in entries now: an agent that joins with a token has its own name only while it is
+    /// Returns the form in which entries currently store this ID. A join token agent has its real ID only while it is
     /// attested.
     #[must_use]
     pub fn id_as_stored_in_entries(&self, id: &SpiffeId) -> SpiffeId {
@@ -73,28 +70,28 @@ impl State {
         self.joined(&name).unwrap_or(name)
     }
 
-    /// What these selectors are in entries now.
+    /// Returns the form in which entries currently store these selectors.
     #[must_use]
     pub fn selectors_as_stored_in_entries(&self, selectors: Selectors) -> Selectors {
         rename_selectors(selectors, |id| self.id_as_stored_in_entries(id))
     }
 
-    /// Takes join tokens out of an entry, before it becomes a command. `apply()` names the agents that have joined, so the
-    /// command is the same when it is repeated after that.
+    /// Replaces the join tokens in an entry with placeholders before it is proposed. `apply()` substitutes the IDs of
+    /// agents that have joined, so a retry after the join yields the same command.
     pub fn hide_join_tokens(&self, entry: &mut RegistrationEntry) {
         if self.format_version() >= FORMAT_PENDING_AGENTS {
             rename(entry, pending_agent_id);
         }
     }
 
-    /// Gives agents the names that they have in entries.
+    /// Converts the agent IDs in an entry to their stored form.
     pub(super) fn use_current_agent_ids(&self, entry: &mut RegistrationEntry) {
         if self.format_version() >= FORMAT_PENDING_AGENTS {
             rename(entry, |id| self.id_as_stored_in_entries(id));
         }
     }
 
-    /// Whether there is an agent that joined by this token, or an entry for the one that will.
+    /// Returns true if an agent has joined with this token, or an entry refers to the agent that will.
     pub(super) fn has_agent_for_token(&self, hash: &[u8; 32]) -> bool {
         let domain = self.trust_domain();
         let Some(name) = domain.and_then(|domain| name_of_token(domain, hash)) else {
@@ -107,7 +104,7 @@ impl State {
             || selector.as_ref().is_some_and(selects)
     }
 
-    /// The entries that the agent of this token serves or has an alias by, also if it has yet to join.
+    /// Returns the child entries and node aliases of this token's agent, whether or not it has joined.
     pub(super) fn entries_of_agent_with_token(&self, hash: &[u8; 32]) -> Vec<&RegistrationEntry> {
         let domain = self.trust_domain();
         let pending = domain.and_then(|domain| name_of_token(domain, hash));
@@ -125,7 +122,7 @@ impl State {
         entries
     }
 
-    /// The agent that joined by the token with the hash in this name.
+    /// Resolves a placeholder ID to the agent that joined with its token.
     fn joined(&self, name: &SpiffeId) -> Option<SpiffeId> {
         let name = name.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
         let mut hash = [0; 32];
@@ -133,7 +130,7 @@ impl State {
         self.nodes.find_by_join_token(&hash).cloned()
     }
 
-    /// Entries of the time before this format have such tokens in clear.
+    /// Migrates entries from earlier formats, which contain tokens in plaintext.
     pub(super) fn hide_all_join_tokens(&mut self, context: &mut ApplyContext<'_>) {
         let concealed = self.entries.iter().filter_map(|old| {
             let mut entry = old.clone();
@@ -146,7 +143,7 @@ impl State {
         }
     }
 
-    /// An agent has joined: entries name it by its own name from now on.
+    /// Switches entries to the real ID of an agent that has joined.
     pub(super) fn use_joined_id_in_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -157,7 +154,7 @@ impl State {
         }
     }
 
-    /// An agent was evicted: entries name it as before it joined, so that they are still found by either name.
+    /// Switches entries back to the placeholder ID of an evicted agent, so that lookups by either ID still find them.
     pub(super) fn use_pending_id_in_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -174,7 +171,7 @@ impl State {
         };
         let of_parent = self.entries.with_parent(from);
         let aliases = self.entries.with_selector(&selector);
-        // An entry may be among both.
+        // An entry may be in both lists.
         let mut entries: Vec<RegistrationEntry> = of_parent.chain(aliases).cloned().collect();
         entries.sort_by(|a, b| a.id.cmp(&b.id));
         entries.dedup_by(|a, b| a.id == b.id);

@@ -1,9 +1,7 @@
-//! SVIDs for pods whose kubelet asks, on nodes that may have no agent.
+//! Selects the entry for a pod whose kubelet requests an SVID, on a node that may have no agent.
 //!
-//! Responsible for: which entry gives such a pod its identity.
-//! Always holds: the same entries count as for the agent of the node, if there is one; a node whose agent is banned gets
-//! nothing.
-//! Not here: what is true of a pod and of its node (`ca-server` asks Kubernetes).
+//! The same entries apply as for the node's agent, if it has one. A node whose agent is banned gets no SVIDs.
+//! `ca-server` obtains the pod's and the node's selectors from Kubernetes.
 
 use std::time::Duration;
 
@@ -19,26 +17,26 @@ use super::State;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Selectors of a node that one intent may have.
+/// Maximum number of node selectors per intent.
 const NODE_SELECTORS_MAX: usize = 256;
 
-/// So long before an authority signs, it is in the trust bundle: Kubernetes takes up to a minute and a half to write a new
-/// one into the files of pods.
+/// How long an authority is in the trust bundle before it signs. Kubernetes takes up to 90 seconds to update the bundle
+/// in a pod's files.
 const POD_BUNDLE_LEAD_TIME: Duration = Duration::from_secs(180);
 
-/// What Kubernetes says about a pod and the node that it runs on.
+/// A pod and its node, as reported by Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScheduledPod {
-    /// What is true of the pod.
+    /// The pod's selectors.
     pub selectors: Selectors,
     /// The ID that the node's agent has, or would have.
     pub agent_id: SpiffeId,
-    /// What is true of the node.
+    /// The node's selectors.
     pub node_selectors: Selectors,
 }
 
 impl State {
-    /// The entry that gives a pod its identity: of several, the one that an agent would name first.
+    /// Returns the entry for a pod's identity. If several match, it is the one that an agent would list first.
     #[must_use]
     pub fn entry_for_pod(&self, pod: &ScheduledPod, now: Timestamp) -> Option<&RegistrationEntry> {
         let with_first = |first| {
@@ -55,7 +53,7 @@ impl State {
         entries.min_by_key(|entry| (entry.created_at, &entry.id))
     }
 
-    /// Whether an intent for a pod still gives what its entry says.
+    /// Returns true if an intent for a pod still matches its entry.
     #[must_use]
     pub fn is_pod_intent_current(
         &self,
@@ -67,7 +65,7 @@ impl State {
         checked.is_ok_and(|(entry, _)| entry.spiffe_id.as_str() == intent.spiffe_id)
     }
 
-    /// The entry behind an intent for a pod, and how long its SVID may live.
+    /// Validates an intent for a pod, and returns its entry and the maximum TTL of its SVID.
     pub(super) fn check_pod_svid(
         &self,
         now: Timestamp,
@@ -93,14 +91,14 @@ impl State {
         Ok((entry, policy.x509_svid_ttl_for(entry.x509_svid_ttl)))
     }
 
-    /// From when on `next_authority` may sign in the place of the active authority, as far as the files of pods are concerned.
+    /// Returns the earliest time at which pods' bundle files allow `next_authority` to replace the active one.
     pub(super) fn earliest_activation_for_pods(
         &self,
         next_authority: &Authority,
         now: Timestamp,
     ) -> Option<Timestamp> {
         let active = self.authorities.active(next_authority.kind())?;
-        // Pods may still have certificates of an earlier authority, if the active one has not signed for long.
+        // If the active authority is new, pods may still have certificates from an earlier one.
         let mut authorities = self.authorities(next_authority.kind());
         let has_pods = active.last_pod_svid_not_after_ms != 0
             || authorities.any(|one| now.unix_millis() < one.last_pod_svid_not_after_ms);
@@ -121,7 +119,7 @@ impl State {
         let Some(attested) = self.nodes.get(agent) else {
             return self.is_entry_under_node(agent, selectors, entry, Some(now));
         };
-        // An agent has attested more than the API says about its node, such as its own service account.
+        // An attested agent has selectors that the API does not report for its node, such as its service account.
         let known = selectors.union(&attested.selectors).cloned().collect();
         !attested.record.banned && self.is_entry_under_node(agent, &known, entry, Some(now))
     }

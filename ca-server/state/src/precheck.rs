@@ -1,10 +1,7 @@
 //! Predicts whether the state would refuse a command, without proposing it.
 //!
-//! Responsible for: telling from a read whether a command would be refused, and
-//! whether a text holds a token that still opens something.
-//! Always holds: the checks are those of `apply()`; nothing changes, and no leaf
-//! is written. The state here may lag: a refusal counts only after a read index.
-//! Not here: counting who was refused (`ca_server::request::denials`).
+//! The checks are those of `apply()`, but they change nothing and append no leaf. The local state may lag, so a refusal
+//! is final only after a read index. `ca_server::request::denials` counts these refusals.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -17,13 +14,13 @@ use super::join_tokens::join_token_hash;
 use super::refusals::expand_refusal_reasons;
 
 impl State {
-    /// What `apply()` would say now to a command that anybody can cause. Others are not looked at:
-    /// they are answered by the log, which keeps a leaf of each refusal.
+    /// Returns the result that `apply()` would currently give for a command that an untrusted caller can trigger. Other
+    /// commands pass unchecked and go through the log, which records each refusal.
     #[must_use]
     pub fn precheck_command(&self, actor: &Actor, body: &Body, now: Timestamp) -> CommandResult {
         let is_looked_at = match actor.kind() {
             ActorKind::Nobody => true,
-            // Its workloads ask for what they like.
+            // An agent's workloads can request any secret.
             ActorKind::Agent => matches!(body, Body::ReleaseSecret(_)),
             _ => false,
         };
@@ -49,8 +46,7 @@ impl State {
         result
     }
 
-    /// Whether the path of this agent ends in a token that nobody has used yet, so that it must not
-    /// stand in a command.
+    /// Returns true if the agent's path ends in an unused join token, in which case it must not appear in a command.
     #[must_use]
     pub fn has_unused_token_in_path(&self, agent: &SpiffeId, now: Timestamp) -> bool {
         if self.nodes.get(agent).is_some() {

@@ -1,9 +1,7 @@
-//! Why a command, or an item of one, was refused.
+//! The reasons why a command or one of its items is refused, and their messages.
 //!
-//! Responsible for: the sentences that users read, and what the state keeps of a refusal instead.
-//! Always holds: from [`FORMAT_WITHDRAWALS`] on the state holds no sentence, so servers that word one differently still
-//! have equal states; a refusal has a stable code; nothing secret is in it.
-//! Not here: the decisions themselves.
+//! From [`FORMAT_WITHDRAWALS`] on, the state stores a reason number instead of the message, so servers with different
+//! wording still have equal states. Every refusal has a stable code and contains no secrets.
 
 use std::time::Duration;
 
@@ -12,23 +10,23 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, ItemResult, Reason, Refu
 
 use super::format::FORMAT_WITHDRAWALS;
 
-/// A decision not to do what was asked.
+/// The refusal of a command or an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CommandRefusal {
     pub(super) code: Refusal,
-    /// Its sentence, for the state.
+    /// The numbered reason that the state stores.
     pub(super) reason: Option<Reason>,
-    /// Its text, if it has no such sentence.
+    /// The message, if there is no numbered reason.
     pub(super) detail: String,
-    /// Activation only: who had not acknowledged.
+    /// For a refused activation, the parties that have not acknowledged the bundle.
     pub(super) missing_acknowledgements: Vec<String>,
 }
 
 /// Outcome of a decision.
 pub(super) type Decision<T> = Result<T, CommandRefusal>;
 
-/// Makes a constructor of [`CommandRefusal`] for each line: its number in the state, its code, its name with what it is about,
-/// and its sentence.
+/// Generates a [`CommandRefusal`] constructor from each line: the stored number, the code, the name with its fields,
+/// and the message.
 macro_rules! refusals {
     ($($number:literal $refusal:ident $name:ident($($field:ident),*)
         $frozen:literal $(, $argument:expr)* $(=> $shown:literal)?;)*) => {
@@ -44,7 +42,7 @@ macro_rules! refusals {
             })*
         }
 
-        /// The sentence for a reason.
+        /// Formats the message for a reason.
         fn sentence(reason: &Reason, format: u32) -> Option<String> {
             match reason.number {
                 $($number => {
@@ -65,11 +63,11 @@ macro_rules! refusals {
     };
 }
 
-// Frozen: up to format 4 the state has these sentences, and servers of release 0.2 have the same. To reword one, add the
-// new wording after `=>`. New refusals have numbers from 200 on, and can be reworded in place.
+// These messages are frozen: formats up to 4 store them in the state, and 0.2 servers use the same text. To reword one,
+// add the new wording after `=>`. Refusals numbered 200 and above can be reworded in place.
 //
-// The number and the fields are in the state. So which number a refusal gets is a decision like any other, and changing
-// it needs a new format. A field is a value (an id, a number), not a phrase.
+// The number and the fields are stored in the state, so changing which number a refusal gets requires a new format. A
+// field is a value, such as an ID or a number, never a phrase.
 refusals! {
     // Any command.
     3 Format needs_format(present, least)
@@ -88,7 +86,7 @@ refusals! {
     16 Invalid reserved_for_operators(id)
         "SPIFFE ID {id} is reserved: /mintmark and all below it belong to operators";
 
-    // What roles allow.
+    // Roles and scopes.
     22 OutOfRole outside_scope(id, parent)
         "this needs role tenant in a scope that holds both {id} and its parent {parent}";
     23 OutOfRole trial_outside_scope(id, parent)
@@ -268,7 +266,7 @@ refusals! {
     266 Limit withheld_often(limit) "rules have withdrawn access {limit} times within an hour; the rest is for people";
     267 Conflict grant_over(id) "grant {id} has ended; create it again";
 
-    // Tokens for services outside, and tokens of others.
+    // Tokens for external services, and external token issuers.
     230 Conflict published_too_lately(until)
         "services outside can read this key only since a short time; it may sign from {until} on";
     231 NotFound no_token_issuer(name)
@@ -297,7 +295,7 @@ refusals! {
     245 Conflict client_of_programs(issuer)
         "issuer {issuer} accepts tokens for this client from programs; give people a client ID of their own";
 
-    // Secrets of workloads.
+    // Workload secrets.
     340 NotFound no_secret(name) "there is no secret {name}";
     341 AlreadyExists secret_exists(name)
         "there is a secret {name} already; `mintmark secret rotate` gives it another value";
@@ -316,7 +314,7 @@ refusals! {
     349 NotAuthorized secret_not_for_entry(name, id) "workloads of entry {id} may not have secret {name}";
     350 NotAuthorized secret_not_for_caller() "only workloads get secrets, and people at a server's private socket";
 
-    // Other trust domains.
+    // Federation.
     280 NotFound no_federation(domain) "there is no federation with {domain}";
     281 AlreadyExists federation_exists(domain) "there is a federation with {domain} already";
     282 NotFound no_federated_bundle(domain) "there is no bundle of {domain}";
@@ -335,8 +333,8 @@ fn duration(seconds: &str) -> DurationText {
 }
 
 impl CommandRefusal {
-    /// A refusal whose text is never stored, because nobody gets it as the answer to a repeated command: it is about an
-    /// intent, or the repeated command is judged again.
+    /// Creates a refusal whose message is never stored, because it is never replayed: either it concerns an intent, or
+    /// a retried command is evaluated again.
     pub(super) fn new(code: Refusal, detail: impl Into<String>) -> Self {
         Self {
             code,
@@ -346,13 +344,15 @@ impl CommandRefusal {
         }
     }
 
-    /// A command that is wrong by itself, whatever the state is: judged again, it is refused again. Up to format 4
-    /// this text is stored, so it may not be reworded, nor may the errors of other crates that are passed on here.
+    /// Refuses a command that is invalid regardless of the state, so a retry is refused again.
+    ///
+    /// Formats up to 4 store this message. It must not be reworded, nor may errors from other crates that are passed in
+    /// here.
     pub(super) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(Refusal::Invalid, detail)
     }
 
-    /// The refusal of an item, as that of its command.
+    /// Turns the refusal of an item into the refusal of its command.
     pub(super) fn from_item_result(item: ItemResult) -> Self {
         Self {
             reason: item.reason.clone(),
@@ -360,8 +360,8 @@ impl CommandRefusal {
         }
     }
 
-    /// Whether the log has to show it. What was made from an outdated revision
-    /// is rebuilt and tried again: the retry leaves the leaf. While issuing is held, one leaf says so.
+    /// Returns true if the refusal needs an audit leaf. A stale command is rebuilt and retried, and the retry is
+    /// audited. An issuance hold is audited only once.
     pub(super) fn is_audited(&self) -> bool {
         use Refusal::{Held, NotInitialized, Stale};
         !matches!(self.code, Stale | NotInitialized | Held)
@@ -392,8 +392,8 @@ pub(super) fn not_initialized_refusal() -> CommandRefusal {
     CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialised")
 }
 
-/// What the state keeps of a result. From format 5 on, an item that is wrong by itself keeps its code only: the API refuses
-/// such items before they get here.
+/// Returns the form of a result that the state stores. From format 5 on, an invalid item keeps only its code, because
+/// the API rejects such items earlier.
 pub(super) fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
     let mut stored = result.clone();
     if format < FORMAT_WITHDRAWALS {
@@ -404,7 +404,7 @@ pub(super) fn to_stored_result(result: &CommandResult, format: u32) -> CommandRe
     stored
 }
 
-/// Puts sentences in the places of reasons.
+/// Replaces numbered reasons with their messages.
 pub(super) fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
     let say = |refusal: Refusal, reason: Option<Reason>, detail: &mut String| {
         if let Some(reason) = reason {
@@ -420,7 +420,7 @@ pub(super) fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
     }
 }
 
-/// The sentence that says which format something needs.
+/// Returns the message for a feature that needs a newer format.
 #[must_use]
 pub fn newer_format_needed_message(current_format: u32, min_format: u32) -> String {
     let mut result = CommandRefusal::needs_format(current_format, min_format).into_command_result();
@@ -428,7 +428,7 @@ pub fn newer_format_needed_message(current_format: u32, min_format: u32) -> Stri
     result.detail
 }
 
-/// The stable code of a refusal, as leaves and error texts have it.
+/// Returns the stable code of a refusal, as used in audit leaves and error messages.
 #[must_use]
 pub fn refusal_code(refusal: Refusal) -> &'static str {
     match refusal {

@@ -1,10 +1,8 @@
-//! Replacing authorities because an operator wants it.
+//! Operator-initiated replacement of authorities and of everything that they signed.
 //!
-//! Responsible for: the one job that replaces the authorities of some kinds with everything that they signed; it
-//! is started, paused, continued and aborted by commands.
-//! Always holds: at most one is under way; it ends with the step that completes it. It takes no step by itself,
-//! but makes steps due (`rotation`).
-//! Not here: how far it is (`replacement_progress`).
+//! Commands start, pause, resume and abort a replacement. At most one runs at a time, and it ends with the step that
+//! completes it. It takes no steps itself but makes them due in `rotation`; `replacement_progress` reports its
+//! progress.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -77,7 +75,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// After every step of an authority: the last one ends the replacement.
+    /// Ends the replacement if it is complete. Called after every authority transition.
     pub(super) fn finish_replacement_if_done(&mut self, now: Timestamp) {
         let is_done = self.running_replacement().is_some_and(|running| {
             running
@@ -85,13 +83,13 @@ impl State {
                 .all(|kind| self.is_kind_replaced(running, kind))
         });
         if is_done && let Some(replacement) = &mut self.replacement {
-            // 0 would mean that it still runs.
+            // 0 would mean that it is still running.
             replacement.ended_at_ms = now.unix_millis().max(1);
             replacement.paused = false;
         }
     }
 
-    /// Whether nothing is left to do for this kind.
+    /// Returns true if the replacement is complete for this kind.
     pub(super) fn is_kind_replaced(&self, replacement: &Replacement, kind: AuthorityKind) -> bool {
         let is_older = |one: &Authority| one.prepared_at_ms < replacement.started_at_ms;
         let active = self.authorities.active(kind);
@@ -103,20 +101,20 @@ impl State {
             && (replacement.keep_old || left.next().is_none())
     }
 
-    /// The last replacement of authorities, ended or not.
+    /// Returns the most recent replacement, whether or not it has ended.
     #[must_use]
     pub fn replacement(&self) -> Option<&Replacement> {
         self.replacement.as_ref()
     }
 
-    /// The replacement that is under way, paused or not.
+    /// Returns the replacement in progress, even if it is paused.
     #[must_use]
     pub fn running_replacement(&self) -> Option<&Replacement> {
         let is_running = |one: &&Replacement| one.ended_at_ms == 0;
         self.replacement.as_ref().filter(is_running)
     }
 
-    /// Whether an operator wants this authority replaced now.
+    /// Returns true if a running, unpaused replacement covers this authority.
     #[must_use]
     pub fn should_replace_authority(&self, authority: &Authority) -> bool {
         self.running_replacement().is_some_and(|running| {
@@ -126,7 +124,7 @@ impl State {
         })
     }
 
-    /// Whether the authority is also to be tainted and revoked, once another has taken its place.
+    /// Returns true if the authority has been superseded and must now be tainted and revoked.
     pub(super) fn should_withdraw_authority(&self, authority: &Authority) -> bool {
         let keeps = |running: &Replacement| running.keep_old;
         authority.state() == AuthorityState::Old
@@ -134,8 +132,8 @@ impl State {
             && !self.running_replacement().is_some_and(keeps)
     }
 
-    /// Agents that may still hold what a tainted X.509 authority signed: they have an SVID of their own that has
-    /// not expired, and have not said that everything is replaced.
+    /// Returns the agents that may still hold SVIDs from a tainted X.509 authority: their own SVID has not expired, and
+    /// they have not reported replacing everything.
     pub fn agents_with_svids_signed_by<'a>(
         &'a self,
         authority: &'a Authority,
@@ -145,13 +143,13 @@ impl State {
             .filter(move |node| node.replaced_sequence < authority.tainted_sequence)
     }
 
-    /// Agents that are waited for: neither banned nor without a valid SVID.
+    /// Returns the agents to wait for: those that are not banned and have a valid SVID.
     pub fn agents_to_wait_for(&self, now: Timestamp) -> impl Iterator<Item = &AttestedNode> {
         self.agent_records()
             .filter(move |node| !node.banned && node.svid_not_after_ms > now.unix_millis())
     }
 
-    /// Where in the log the latest authority that is still in use was tainted; 0 when none is.
+    /// Returns the log position of the latest taint among the authorities still in use, or 0 if there is none.
     #[must_use]
     pub fn latest_taint_log_index(&self) -> u64 {
         let used = self
@@ -162,7 +160,7 @@ impl State {
     }
 }
 
-/// The kinds of a replacement, in words.
+/// Formats the authority kinds of a replacement for display.
 pub(super) fn replaced_kind_names(replacement: &Replacement) -> String {
     let names: Vec<_> = replacement.kinds().map(authority_kind_name).collect();
     names.join(" and ")
@@ -177,7 +175,7 @@ fn control_action(order: Order) -> &'static str {
     }
 }
 
-/// The leaf of an order that was refused.
+/// Builds the audit leaf for a refused control command.
 pub(super) fn refused_replacement_leaf(
     context: &ApplyContext<'_>,
     body: &ControlReplacement,

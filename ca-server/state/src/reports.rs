@@ -1,8 +1,7 @@
-//! Reports that the audit log vouches for.
+//! Records the hashes of reports in the audit log, so that anyone can verify that a report is unmodified.
 //!
-//! Responsible for: the leaf by which anybody can tell that a report is as it was when it was made.
-//! Always holds: the hash of the report stands in the leaf's subject, so it takes no more than the leaf to check one.
-//! Not here: what is in a report, which whoever made it answers for.
+//! The hash is in the leaf's subject, so the leaf alone is enough for that. The log does not vouch for a report's
+//! contents.
 
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordReport};
 
@@ -11,7 +10,7 @@ use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// The longest name of a kind of report.
+/// Maximum length of a report kind.
 const KIND_MAX: usize = 32;
 
 impl State {
@@ -33,7 +32,7 @@ impl State {
     }
 }
 
-/// How a leaf names a report: `report/soc2/HASH`.
+/// Returns the audit subject of a report, such as `report/soc2/HASH`.
 #[must_use]
 pub fn report_leaf_subject(report: &RecordReport) -> String {
     format!("report/{}/{}", report.kind, hex::encode(&report.sha256))

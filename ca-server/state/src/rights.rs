@@ -1,10 +1,9 @@
-//! Checks an operator's roles for each command.
+//! Authorizes each command against the operator's roles.
 //!
-//! Responsible for: the powers that somebody with an SVID has now, and whether they reach what a command is about.
-//! Always holds: a command is judged by the state at its place in the log, so nothing is accepted after the command
-//! that ended its right; what an operator cannot see is refused as what does not exist; no role gives more power than
-//! it has, neither by an entry nor by a parent that leads to one.
-//! Not here: the table of roles (`mintmark_identity::role`), and requests (`ca-server`'s `policy`).
+//! A command is authorized against the state at its position in the log, so none is accepted after the command that
+//! revoked its permission. An object that the operator cannot see is reported as not found. No role can escalate its
+//! privileges, either through an entry or through a parent that leads to one. The roles are defined in
+//! `mintmark_identity::role`, and `ca-server`'s `policy` authorizes RPCs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,16 +25,16 @@ use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::operators::operator_selectors;
 use super::refusals::{CommandRefusal, Decision};
 
-/// How long an entry may last that somebody only tries something with.
+/// Maximum lifetime of a temporary entry.
 pub const TRIAL_ENTRY_TTL_MAX: Duration = Duration::from_hours(24);
 
-/// Once there are this many entries, only roles for the whole trust domain can create more: all servers hold them
-/// in memory.
+/// Beyond this number of entries, only roles for the whole trust domain can create more, because every server holds all
+/// entries in memory.
 pub const ENTRIES_MAX_FOR_SCOPED_ROLES: usize = 500_000;
 
 impl State {
-    /// The roles that the holder of an SVID with this ID has at `now`: none for an operator who is suspended or whose
-    /// session has ended, and none before governance was enabled.
+    /// Returns the roles of this SPIFFE ID at `now`. There are none before governance is enabled, or for an operator
+    /// who is suspended or whose session has ended.
     #[must_use]
     pub fn roles_by_id(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
         if let Some(operator) = id.operator()
@@ -49,7 +48,7 @@ impl State {
         self.roles_ignoring_session(id, now)
     }
 
-    /// The same for an SVID that is for the key with this hash. One of an earlier session gives an operator nothing.
+    /// Returns the roles of an SVID for the key with this hash. An operator's SVID from an earlier session has none.
     #[must_use]
     pub fn roles_by_svid(
         &self,
@@ -64,7 +63,7 @@ impl State {
         }
     }
 
-    /// The same, even if the operator is not signed in now: work that is under way continues.
+    /// Returns the roles even if the operator is not signed in, so that work in progress can continue.
     pub(super) fn roles_ignoring_session(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
         if self.grants.governance_enabled_at.is_none() || id.is_reserved() {
             return ScopedRoles::default();
@@ -88,7 +87,7 @@ impl State {
             .collect()
     }
 
-    /// The powers that a command is judged by. Of other actors the kind alone decides.
+    /// Returns the roles used to authorize a command. Actors other than operators are authorized by their kind alone.
     pub(super) fn roles_of_actor(&self, actor: &Actor, now: Timestamp) -> ScopedRoles {
         if actor.kind() != Kind::Operator {
             return ScopedRoles::admin();
@@ -101,7 +100,8 @@ impl State {
         )
     }
 
-    /// Whether these powers suffice for a command at all. What an entry's command is about is looked at one by one.
+    /// Checks that the roles allow this kind of command at all. The entries in a command are checked individually
+    /// later.
     pub(super) fn check_roles(roles: &ScopedRoles, body: &Body) -> Decision<()> {
         let (act, anywhere) = match body {
             Body::CreateEntries(_) | Body::CreateDelegation(_) => {
@@ -135,7 +135,7 @@ impl State {
             | Body::ChangeApprovalRule(_)
             | Body::ChangePolicy(_) => (Permission::GrantPrivileges, false),
             Body::ApproveAction(_) | Body::AddAuthenticator(_) => (Permission::Approve, false),
-            // The request or the authenticator says whose it is.
+            // Ownership is checked against the request or the authenticator.
             Body::OpenRequest(_) | Body::DenyAction(_) | Body::WithdrawAuthenticator(_) => {
                 (Permission::Read, true)
             }
@@ -154,7 +154,7 @@ impl State {
         Err(CommandRefusal::new(Refusal::OutOfRole, detail))
     }
 
-    /// Refuses an identity that only operators have, except to entries from before it was set aside.
+    /// Rejects an identity that is reserved for operators. Only entries that predate the reservation can have one.
     pub(super) fn check_not_operator_id(&self, id: &SpiffeId) -> Decision<()> {
         match self.is_reserved_for_operators(id) {
             false => Ok(()),
@@ -162,14 +162,13 @@ impl State {
         }
     }
 
-    /// Whether nobody but an operator can get this identity: `/mintmark` and all below it, once the cluster's format
-    /// knows of operators.
+    /// Returns true for `/mintmark` and paths under it, once the cluster's format supports operators.
     #[must_use]
     pub fn is_reserved_for_operators(&self, id: &SpiffeId) -> bool {
         self.format_version() >= FORMAT_GRANTS && id.is_for_operators()
     }
 
-    /// Whether the actor may create this entry, or change `existing` into it.
+    /// Checks that the actor may create this entry, or update `existing` to it.
     pub(super) fn check_may_register(
         &self,
         context: &ApplyContext<'_>,
@@ -217,15 +216,15 @@ impl State {
         Ok(())
     }
 
-    /// Whether an entry can be made or changed by somebody with this reach. Issuers of tokens belong to no scope, and an entry
-    /// below one gives nothing but its own identity.
+    /// Returns true if these scopes allow creating or updating the entry. A token issuer as the parent needs no scope,
+    /// because such an entry grants only its own identity.
     pub(super) fn allows_entry(&self, scopes: &PermittedScopes, entry: &RegistrationEntry) -> bool {
         let is_for_tokens =
             self.format_version() >= FORMAT_WITHDRAWALS && entry.parent_id.token_issuer().is_some();
         scopes.allows_entry(entry) || is_for_tokens && scopes.contains_id(&entry.spiffe_id)
     }
 
-    /// Whether the actor may delete an entry that it sees.
+    /// Checks that the actor may delete an entry that is visible to it.
     pub(super) fn check_may_delete(
         &self,
         context: &ApplyContext<'_>,
@@ -248,7 +247,8 @@ impl State {
         self.check_harmless(context, entry)
     }
 
-    /// Whether the actor may have nodes join under this alias. Who made a token has to be able to until it is used.
+    /// Checks that these roles may let nodes join under this alias. A token's creator must keep that permission until
+    /// the token is used.
     pub(super) fn check_node_alias(&self, roles: &ScopedRoles, alias: &str) -> Decision<()> {
         if roles
             .scopes_for(Permission::GrantPrivileges)
@@ -275,7 +275,7 @@ impl State {
         }
     }
 
-    /// The powers that a join token lives by: those of the operator who made it.
+    /// Returns the roles that a join token depends on, which are those of its creator.
     pub(super) fn roles_of_token_creator(&self, created_by: &str, now: Timestamp) -> ScopedRoles {
         if created_by.is_empty() {
             return ScopedRoles::admin();
@@ -325,15 +325,15 @@ impl State {
     }
 
     fn is_way_to_power(&self, context: &ApplyContext<'_>, id: &SpiffeId) -> bool {
-        // What passes this check never becomes such a way, so the answer holds for the whole command.
+        // An entry that passes this check never adds to the set, so it can be cached for the whole command.
         let ways = context
             .role_granting_ids
             .get_or_init(|| self.privileged_ids_and_ancestors());
         ways.contains(id)
     }
 
-    /// The identities with a mark or a role, and those that they stand under: whoever has one of these serves what is
-    /// below it, and could give the power to itself.
+    /// Returns the identities that are `admin`, `downstream` or hold a role, and their ancestors. An ancestor serves
+    /// its descendants, so it could obtain their privileges.
     #[must_use]
     pub fn privileged_ids_and_ancestors(&self) -> BTreeSet<SpiffeId> {
         let marked = self
@@ -344,7 +344,7 @@ impl State {
         self.with_ancestors(marked.chain(granted).collect())
     }
 
-    /// These identities, and all that they stand under.
+    /// Returns these identities and all their ancestors.
     pub(super) fn with_ancestors(&self, mut ids: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
         let mut level: Vec<SpiffeId> = ids.iter().cloned().collect();
         for _ in 0..ENTRY_DEPTH_MAX {

@@ -1,9 +1,7 @@
-//! What is due for the authorities, decided from state and time alone.
+//! Plans the rotation of authorities as a pure function of the state and the time.
 //!
-//! Always: at most one step of a kind is due at a time, and carrying it out makes another one due or none; a step
-//! that the state would refuse is not due.
-//!
-//! Not here: carrying it out (`ca_server::authority::rotation`).
+//! At most one step per kind is due at a time, and performing it makes at most one other step due. A step that the
+//! state would refuse is never due. `ca_server::authority::rotation` performs the steps.
 
 use std::time::Duration;
 
@@ -19,69 +17,70 @@ use crate::data_key::{DataKeyStep, next_data_key_step};
 use crate::jwt_keys::has_outdated_jwt_key_type;
 use crate::{State, missing_acknowledgements};
 
-/// The kinds that are kept going.
+/// The kinds of authorities that are rotated automatically.
 pub const ROTATED_KINDS: [AuthorityKind; 2] = [AuthorityKind::X509, AuthorityKind::Jwt];
 
-/// How long a prepared authority waits for the proofs of other servers before it is published. Servers without a
-/// proof by then count as missing when it is activated; they hold up nobody when it replaces what a removed server
-/// may know.
+/// How long a prepared authority waits for other servers' proofs of possession before it is published.
+///
+/// Servers without a proof by then count as missing at activation. They do not delay the replacement of a key that a
+/// removed server may know.
 pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 
-/// Agents spread the replacement of what a tainted authority signed over at least this time.
+/// Minimum period over which agents spread the replacement of a tainted authority's SVIDs.
 pub const TAINTED_SVID_SPREAD_MIN: Duration = Duration::from_secs(10);
 
-/// SVIDs that the cluster replaces in a second beside its other work: a third of what one small server signs.
+/// The rate at which SVIDs are replaced alongside normal load: a third of what one small server can sign.
 const REPLACED_PER_SECOND: u64 = 400;
 
-/// Between the last replacement that is due and the revocation: workloads take over what they were sent.
+/// Delay between the last scheduled replacement and the revocation, so that workloads can load their new SVIDs.
 const REVOCATION_GRACE: Duration = Duration::from_secs(5);
 
 /// A step of an authority's rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RotationStep {
-    /// Make an authority.
+    /// Create an authority.
     Prepare {
         /// Kind of the new authority.
         kind: AuthorityKind,
-        /// Because there is none that signs.
+        /// True if no authority can currently sign.
         cold_start: bool,
     },
-    /// Put it into the bundle.
+    /// Add the authority to the bundle.
     Publish {
-        /// Id of the authority.
+        /// ID of the authority.
         id: String,
     },
-    /// Let it sign. The one that signed before becomes old.
+    /// Make the authority active. The previously active one becomes old.
     Activate {
-        /// Id of the authority.
+        /// ID of the authority.
         id: String,
         /// Why the authority may become active.
         ground: Ground,
     },
-    /// Take it out of the bundle, or give it up.
+    /// Remove the authority from the bundle, or abandon it before it signs.
     Retire {
-        /// Id of the authority.
+        /// ID of the authority.
         id: String,
     },
-    /// Have agents replace what it signed, because an operator has it replaced.
+    /// Make agents replace the authority's SVIDs, as part of an operator-initiated replacement.
     Taint {
-        /// Id of the authority.
+        /// ID of the authority.
         id: String,
         /// Time over which agents spread the replacement.
         spread: Duration,
     },
-    /// Take it out of the bundle, now that nobody holds anything that it signed.
+    /// Remove the authority from the bundle, now that none of its SVIDs is in use.
     Revoke {
-        /// Id of the authority.
+        /// ID of the authority.
         id: String,
     },
-    /// Replace the key that encrypts all others.
+    /// Rotate the data key, which encrypts all other keys.
     DataKey(DataKeyStep),
-    /// Make the next trust-domain key.
+    /// Create the next trust-domain key.
     TrustDomainKey,
 }
 
-/// Whether its key may still be needed here.
+/// Returns true if this server may still need the authority's private key.
 #[must_use]
 pub fn is_private_key_needed(authority: &Authority) -> bool {
     use AuthorityState::{Active, Old, Prepared, Published};
@@ -95,10 +94,10 @@ fn is_on_its_way(authority: &Authority) -> bool {
     )
 }
 
-/// Authorities that this server has yet to show it can use.
+/// Returns the authorities for which this server has yet to prove possession of the key.
 #[must_use]
 pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authority> {
-    // Nobody waits for a leaving server, but it may be the only one there for now.
+    // A leaving server's proof is not required, but it may be the only server available.
     let own = state.server(node_id);
     let mine = own.is_some_and(|server| server.issuing || server.leaving);
     let due = |authority: &&Authority| {
@@ -112,7 +111,7 @@ pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authori
     }
 }
 
-/// The steps that are due: at most one for each kind and one for the data key, so that none waits for another.
+/// Returns the due steps: at most one per authority kind and per key, so that none blocks another.
 #[must_use]
 pub fn due_steps(state: &State, node_id: u64, now: Timestamp) -> Vec<RotationStep> {
     let kinds = ROTATED_KINDS.into_iter();
@@ -133,7 +132,7 @@ fn plan_kind(
 ) -> Option<RotationStep> {
     let settings = state.settings()?;
     let hybrid = kind == AuthorityKind::X509 && settings.pq() == PqMode::Hybrid;
-    // A server that was removed may keep the keys that it was sent before it left: they are replaced.
+    // A removed server may have kept the keys that it received before it left, so they are replaced.
     let is_outdated = |authority: &Authority| {
         let is_known = state.may_authority_key_be_exposed(authority);
         authority.hybrid != hybrid
@@ -149,7 +148,7 @@ fn plan_kind(
         .filter(|authority| is_on_its_way(authority))
     {
         let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
-        // Only one authority of a kind can be on its way, so this one has to go before a better one is made.
+        // Only one successor per kind can be pending, so retire this one before preparing a better one.
         if is_outdated(authority) || useless {
             return Some(RotationStep::Retire {
                 id: authority.id.clone(),
@@ -158,7 +157,7 @@ fn plan_kind(
         on_its_way = Some(authority);
     }
     let is_to_go = active.is_some_and(|active| is_outdated(active) || active.tainted);
-    // The log keeps the next key as it was sealed first: not so that a server which was removed could open it.
+    // The log retains the next key as first sealed, so wait for a data key that no removed server has.
     let is_tainted = active.is_some_and(|active| active.tainted);
     let waits_for_data_key = state.may_data_key_be_exposed() && !is_tainted;
     let step = match on_its_way {
@@ -181,7 +180,7 @@ fn plan_kind(
             plan_prepared(state, next, cold, node_id, now)
         }
         Some(next) => {
-            // Another authority above ours is there to be used.
+            // Switch early if the successor has a different upstream root.
             let root = |authority: &Authority| authority.upstream_chain.first().cloned();
             let is_to_go = is_to_go || active.is_some_and(|active| root(active) != root(next));
             plan_published(state, next, active, cold, is_to_go, now)
@@ -191,9 +190,11 @@ fn plan_kind(
         .or_else(|| withdrawal(state, kind, now))
 }
 
-/// What an operator wants to be replaced is withdrawn once another signs: first tainted, then revoked when
-/// everybody has replaced what it signed. Nobody can replace the tokens that workloads hold, so for those it ends by
-/// itself when the last one has expired, as it does if an agent keeps silent.
+/// Plans the withdrawal of a superseded authority in a replacement: it is tainted, then revoked once all its SVIDs have
+/// been replaced.
+///
+/// JWT-SVIDs that workloads hold cannot be replaced, so a JWT authority is instead retired when its last token expires.
+/// The same happens if an agent never reports back.
 fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
     let mut old = state
         .authorities(kind)
@@ -215,8 +216,8 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
     })
 }
 
-/// Over how long agents replace everything that is valid now: the more there is, the longer, but never longer
-/// than it would take anyway.
+/// Returns the period over which agents replace all valid SVIDs. It grows with their number, up to the time that
+/// regular renewal would take.
 #[must_use]
 pub fn tainted_svid_replacement_period(state: &State) -> Duration {
     let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
@@ -227,7 +228,7 @@ pub fn tainted_svid_replacement_period(state: &State) -> Duration {
     wanted.max(TAINTED_SVID_SPREAD_MIN)
 }
 
-/// From when on a tainted authority may be revoked, if nobody holds anything that it signed.
+/// Returns the earliest time at which a tainted authority may be revoked, provided that none of its SVIDs is in use.
 #[must_use]
 pub fn revocable_from(authority: &Authority) -> Timestamp {
     let spread = Duration::from_secs(authority.taint_spread_seconds).max(TAINTED_SVID_SPREAD_MIN);
@@ -243,7 +244,7 @@ fn plan_prepared(
     node_id: u64,
     now: Timestamp,
 ) -> Option<RotationStep> {
-    // A server may take this step only if it has shown itself that the key works.
+    // A server may take this step only after proving that it can use the key.
     if !next.proven_by.contains(&node_id) {
         return None;
     }
@@ -280,11 +281,11 @@ fn plan_published(
             ground: Ground::ColdStart,
         });
     }
-    // Services outside have to see the next key first.
+    // External services must see the next key first.
     if state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
         return None;
     }
-    // So have pods whose files Kubernetes writes.
+    // So must pods whose files Kubernetes writes.
     if state
         .earliest_activation_for_pods(next, now)
         .is_some_and(|end| now < end)
@@ -299,7 +300,7 @@ fn plan_published(
             ground: Ground::Acknowledged,
         });
     }
-    // A tainted authority signs nothing: to wait for anybody would stop issuance.
+    // A tainted authority cannot sign, so waiting would stop issuance.
     let unusable = active.is_some_and(|active| active.tainted);
     let for_servers = state.may_skip_acks_after_server_removal(next.kind(), &missing);
     if unusable || for_servers && has_waited(next, now) {
@@ -327,13 +328,13 @@ fn plan_published(
     }
 }
 
-/// When another one replaces this authority at the latest, if the cluster works.
+/// Returns the latest time at which a healthy cluster replaces this authority.
 #[must_use]
 pub fn replacement_deadline(authority: &Authority) -> Timestamp {
     activation_forced_at(authority_validity(authority))
 }
 
-/// An old authority whose last SVID has expired.
+/// Plans the retirement of an old authority whose last SVID has expired.
 fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
     let mut old = state
         .authorities(kind)

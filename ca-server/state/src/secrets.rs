@@ -1,10 +1,9 @@
-//! Secrets of workloads: who manages them, and whose workloads get them.
+//! Workload secrets: their metadata, sealed values and access control.
 //!
-//! Responsible for: keeping what is known of each secret, the record with its value, and every decision to hand one out.
-//! Always holds: a value leaves only after the leaf that says so, to a workload whose entry was allowed to have it by somebody
-//! with a right to the secret; an entry or a secret that is deleted takes the permission with it, so one that gets its name
-//! later has nothing; there is one value of each secret, and no other one can stand in for it.
-//! Not here: sealing and opening values (`mintmark_vault`), and which process is which workload (the agent).
+//! A value is released only after an audit leaf records it, and only to a workload whose entry was granted access by an
+//! operator who manages the secret. Deleting an entry or a secret also deletes that access, so a later object with the
+//! same name inherits nothing. Each secret has one value, which cannot be substituted by another. `mintmark_vault`
+//! encrypts values, and the agent attests workloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,10 +30,10 @@ use super::format::FORMAT_WITHDRAWALS;
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Secrets of one cluster. With the largest values they take 16 MiB.
+/// Maximum number of secrets per cluster. At the maximum value size they take 16 MiB.
 pub const SECRETS_MAX: usize = 1_000;
 
-/// All secrets, without their values.
+/// The metadata of all secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct WorkloadSecrets {
     by_name: BTreeMap<SecretName, WorkloadSecret>,
@@ -75,17 +74,16 @@ impl WorkloadSecrets {
     }
 }
 
-/// How a leaf names a secret.
 pub(super) fn secret_leaf_subject(name: &str) -> String {
     format!("secret/{name}")
 }
 
-/// How a leaf names the permission of an entry to have a secret.
+/// Returns the audit subject for an entry's access to a secret.
 pub(super) fn secret_access_leaf_subject(name: &str, entry_id: &str) -> String {
     format!("secret/{name}/{entry_id}")
 }
 
-/// What the leaf is called by which an entry gets a secret or loses it.
+/// Returns the audit action for granting or revoking an entry's access to a secret.
 pub(super) fn secret_access_action(allow: bool) -> &'static str {
     match allow {
         true => "secret.allow",
@@ -208,7 +206,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Whether the actor may give this secret to the workloads of this entry: that changes the entry too.
+    /// Checks that the actor may give this entry's workloads the secret, which also counts as changing the entry.
     fn check_may_have_secret(
         &self,
         context: &ApplyContext<'_>,
@@ -239,7 +237,7 @@ impl State {
         Ok(())
     }
 
-    /// An entry is gone. One that gets its id later has none of its secrets.
+    /// Revokes a deleted entry's access to secrets, so that a later entry with the same ID does not inherit it.
     pub(super) fn revoke_secret_access(&mut self, context: &mut ApplyContext<'_>, id: &EntryId) {
         let secrets: Vec<_> = self.secrets.of_entry(id).cloned().collect();
         for mut secret in secrets {
@@ -284,8 +282,8 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Changes nothing: every rule about handing out a value. Returns the entry whose workload gets it; `None`: a person does,
-    /// at a server's private socket.
+    /// Validates the release of a value without changing the state. Returns the entry of the receiving workload, or
+    /// `None` for a read on the admin socket.
     pub(super) fn check_secret_release(
         &self,
         actor: &Actor,
@@ -320,7 +318,7 @@ impl State {
         Ok(entry)
     }
 
-    /// The entry, if its workloads may have the secret and this agent may serve it.
+    /// Returns the entry if it has access to the secret and this agent may serve it.
     fn entry_with_secret(
         &self,
         secret: &WorkloadSecret,
@@ -333,7 +331,8 @@ impl State {
         is_allowed.then_some(entry)
     }
 
-    /// The secret with this name, if the actor may do this with it. What it cannot see is refused as what does not exist.
+    /// Returns the secret if the actor has `permission` on it. A secret that the actor cannot see is reported as not
+    /// found.
     fn managed_secret(
         &self,
         context: &ApplyContext<'_>,
@@ -350,7 +349,7 @@ impl State {
         Ok(secret)
     }
 
-    /// Whether a record can be the value of this version.
+    /// Checks that a record is a valid value for this version of the secret.
     fn check_secret_value(&self, secret: &WorkloadSecret, value: &VaultRecord) -> Decision<()> {
         if value.name != secret_vault_record_name(&secret.name, secret.version) {
             let detail = format!("the next version of {} is {}", secret.name, secret.version);
@@ -359,8 +358,8 @@ impl State {
         self.check_vault_record(value)
     }
 
-    /// Refuses to change an entry that has a secret which these roles do not reach: whoever chooses the selectors could
-    /// choose a process of their own.
+    /// Refuses changes to an entry with a secret outside the scope of these roles. Otherwise the actor could point the
+    /// selectors at their own process.
     pub(super) fn check_no_out_of_scope_secret(
         &self,
         roles: &ScopedRoles,
@@ -374,8 +373,8 @@ impl State {
         }
     }
 
-    /// The identities above entries with a secret that these roles do not reach. Whoever has one of them serves the workloads
-    /// below it, and could take their secrets.
+    /// Returns the ancestors of entries with a secret outside the scope of these roles. An ancestor serves those
+    /// workloads, so it could obtain their secrets.
     pub(super) fn ancestors_with_out_of_scope_secrets(
         &self,
         roles: &ScopedRoles,
@@ -391,18 +390,18 @@ impl State {
 
 /// Read access to secrets.
 impl State {
-    /// What is known of all secrets, in order of their names.
+    /// Iterates over the metadata of all secrets, ordered by name.
     pub fn secrets(&self) -> impl ExactSizeIterator<Item = &WorkloadSecret> {
         self.secrets.by_name.values()
     }
 
-    /// What is known of a secret.
+    /// Returns the metadata of a secret.
     #[must_use]
     pub fn secret(&self, name: &SecretName) -> Option<&WorkloadSecret> {
         self.secrets.by_name.get(name)
     }
 
-    /// By which of these entries the agent may give one of its workloads this secret.
+    /// Returns the first of these entries through which the agent may deliver the secret to a workload.
     #[must_use]
     pub fn find_entry_with_secret<'a>(
         &self,
@@ -436,7 +435,7 @@ fn check_secret_right(
     }
 }
 
-/// What a leaf says of the entry whose workloads get a secret.
+/// Describes the receiving entry in an audit leaf.
 fn entry_part(entry: &RegistrationEntry) -> EntryChange {
     EntryChange {
         entry_id: entry.id.to_string(),

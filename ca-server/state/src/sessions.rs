@@ -1,10 +1,9 @@
-//! What operators have while they are signed in.
+//! Operator sessions: their SVIDs, signing out and the erasure of names. Also audits reads on the admin socket, which
+//! bypass sessions.
 //!
-//! Responsible for: which SVIDs an operator may get, ending a session, and erasing names; and the leaf about anybody who
-//! bypasses all that through the private socket.
-//! Always holds: no SVID of an operator outlasts its session; a session that was ended is not renewed; a session that
-//! several jobs share is ended by none of them; an operator whose name was erased has none here either.
-//! Not here: signing in (`operators`), and what names say, which is sealed.
+//! No operator SVID outlasts its session, and an ended session cannot be renewed. A session that several jobs share
+//! cannot be ended by any one of them. Names are stored only in sealed vault records, so erasing the record removes the
+//! name from the state. Sign-ins are recorded in `operators`.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -23,20 +22,20 @@ use super::format::FORMAT_WITHDRAWALS;
 use super::operators::operator_leaf_subject;
 use super::refusals::{CommandRefusal, Decision};
 
-/// How long an SVID of an operator lives: then the provider is asked again.
+/// TTL of an operator's SVID. Renewing it consults the identity provider again.
 pub const OPERATOR_SVID_TTL: Duration = Duration::from_hours(1);
 
-/// What the sealed record with the name of an operator is called, before the id.
+/// The name prefix of the sealed record that holds an operator's name.
 const NAME_PREFIX: &str = "operator/";
 
-/// The vault record with what a provider calls this operator.
+/// Returns the name of the vault record that holds this operator's display name.
 #[must_use]
 pub fn operator_name_vault_record(id: &OperatorId) -> String {
     format!("{NAME_PREFIX}{id}")
 }
 
 impl State {
-    /// Whether this SVID is for an operator who is signed in. Returns its longest lifetime.
+    /// Checks that an SVID is for a signed-in operator. Returns its SPIFFE ID and maximum TTL.
     pub(super) fn check_operator_svid(
         &self,
         now: Timestamp,
@@ -59,8 +58,8 @@ impl State {
         Ok((SpiffeId::operator_id(domain, &id), ttl_max))
     }
 
-    /// Whether a renewal, which has the beginning of the session, leaves its end as it is. The session
-    /// of a person ends when that one signs in again.
+    /// Checks that a renewal, which carries its session's start time, does not extend the session. A user's session
+    /// also ends when the user signs in again.
     pub(super) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
         let Some(old) = self.operator(&operator.id) else {
             return Ok(());
@@ -135,7 +134,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Forgets the names of operators who are forgotten.
+    /// Removes the names of operators who have been pruned.
     pub(super) fn prune_operator_names(&mut self) {
         let is_gone = |name: &str| {
             let id = name.strip_prefix(NAME_PREFIX)?.parse().ok()?;

@@ -1,10 +1,6 @@
-//! The cluster itself and its settings.
+//! Initialises the cluster and changes its settings.
 //!
-//! Responsible for: the one command that makes a cluster, and changes of its
-//! settings.
-//! Always holds: a cluster is initialised once; its lifetimes fit into each
-//! other.
-//! Not here: what follows from settings elsewhere (authorities, bundle).
+//! A cluster is initialised only once, and its TTLs are always consistent with each other.
 
 use std::time::Duration;
 
@@ -28,22 +24,22 @@ use super::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WI
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use super::servers::check_first_server;
 
-/// Longest issuer of tokens: a URL.
+/// Maximum length of a token issuer URL.
 const ISSUER_MAX: usize = 2_048;
 
-/// The shortest time that audit leaves are kept: somebody may want to read what happened yesterday.
+/// Minimum retention of audit leaves, so that the previous day can always be investigated.
 const AUDIT_RETENTION_MIN_SECONDS: u64 = 24 * 60 * 60;
 
-/// Values that tell of a second factor.
+/// Maximum number of `acr` or `amr` values that indicate a second factor.
 const FACTORS_MAX: usize = 32;
 
-/// Epochs fit above the counter of a bundle sequence.
+/// The epoch must fit above the counter in a bundle's sequence number.
 pub(super) const EPOCH_MAX: u64 = (1 << 23) - 1;
 
-/// Longest certificate of the trust-domain key.
+/// Maximum size of the trust-domain key's certificate.
 const CERTIFICATE_MAX: usize = 32 * 1024;
 
-/// What a cluster is.
+/// The identity, settings and keys of an initialised cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ClusterRecord {
     pub(super) trust_domain: TrustDomain,
@@ -55,11 +51,11 @@ pub(super) struct ClusterRecord {
     pub(super) log_key: LogKey,
     pub(super) log_verifier: NoteVerifier,
     pub(super) bundle: TrustDomainBundle,
-    /// What all servers keep to.
+    /// The state format that all servers use.
     pub(super) format: u32,
 }
 
-/// Whether the people of one provider are others to the next.
+/// Returns true if the change removes or replaces the provider, so that its users' identifiers no longer apply.
 fn is_other_provider(old: &Provider, new: Option<&Provider>) -> bool {
     new.is_none_or(|new| (&old.issuer, &old.client_id) != (&new.issuer, &new.client_id))
 }
@@ -135,7 +131,7 @@ impl State {
         if self.format_version() >= FORMAT_WITHDRAWALS
             && old.is_some_and(|old| is_other_provider(old, settings.provider.as_ref()))
         {
-            // The next provider has other names for the same people: nobody is to be two.
+            // The new provider has different subjects for the same users, and one user must not act as two.
             self.end_sso_sessions(context.now);
             self.approvals.void_all_requests(context.now);
         }
@@ -202,7 +198,6 @@ fn new_cluster(body: &InitializeCluster) -> Decision<ClusterRecord> {
     })
 }
 
-/// Form of a trust-domain key.
 pub(super) fn check_trust_domain_key(key: &TrustDomainKey) -> Decision<()> {
     parse_sha256("trust_domain_key.spki_sha256", &key.spki_sha256)?;
     let length = key.certificate.len();
@@ -214,7 +209,7 @@ pub(super) fn check_trust_domain_key(key: &TrustDomainKey) -> Decision<()> {
     Ok(())
 }
 
-/// The log's origin names the trust domain, and its key is named by the origin.
+/// Checks that the log's origin belongs to the trust domain, and returns the verifier named after it.
 pub(super) fn check_log_key(key: &LogKey, trust_domain: &TrustDomain) -> Decision<NoteVerifier> {
     let public_key = parse_sha256("log_key.public_key", &key.public_key)?;
     if !key.origin.starts_with(&format!("{trust_domain}/audit/")) {
@@ -226,8 +221,8 @@ pub(super) fn check_log_key(key: &LogKey, trust_domain: &TrustDomain) -> Decisio
         .map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
-/// Settings come complete: a default that a later version changes must not
-/// split replicas.
+/// Validates settings, which must be complete. Otherwise a default that changes in a later release would make replicas
+/// diverge.
 pub(super) fn check_settings(settings: &Settings) -> Decision<TtlPolicy> {
     let ttl = |name: &str, seconds: u64| match seconds {
         0 => Err(CommandRefusal::invalid(format!("{name} is not set"))),
@@ -279,7 +274,7 @@ fn check_jwt_key(settings: &Settings) -> Decision<()> {
     }
 }
 
-/// How long each class of audit leaves is kept, in seconds.
+/// Returns the retention of each class of audit leaves, in seconds.
 fn kept(settings: &Settings) -> [u64; 3] {
     [
         settings.keep_issuances_seconds,
@@ -288,12 +283,11 @@ fn kept(settings: &Settings) -> [u64; 3] {
     ]
 }
 
-/// Whether any leaves are erased after some time.
+/// Returns true if any class of leaves has a limited retention.
 fn keeps_for_a_time(settings: &Settings) -> bool {
     kept(settings) != [0; 3]
 }
 
-/// Form of what is known of the identity provider.
 fn check_provider(provider: &Provider) -> Decision<()> {
     let is_text = |text: &String| {
         !text.is_empty() && text.len() <= ISSUER_MAX && !text.contains(char::is_control)
@@ -319,7 +313,7 @@ fn check_provider(provider: &Provider) -> Decision<()> {
     Ok(())
 }
 
-/// Reads about the cluster itself. Each is `None` before initialisation.
+/// Read access to the cluster's own properties. Each is `None` before initialisation.
 impl State {
     /// The trust domain.
     #[must_use]
@@ -327,7 +321,7 @@ impl State {
         self.cluster.as_ref().map(|cluster| &cluster.trust_domain)
     }
 
-    /// The cluster's id, drawn when it was made.
+    /// The random ID generated when the cluster was created.
     #[must_use]
     pub fn cluster_id(&self) -> Option<[u8; 16]> {
         self.cluster.as_ref().map(|cluster| cluster.cluster_id)
@@ -339,13 +333,13 @@ impl State {
         self.cluster.as_ref().map(|cluster| &cluster.settings)
     }
 
-    /// The lifetimes that follow from the settings.
+    /// The TTL policy derived from the settings.
     #[must_use]
     pub fn ttl_policy(&self) -> Option<&TtlPolicy> {
         self.cluster.as_ref().map(|cluster| &cluster.ttls)
     }
 
-    /// The trust-domain key: certificate and pin. The private half is in the vault.
+    /// The certificate and pin of the trust-domain key. The private key is in the vault.
     #[must_use]
     pub fn trust_domain_key(&self) -> Option<&TrustDomainKey> {
         self.cluster
@@ -359,7 +353,7 @@ impl State {
         self.cluster.as_ref().map(|cluster| &cluster.log_key)
     }
 
-    /// What verifies checkpoints of the audit log.
+    /// The verifier for checkpoints of the audit log.
     #[must_use]
     pub fn log_verifier(&self) -> Option<&NoteVerifier> {
         self.cluster.as_ref().map(|cluster| &cluster.log_verifier)

@@ -1,9 +1,7 @@
-//! The whole state as bytes.
+//! Encodes and decodes snapshots of the whole state.
 //!
-//! Responsible for: writing a snapshot and reading it back, with every index.
-//! Always holds: what is read back equals what was written and goes on exactly
-//! as it would have; nothing is taken from a snapshot unchecked.
-//! Not here: where snapshots are kept and how they travel (`mintmark_consensus`).
+//! A decoded state, including its rebuilt indexes, equals the original and behaves identically from then on. Decoding
+//! validates the snapshot. `mintmark_consensus` stores and transfers snapshots.
 
 use std::mem::take;
 
@@ -37,25 +35,25 @@ use super::token_exchanges::TokenExchanges;
 use super::trust_domain_key_change::TrustDomainKeyStatus;
 use super::witnesses::WitnessStatus;
 
-/// What stands before each entry in an encoded snapshot: its field number and wire type.
+/// The protobuf key that precedes each entry: its field number and wire type.
 const ENTRIES_KEY: u8 = 8 << 3 | 2;
 
-/// Bytes that are not a snapshot of a state.
+/// An error decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// Not a snapshot message at all.
+    /// The bytes are not a snapshot message.
     #[error("the snapshot is not a protobuf message")]
     InvalidEncoding(#[source] prost::DecodeError),
-    /// Written by a version that this build does not know.
+    /// The snapshot has a format that this build does not support.
     #[error("the snapshot has format version {0}, this build reads up to {FORMAT_NEWEST}")]
     UnsupportedVersion(u32),
-    /// A record breaks a rule that every stored record keeps.
+    /// A record violates an invariant of the state.
     #[error("the snapshot holds an impossible {0}")]
     InvalidRecord(&'static str),
 }
 
 impl State {
-    /// The whole state as bytes.
+    /// Encodes the whole state as a snapshot.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut snapshot = Snapshot {
@@ -115,10 +113,10 @@ impl State {
         self.encode_with_entries(snapshot)
     }
 
-    /// The bytes of the message with all entries. They are encoded one by one: as messages they would take
-    /// more memory than the whole state does.
+    /// Encodes the snapshot with all entries. They are encoded one at a time, because converting all of them to
+    /// messages would take more memory than the whole state.
     fn encode_with_entries(&self, mut rest: Snapshot) -> Vec<u8> {
-        // Fields stand in the order of their numbers, and those with a default value not at all.
+        // Fields are encoded in field number order, and default values are omitted.
         let before = Snapshot {
             version: take(&mut rest.version),
             trust_domain: take(&mut rest.trust_domain),
@@ -138,11 +136,10 @@ impl State {
         bytes
     }
 
-    /// Reads what [`State::encode`] wrote.
+    /// Decodes the output of [`State::encode`].
     ///
     /// # Errors
-    /// When the bytes are not a snapshot, are of another version, or hold what
-    /// no state can hold.
+    /// If the bytes are not a snapshot, have an unsupported version or contain an invalid record.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let mut snapshot = Snapshot::decode(bytes).map_err(SnapshotError::InvalidEncoding)?;
         if !(FORMAT_FIRST..=FORMAT_NEWEST).contains(&snapshot.version) {
@@ -189,7 +186,7 @@ impl State {
             .collect()
     }
 
-    /// Uses the messages up, so that each leaves its memory to the next entry.
+    /// Consumes the messages, so that each one's memory is freed for the next entry.
     fn restore_entries(&mut self, entries: Vec<Entry>) -> Result<(), SnapshotError> {
         for wire in entries {
             let entry = RegistrationEntry::try_from(&wire);
@@ -252,8 +249,7 @@ impl State {
                 _ => return Err(SnapshotError::InvalidRecord("tree root")),
             }
         }
-        // Every command leaves the root behind that the tree then has; what is appended later must come
-        // after it.
+        // Every command records the tree's resulting root, so the last recorded root must be the current one.
         let tree = (self.audit.frontier.size(), self.audit.frontier.root());
         if self
             .audit

@@ -1,4 +1,4 @@
-//! A cluster's state with a clock and short words for commands.
+//! A test cluster with a manual clock, and shorthands for commands.
 
 #![allow(
     missing_docs,
@@ -51,48 +51,48 @@ pub const MINUTE: i64 = 60_000;
 pub const HOUR: i64 = 60 * MINUTE;
 pub const CA_TTL: i64 = 24 * HOUR;
 
-/// What only tests ask about.
+/// Accessors that only tests use.
 impl State {
     /// How many join tokens there are, consumed and expired ones included until they are pruned.
     pub fn join_token_count(&self) -> usize {
         self.tokens.len()
     }
 
-    /// How many evictions are remembered.
+    /// Returns the number of recorded evictions.
     pub fn eviction_count(&self) -> usize {
         let evictions = self.evictions.as_ref();
         evictions.map_or(0, |evictions| evictions.encode().evicted.len())
     }
 
-    /// How many tokens of others are remembered as exchanged.
+    /// Returns the number of external tokens recorded as exchanged.
     pub fn spent_token_count(&self) -> usize {
         let exchanges = self.token_exchanges.encode();
         exchanges.map_or(0, |exchanges| exchanges.spent.len())
     }
 
-    /// What a missing quorum of witnesses forbids.
+    /// Returns the current effect of a missing witness quorum.
     pub fn missing_quorum_effect(&self, now: Timestamp) -> MissingQuorumEffect {
         self.witnesses.missing_quorum_effect(now.max(self.now))
     }
 
-    /// How many results are kept for repeated requests.
+    /// Returns the number of stored idempotent results.
     pub fn remembered_result_count(&self) -> usize {
         self.idempotency.records().count()
     }
 
-    /// What is kept for repeated requests with this key.
+    /// Returns the stored result for this idempotency key.
     pub fn remembered_result(&self, key: &[u8]) -> Option<CommandResult> {
         let record = self.idempotency.records().find(|record| record.key == key);
         record.map(|record| CommandResult::decode(&*record.result).unwrap())
     }
 
-    /// When a server that was removed last left: it may keep the keys that it was sent until then.
+    /// Returns when a removed server last left. It may have kept the keys that it received until then.
     pub fn server_left_at(&self) -> Timestamp {
         Timestamp::from_unix_millis(self.servers.last_departure_ms)
     }
 }
 
-/// Made-up key material: certificate and SPKI, of which tests need a few.
+/// A generated certificate and SPKI for tests.
 pub struct KeyMaterial {
     pub certificate: Vec<u8>,
     pub spki: Vec<u8>,
@@ -252,12 +252,12 @@ pub fn admin_actor(path: &str) -> Actor {
     }
 }
 
-/// An operator who signed in, by the byte that its id consists of.
+/// A signed-in operator whose ID repeats this byte.
 pub fn operator_actor(operator: u8) -> Actor {
     role_actor(&operator_path(operator))
 }
 
-/// A person with the key of a session.
+/// A user with a session key.
 pub fn person_actor(operator: u8, key: &SigningKey) -> Actor {
     Actor {
         key_sha256: spki_sha256(key.spki_der()).to_vec(),
@@ -265,7 +265,7 @@ pub fn person_actor(operator: u8, key: &SigningKey) -> Actor {
     }
 }
 
-/// Somebody with an SVID of this path who acts by a role.
+/// An actor with an SVID for this path, who is authorized by roles.
 pub fn role_actor(path: &str) -> Actor {
     Actor {
         kind: Kind::Operator.into(),
@@ -278,7 +278,7 @@ pub fn operator_path(operator: u8) -> String {
     format!("/mintmark/operator/{}", id_from_byte(operator))
 }
 
-/// An id that consists of one byte.
+/// An ID that repeats one byte.
 pub fn id_from_byte(byte: u8) -> String {
     hex::encode([byte; 16])
 }
@@ -315,7 +315,7 @@ pub fn token_agent(token: &str) -> String {
     format!("/spire/agent/join_token/{token}")
 }
 
-/// State, log index and clock of a made-up cluster.
+/// The state, log index and clock of a test cluster.
 #[derive(Clone)]
 pub struct TestCluster {
     pub state: State,
@@ -354,7 +354,7 @@ impl TestCluster {
         cluster
     }
 
-    /// The same in the newest format, with an admin: whoever shows `group:admins`.
+    /// Like `with_authorities`, in the newest format and with an admin grant for `group:admins`.
     pub fn with_governance() -> Self {
         let mut cluster = Self::with_authorities();
         let format = FORMAT_NEWEST;
@@ -367,7 +367,7 @@ impl TestCluster {
         cluster
     }
 
-    /// What a sign-in proposes that shows these selectors.
+    /// Builds the command for a sign-in with these selectors.
     pub fn sign_in(&self, operator: u8, shown: &[&str]) -> Body {
         let operator = Some(Operator {
             id: id_from_byte(operator),
@@ -380,7 +380,7 @@ impl TestCluster {
         Body::PutOperator(PutOperator { operator })
     }
 
-    /// The same for a person with a key, whom the identity provider knows.
+    /// Builds the sign-in of an identity provider's user with this session key.
     pub fn sign_in_person(&self, operator: u8, group: &str, key: &SigningKey) -> Body {
         let person = format!("oidc:sub:{operator}");
         let Body::PutOperator(mut body) = self.sign_in(operator, &[group, &person]) else {
@@ -392,7 +392,7 @@ impl TestCluster {
         Body::PutOperator(body)
     }
 
-    /// A person's approval of a request, as it stands now.
+    /// Builds a user's approval of a request in its current state.
     pub fn approve(&self, request: &str, key: &SigningKey) -> Body {
         let id = request.parse().unwrap();
         let action = self.state.action_request(&id);
@@ -487,7 +487,7 @@ impl TestCluster {
         result
     }
 
-    /// Whoever repeats a refused command gets the same answer, although the newest format stores no sentence.
+    /// Checks that retrying a refused command gives the same result, although the newest format stores no message.
     fn check_repeated(&self, command: Command) {
         let mut copy = self.clone();
         let format = FORMAT_NEWEST;
@@ -509,7 +509,7 @@ impl TestCluster {
         assert!(!texts.any(|text| text.contains(' ')), "{stored:?}");
     }
 
-    /// What the state says, without the audit tree and positions.
+    /// Returns the state without the audit tree and log positions.
     fn without_traces(&self) -> mintmark_proto::mintmark::state::v1::Snapshot {
         let encoded = self.state.encode();
         let mut snapshot =

@@ -1,9 +1,8 @@
-//! SVIDs for tokens of others, such as CI systems.
+//! Exchanges external tokens, such as those of CI systems, for SVIDs.
 //!
-//! Responsible for: whose tokens count, and which of them were exchanged.
-//! Always holds: a token counts once, for one key and one entry, on whichever server it is shown; it is remembered until it
-//! has expired. After a restore, no token counts that may have been exchanged in the time that is lost.
-//! Not here: verifying a token (`ca-server`), and what entries say about tokens (`mintmark_identity::token_issuer`).
+//! A token can be exchanged once across all servers, for one key and one entry, and is recorded until it expires. After
+//! a restore, any token that may have been exchanged in the lost period is rejected. `ca-server` verifies tokens, and
+//! the rules for entries are in `mintmark_identity::token_issuer`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,19 +26,19 @@ use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Issuers of one cluster.
+/// Maximum number of token issuers per cluster.
 pub const TOKEN_ISSUERS_MAX: usize = 64;
-/// Tokens that were exchanged and have not expired. Each takes about 300 bytes of every server's memory.
+/// Maximum number of exchanged, unexpired tokens. Each takes about 300 bytes of memory on every server.
 pub const SPENT_TOKENS_MAX: usize = 100_000;
-/// The longest life of a token that counts: it is remembered for so long.
+/// Maximum lifetime of an accepted token, which bounds how long it must be recorded.
 pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(24);
-/// The longest life of an SVID that a token gives. The next one needs another token.
+/// Maximum TTL of an SVID obtained with a token. Renewing it takes a new token.
 pub const EXCHANGED_SVID_TTL_MAX: Duration = Duration::from_hours(1);
-/// So long after its exchange a token gives SVIDs, to the same key: an answer may have been lost.
+/// How long an exchanged token can still obtain SVIDs for the same key, in case a response was lost.
 const EXCHANGE_WINDOW: Duration = Duration::from_secs(60);
-/// Selectors of one token.
+/// Maximum number of selectors per token.
 const TOKEN_SELECTORS_MAX: usize = 1_024;
-/// Bytes of a token's `jti` that stand in the log.
+/// A token's `jti` is truncated to this many bytes in the audit log.
 const TOKEN_ID_MAX: usize = 64;
 
 /// A token that was exchanged.
@@ -52,7 +51,7 @@ pub(super) struct SpentToken {
     entry_revision: u64,
 }
 
-/// Whose tokens count, and which have been exchanged.
+/// The trusted issuers and the tokens that have been exchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct TokenExchanges {
     issuers: BTreeMap<String, TokenIssuer>,
@@ -66,7 +65,7 @@ impl TokenExchanges {
         self.spent.insert(sha256, token);
     }
 
-    /// Forgets tokens that have expired.
+    /// Removes expired tokens.
     pub(super) fn prune(&mut self, now: Timestamp) {
         while let Some((until, sha256)) = self.by_end.first().copied() {
             if until > now {
@@ -114,7 +113,6 @@ impl TokenExchanges {
     }
 }
 
-/// How a leaf names an issuer.
 pub(super) fn token_issuer_leaf_subject(name: &str) -> String {
     format!("issuer/{name}")
 }
@@ -177,7 +175,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Refuses a provider for people whose tokens count for programs.
+    /// Rejects an identity provider whose sign-in tokens would also be accepted as workload tokens.
     pub(super) fn check_provider_is_not_token_issuer(&self, provider: &Provider) -> Decision<()> {
         let mut issuers = self.token_exchanges.issuers.values();
         match issuers.find(|issuer| is_for_sign_ins(issuer, provider)) {
@@ -186,7 +184,7 @@ impl State {
         }
     }
 
-    /// Refuses an entry for an issuer's tokens that does not say whose.
+    /// Rejects an entry under a token issuer unless its selectors are valid and identify the token's owner.
     pub(super) fn check_token_exchange_entry(&self, entry: &RegistrationEntry) -> Decision<()> {
         let issuer = entry.parent_id.token_issuer();
         let Some(name) = issuer.filter(|_| self.format_version() >= FORMAT_WITHDRAWALS) else {
@@ -228,7 +226,8 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Changes nothing: every rule about an exchange. `None` if the same key made it a moment ago.
+    /// Validates an exchange without changing the state. Returns `None` for a retry of a recent exchange with the same
+    /// key.
     pub(super) fn check_token_exchange(
         &self,
         body: &ExchangeToken,
@@ -267,11 +266,11 @@ impl State {
         }))
     }
 
-    /// Until when the token has to be remembered.
+    /// Checks a token's dates and returns until when it must be recorded.
     fn check_token_dates(&self, body: &ExchangeToken, now: Timestamp) -> Decision<Timestamp> {
         let issued = Timestamp::from_unix_millis(body.issued_at_ms);
         let expires = Timestamp::from_unix_millis(body.expires_at_ms);
-        // Servers accept a token for so long after its end, and their clocks differ.
+        // Allow for the leeway with which servers accept an expired token, and for their clock skew.
         let until = expires.saturating_add(ID_TOKEN_LEEWAY.saturating_mul(2));
         if until <= now {
             return Err(CommandRefusal::invalid("the token has expired"));
@@ -289,7 +288,7 @@ impl State {
         Ok(until)
     }
 
-    /// An entry, if it is live and nobody has changed it.
+    /// Returns an entry if it is live and still at this revision.
     pub(super) fn entry_at_revision(
         &self,
         id: &str,
@@ -305,7 +304,8 @@ impl State {
         }
     }
 
-    /// The entry for which a token was exchanged a moment ago, if it still gives the same, and how long its SVID may live.
+    /// Validates an intent for a recently exchanged token whose entry is unchanged. Returns the SPIFFE ID and maximum
+    /// TTL.
     pub(super) fn check_exchanged_svid(
         &self,
         now: Timestamp,
@@ -332,12 +332,12 @@ impl State {
     }
 }
 
-/// Whether a token with which a person signs in would count as one of this issuer's programs.
+/// Returns true if this issuer would accept a user's sign-in token as a workload token.
 fn is_for_sign_ins(issuer: &TokenIssuer, provider: &Provider) -> bool {
     (&issuer.url, &issuer.audience) == (&provider.issuer, &provider.client_id)
 }
 
-/// The leaf of an exchange, accepted or not.
+/// Builds the audit leaf of an accepted or refused exchange.
 pub(super) fn exchange_leaf(
     context: &ApplyContext<'_>,
     body: &ExchangeToken,
@@ -372,12 +372,12 @@ fn parse_shown(texts: &[String]) -> Decision<Selectors> {
 
 /// Read access to issuers and exchanges.
 impl State {
-    /// Whose tokens count, in order of their names.
+    /// Iterates over the trusted issuers, ordered by name.
     pub fn token_issuers(&self) -> impl ExactSizeIterator<Item = &TokenIssuer> {
         self.token_exchanges.issuers.values()
     }
 
-    /// Entries that give an identity for a token of this issuer that shows these selectors.
+    /// Returns the entries that match a token from this issuer with these selectors.
     #[must_use]
     pub fn entries_for_token(
         &self,
@@ -398,7 +398,7 @@ impl State {
         by_id.into_values().collect()
     }
 
-    /// The entry for which the token with this hash was exchanged, as it stands now.
+    /// Returns the current version of the entry that the token with this hash was exchanged for.
     #[must_use]
     pub fn entry_of_spent_token(&self, sha256: &[u8; 32]) -> Option<&RegistrationEntry> {
         let token = self.token_exchanges.spent.get(sha256)?;

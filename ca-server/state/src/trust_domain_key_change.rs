@@ -1,12 +1,10 @@
-//! Replacing the trust-domain key, which somebody who broke into a server may have.
+//! Rotates the trust-domain key after a server compromise.
 //!
-//! Responsible for: the way from one key to the next, in two halves. In the first, every server begins to believe
-//! both keys; in the second, every server shows its certificate by the next one. Each half ends when all servers
-//! have done their part.
-//! Always holds: whoever shows a certificate is believed by all servers; one that is down holds the half up until
-//! it is back or removed.
-//! Not here: making the key (`ca_server::authority::trust_domain_key_change`), and showing certificates
-//! (`ca_server::app`).
+//! The rotation has two phases. First every server starts trusting both keys; then every server switches to a
+//! certificate from the new key. A phase ends when all servers have confirmed it, so a server's certificate is always
+//! trusted by all others. A server that is down blocks the phase until it returns or is removed.
+//!
+//! `ca_server::authority::trust_domain_key_change` generates the key, and `ca_server::app` presents the certificates.
 
 use std::collections::BTreeSet;
 
@@ -24,20 +22,20 @@ use super::refusals::{CommandRefusal, Decision};
 use super::servers::SERVER_KEY_LENGTH_MAX;
 use super::settings::check_trust_domain_key;
 
-/// What the log calls the key.
+/// The key's audit subject.
 const SUBJECT: &str = "trust-domain-key";
 
-/// What the state knows of replacing the key.
+/// The state of the key's rotation.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct TrustDomainKeyStatus {
-    /// The replacement that is under way.
+    /// The rotation in progress.
     pub(super) change: Option<KeyChange>,
-    /// Somebody outside may have the present key.
+    /// Whether the current key may be compromised.
     pub(super) may_be_exposed: bool,
 }
 
 impl State {
-    /// Somebody else may have the keys of a server that has left, or is leaving.
+    /// Records that the keys of a removed or leaving server may be compromised.
     pub(super) fn record_server_compromise(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -114,7 +112,7 @@ impl State {
         if context.actor.node_id != body.node_id {
             return Err(CommandRefusal::only_for_itself());
         }
-        // A late repetition may still be about the first half.
+        // A late retry may still refer to the first phase.
         if let Some(change) = &mut self.keys.change
             && change.switched == body.switched
             && let Err(place) = change.done_by.binary_search(&body.node_id)
@@ -125,7 +123,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Takes the next step when no server is waited for any more.
+    /// Advances the rotation once all servers have confirmed the current phase.
     pub(super) fn advance_trust_domain_key_change(&mut self, context: &mut ApplyContext<'_>) {
         let Some(mut change) = self.keys.change.clone() else {
             return;
@@ -133,7 +131,7 @@ impl State {
         if self.servers_pending_key_change().next().is_some() {
             return;
         }
-        // Every server shows its new certificate, so nobody needs the old key any more.
+        // Every server presents its new certificate, so the old key is no longer needed.
         if change.switched {
             let old = change.other.unwrap_or_default();
             self.vault.remove_record(&old.vault_record);
@@ -141,7 +139,7 @@ impl State {
             self.note_key_step(context, "complete");
             return;
         }
-        // Every server believes both keys, so the certificates by the new one can be shown.
+        // Every server trusts both keys, so they can switch to the new certificates.
         for shown in std::mem::take(&mut change.certificates) {
             if let Some(server) = self.servers.by_id.get_mut(&shown.node_id) {
                 server.peer_certificate = shown.certificate;
@@ -154,16 +152,16 @@ impl State {
         change.done_by.clear();
         self.keys.change = Some(change);
         self.note_key_step(context, "switch");
-        // Agents hear of the pin.
+        // Notify agents of the new pin.
         context.emit(Event::SettingsChanged);
     }
 
-    /// An epoch begins with one server, which believes one key.
+    /// Abandons the rotation when an epoch starts with a single server, which trusts only one key.
     pub(super) fn abandon_trust_domain_key_change(&mut self) {
         if let Some(change) = self.keys.change.take() {
             let other = change.other.unwrap_or_default();
             self.vault.remove_record(&other.vault_record);
-            // Before the switch, the cluster still has the key that somebody else may know.
+            // Before the switch, the cluster still uses the possibly compromised key.
             self.keys.may_be_exposed |= !change.switched;
         }
     }
@@ -175,8 +173,8 @@ impl State {
         context.emit(Event::VaultChanged);
     }
 
-    /// Whether it is time to make the next trust-domain key. First the removed server has to leave, and the vault
-    /// gets another data key: the next key must not be sealed under one that somebody else has.
+    /// Returns true if the next trust-domain key should be generated now. The removed server must have left and the
+    /// data key must have been rotated, so that the new key is not sealed under a compromised one.
     #[must_use]
     pub fn needs_next_trust_domain_key(&self) -> bool {
         let is_settled = |server: &Server| !server.leaving && !server.peer_certificate.is_empty();
@@ -187,20 +185,20 @@ impl State {
             && next_data_key_step(self).is_none()
     }
 
-    /// Whether somebody outside may have the trust-domain key, or the one before that servers still believe.
+    /// Returns true if the trust-domain key, or a predecessor that servers still trust, may be compromised.
     #[must_use]
     pub fn may_trust_domain_key_be_exposed(&self) -> bool {
         let is_leaving = |server: &Server| server.compromised;
         self.keys.may_be_exposed || self.keys.change.is_some() || self.servers().any(is_leaving)
     }
 
-    /// The replacement of the key that is under way.
+    /// Returns the rotation in progress, if any.
     #[must_use]
     pub fn trust_domain_key_change(&self) -> Option<&KeyChange> {
         self.keys.change.as_ref()
     }
 
-    /// Servers that have yet to do their part of the present half.
+    /// Returns the servers that have not confirmed the current phase yet.
     pub fn servers_pending_key_change(&self) -> impl Iterator<Item = &Server> {
         let change = self.keys.change.iter();
         change.flat_map(move |change| {
@@ -209,13 +207,13 @@ impl State {
         })
     }
 
-    /// The trust-domain keys by which servers know each other: one, or two while it is being replaced.
+    /// Returns the trust-domain keys that servers authenticate each other with: one, or two during a rotation.
     pub fn trusted_peer_signing_keys(&self) -> impl Iterator<Item = &TrustDomainKey> {
         let other = self.keys.change.iter().filter_map(|one| one.other.as_ref());
         self.trust_domain_key().into_iter().chain(other)
     }
 
-    /// Agents whose configuration pins another trust-domain key than the present one.
+    /// Returns the agents whose configuration pins a key other than the current trust-domain key.
     pub fn agents_with_outdated_pin(&self) -> impl Iterator<Item = &AttestedNode> {
         let pin = self
             .trust_domain_key()
@@ -224,7 +222,7 @@ impl State {
             .filter(move |node| pin.is_some_and(|pin| pin != node.configured_pin))
     }
 
-    /// Agents whose configuration pins a trust-domain key.
+    /// Returns the agents whose configuration pins a trust-domain key.
     pub fn agents_pinning_a_key(&self) -> impl Iterator<Item = &AttestedNode> {
         self.agent_records()
             .filter(|node| !node.banned && !node.configured_pin.is_empty())

@@ -1,9 +1,7 @@
-//! What the state lost, and what it forgot on purpose.
+//! Decides how to treat an agent that presents an SVID unknown to the state.
 //!
-//! Responsible for: what is to be done when an agent shows an SVID that the state does not know.
-//! Always holds: what the state forgot on purpose never counts as lost. That is true of banned and evicted agents and of
-//! SVIDs that have expired; in doubt, the agent has to attest again.
-//! Not here: holding issuing, and taking agents back (`epoch`).
+//! Data that the state removed deliberately never counts as lost. That covers banned and evicted agents and expired
+//! SVIDs. If in doubt, the agent must attest again. `epoch` holds issuance and readmits agents.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -18,19 +16,19 @@ use super::refusals::{CommandRefusal, Decision};
 /// How to treat an agent whose SVID the state does not know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnknownAgentAction {
-    /// It stays refused: the state forgot it on purpose.
+    /// Refuse it, because the state removed it deliberately.
     Refuse,
-    /// It is taken back: it got the SVID in the time that a restore has lost.
+    /// Readmit it, because it got the SVID in the period that a restore lost.
     Readmit,
-    /// It asks again once an operator has confirmed the restore.
+    /// Have it retry after an operator has confirmed the restore.
     AwaitRestoreConfirmation,
-    /// Issuing is held: the SVID proves that a part of the past is missing.
+    /// Hold issuance, because the SVID proves that the state has lost data.
     HoldIssuance,
 }
 
 impl State {
-    /// Decides what happens to an agent that showed this SVID, whose signature was verified. The state here may
-    /// lag, so `apply()` decides again.
+    /// Decides how to treat an agent that presented this SVID, whose signature has been verified. The local state may
+    /// lag, so `apply()` checks again.
     #[must_use]
     pub fn decide_unknown_agent(&self, svid: &AdoptAgent, now: Timestamp) -> UnknownAgentAction {
         let now = now.max(self.now);
@@ -41,7 +39,7 @@ impl State {
                 UnknownAgentAction::AwaitRestoreConfirmation,
             )
         } else if self.epochs.rebirth.is_some() {
-            // The first of the two is all that formats before the present one look at.
+            // In earlier formats, `apply()` performs only the first of these two checks.
             let adopted = self.check_adoption(svid, now).map(drop);
             let checked = adopted.and_then(|()| self.check_issued_during_data_loss(svid, now));
             (checked, UnknownAgentAction::Readmit)
@@ -62,7 +60,7 @@ impl State {
             .map_or(UnknownAgentAction::Refuse, |()| answer)
     }
 
-    /// Whether an SVID whose serial number is unknown proves that a part of the past is missing.
+    /// Checks that an SVID with an unknown serial number proves data loss.
     pub(super) fn check_proof_of_data_loss(
         &self,
         presented_proof: &HoldIssuing,
@@ -74,7 +72,7 @@ impl State {
         if presented_proof.not_after_ms > now.unix_millis() {
             return Ok(());
         }
-        // Serial numbers are forgotten after that. What the agent was last given is remembered with the agent.
+        // Serial numbers are pruned on expiry, but the agent's record still has the time of its last issuance.
         let known = self.nodes.get(&agent).map(|node| last_given(&node.record));
         match known {
             Some(known) if issued_at > known.saturating_add(ISSUANCE_CLOCK_SKEW_MAX) => Ok(()),
@@ -82,7 +80,7 @@ impl State {
         }
     }
 
-    /// Whether an agent may have got this SVID in a time that the state has lost.
+    /// Checks that the agent may have received this SVID during the lost period.
     pub(super) fn check_issued_during_data_loss(
         &self,
         presented_svid: &AdoptAgent,
@@ -108,7 +106,7 @@ impl State {
         }
     }
 
-    /// Refuses an agent that is banned, or that was evicted after it got an SVID at this time.
+    /// Rejects an agent that is banned, or was evicted after an SVID was issued to it at this time.
     fn check_not_withdrawn(&self, agent: &SpiffeId, issued_at: Timestamp) -> Decision<()> {
         if self.nodes.get(agent).is_some_and(|node| node.record.banned) {
             return Err(CommandRefusal::agent_banned(agent));
@@ -120,8 +118,8 @@ impl State {
         Ok(())
     }
 
-    /// An agent without a record whose SVID is from before this time may have been evicted. A later one cannot: the
-    /// eviction would be remembered, or happened in the lost time.
+    /// Returns the time up to which evictions may be unknown. An agent without a record and with an older SVID may have
+    /// been evicted. For a newer SVID, the eviction would be recorded or would have happened in the lost period.
     fn evictions_unknown_until(&self) -> Timestamp {
         let end_of_time = Timestamp::from_unix_millis(i64::MAX);
         let remembered = self.evictions.as_ref();
@@ -135,7 +133,7 @@ impl State {
     }
 }
 
-/// When an agent last got an SVID, or attested, if it has had none since.
+/// Returns when the agent last received an SVID, or when it attested if it has had none since.
 fn last_given(record: &AttestedNode) -> Timestamp {
     let at_ms = match record.last_issued_at_ms {
         0 => record.attested_at_ms,

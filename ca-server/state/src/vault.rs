@@ -1,9 +1,6 @@
-//! Sealed records and wrapped data keys.
+//! Stores sealed records and wrapped data keys, which only `mintmark_vault` can decrypt.
 //!
-//! Responsible for: keeping the vault's bytes; nothing here can open them.
-//! Always holds: a record or a wrapped key is never replaced by one under an
-//! older data key.
-//! Not here: sealing (`mintmark_vault`).
+//! A record or wrapped key is never replaced by one under an older data key.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +13,23 @@ use super::event::Event;
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Longest name of a record.
+/// Maximum length of a record's name.
 const NAME_MAX: usize = 256;
 
-/// Longest sealed record: keys and small secrets.
+/// Maximum size of a sealed record. Records hold keys and small secrets.
 const SEALED_MAX: usize = 256 * 1024;
 
-/// Records of one vault.
+/// Maximum number of records.
 const RECORDS_MAX: usize = 10_000;
 
-/// Most data keys of one server: while records are encrypted again under the next key, the last one is still
-/// needed.
+/// Maximum number of data keys per server. The previous key is still needed while records are resealed.
 const WRAPPED_KEYS_PER_SERVER_MAX: usize = 4;
 
-/// All sealed bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct SealedVault {
     records: BTreeMap<String, VaultRecord>,
     wrapped_keys: BTreeMap<(u64, u32), WrappedDataKey>,
-    /// The newest data key that a server had when it left.
+    /// The newest data key version that a server had when it left.
     pub(super) exposed_data_key_version: u32,
 }
 
@@ -126,7 +121,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Form and order of a record that is to be stored.
+    /// Validates a record's size and data key version before it is stored.
     pub(super) fn check_vault_record(&self, record: &VaultRecord) -> Decision<()> {
         if record.name.is_empty() || record.name.len() > NAME_MAX {
             return Err(CommandRefusal::invalid(
@@ -138,7 +133,7 @@ impl State {
                 "the vault record is empty or too long",
             ));
         }
-        // Servers may have forgotten the data key before already.
+        // Servers may already have dropped the previous data key.
         if self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT
             && record.data_key_version < self.data_key_version()
         {
@@ -156,30 +151,29 @@ impl State {
         }
     }
 
-    /// The sealed record with this name.
+    /// Returns the sealed record with this name.
     #[must_use]
     pub fn vault_record(&self, name: &str) -> Option<&VaultRecord> {
         self.vault.record(name)
     }
 
-    /// All sealed records, in order of their names.
+    /// Iterates over all sealed records, ordered by name.
     pub fn vault_records(&self) -> impl Iterator<Item = &VaultRecord> {
         self.vault.records()
     }
 
-    /// The newest data key that is wrapped for this server.
+    /// Returns the newest data key that is wrapped to this server.
     #[must_use]
     pub fn wrapped_data_key(&self, node_id: u64) -> Option<&WrappedDataKey> {
         self.vault.wrapped_keys_for(node_id).next_back()
     }
 
-    /// Every data key that is wrapped for this server, the oldest first.
+    /// Iterates over the data keys that are wrapped to this server, oldest first.
     pub fn wrapped_data_keys(&self, node_id: u64) -> impl Iterator<Item = &WrappedDataKey> {
         self.vault.wrapped_keys_for(node_id)
     }
 }
 
-/// Form of a wrapped key.
 pub(super) fn check_wrapped_key(key: &WrappedDataKey) -> Decision<()> {
     if key.wrapped.is_empty() || key.wrapped.len() > SEALED_MAX {
         return Err(CommandRefusal::invalid(

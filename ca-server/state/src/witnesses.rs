@@ -1,10 +1,8 @@
-//! Witnesses of the audit log: who has to cosign it, who did, and what follows when too few do.
+//! The witness policy of the audit log, cosigned checkpoints, and the enforcement of `strict` mode.
 //!
-//! Responsible for: the cluster's policy, cosigned checkpoints, which checkpoint readers get, and refusing in mode
-//! `strict`.
-//! Always holds: a quorum counts only by cosignatures that were verified here; what readers get never becomes older;
-//! whether a quorum is missing is decided by the command's time, so all replicas agree.
-//! Not here: asking witnesses (`mintmark_audit::witnesses`).
+//! Only cosignatures that were verified here count towards a quorum. The published checkpoint never moves backwards.
+//! Command time determines whether the quorum is missing, so all replicas agree. `mintmark_audit::witnesses` contacts
+//! the witnesses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,49 +25,47 @@ use super::event::Event;
 use super::format::{FORMAT_WITHDRAWALS, FORMAT_WITNESSES};
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
-/// How long a quorum may be missing unless operators say otherwise.
+/// Default for how long the quorum may be missing.
 pub const DEFAULT_QUORUM_OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
-/// How much longer SVIDs are renewed in mode `strict` unless operators say otherwise.
+/// Default for how much longer SVIDs are renewed in `strict` mode.
 pub const DEFAULT_RENEWAL_GRACE: Duration = Duration::from_secs(24 * 3_600);
 
-/// What the limit may be: long enough for a few attempts.
+/// The allowed range of the limit in seconds. The minimum leaves time for a few attempts.
 const MISSING_QUORUM_LIMIT_RANGE: std::ops::RangeInclusive<u64> = 10..=86_400;
-/// Longest grace: half a year.
+/// Maximum grace period: half a year.
 const GRACE_MAX: u64 = 180 * 86_400;
-/// How long there must have been no quorum before readers get a checkpoint without one: they need the newest leaves
-/// too.
+/// After this long without a quorum, checkpoints are published without one, because readers need the newest leaves too.
 const PUBLISH_WITHOUT_QUORUM_AFTER: Duration = Duration::from_secs(60);
-/// Stored for a witness that a command does not mention. It is part of format 4: servers that worded it differently would have
-/// different states, and stop.
+/// Stored for a witness that a command does not mention. The text is part of format 4: servers with different wording
+/// would diverge and stop.
 const NOT_ASKED: &str = "it was not asked";
-/// Then it waits this long for the cosignatures that there are.
+/// Without a quorum, how long publication waits for whatever cosignatures are available.
 const PARTIAL_COSIGNATURE_WAIT: Duration = Duration::from_secs(10);
-/// Longest reason why a witness did not cosign.
+/// Maximum length of the stored reason why a witness did not cosign.
 const PROBLEM_MAX: usize = 300;
 
-/// What the state knows of witnesses.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct WitnessStatus {
     record: Witnessing,
-    /// The record's policy, parsed; `None` while there is none.
+    /// The parsed policy of the record, if there is one.
     policy: Option<WitnessPolicy>,
-    /// The record's new entries.
+    /// Entries that no quorum has witnessed yet.
     new_entries: BTreeSet<EntryId>,
 }
 
-/// What a missing quorum forbids in mode `strict`.
+/// What `strict` mode refuses while the quorum is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MissingQuorumEffect {
-    /// Nothing: a quorum cosigns, or the mode is not `strict`.
+    /// Nothing, because there is a quorum or the mode is not `strict`.
     AllowAll,
     /// Identities that the witnesses have not seen yet.
     RefuseNewIdentities,
-    /// SVIDs for workloads and agents, renewals included.
+    /// All SVIDs for workloads and agents, including renewals.
     RefuseAll,
 }
 
 impl WitnessStatus {
-    /// As it stands in a snapshot; `None` if nobody has ever asked for witnesses.
+    /// Encodes the status for a snapshot, or returns `None` if witnesses were never configured.
     pub(super) fn encode(&self) -> Option<Witnessing> {
         self.record.settings.as_ref()?;
         let new_entries = self.new_entries.iter().map(|id| id.as_str().to_owned());
@@ -79,7 +75,7 @@ impl WitnessStatus {
         })
     }
 
-    /// Reads what [`Self::encode`] wrote; `None` when no state can hold it.
+    /// Decodes the output of [`Self::encode`], or returns `None` if it is invalid.
     pub(super) fn decode(record: Option<&Witnessing>) -> Option<Self> {
         let Some(record) = record else {
             return Some(Self::default());
@@ -101,7 +97,7 @@ impl WitnessStatus {
         settings.map_or(WitnessMode::Off, WitnessSettings::mode)
     }
 
-    /// How long no quorum has cosigned, as of `now`.
+    /// Returns how long the quorum has been missing at `now`.
     fn missing_for(&self, now: Timestamp) -> Duration {
         let last = self.record.quorum_at_ms.max(self.record.asked_since_ms);
         now.since(Timestamp::from_unix_millis(last))
@@ -123,7 +119,7 @@ impl WitnessStatus {
         }
     }
 
-    /// Starts again, for another policy or another log, which has this checkpoint.
+    /// Resets the status for a new policy or a new log, starting from this checkpoint.
     pub(super) fn reset(&mut self, now: Timestamp, last_checkpoint: Option<&Checkpoint>) {
         if self.record.settings.is_none() {
             return;
@@ -146,7 +142,8 @@ impl WitnessStatus {
         self.new_entries.clear();
     }
 
-    /// The log has signed a checkpoint. Readers get it at once if they have none, or if no witness answers for long.
+    /// Handles a newly signed checkpoint. It is published immediately if there is none yet, or if the quorum has been
+    /// missing for long.
     pub(super) fn record_checkpoint(&mut self, now: Timestamp, checkpoint: &Checkpoint) {
         let shown = self.record.shown.as_ref();
         let is_stale = shown.is_none_or(|shown| {
@@ -159,14 +156,14 @@ impl WitnessStatus {
         }
     }
 
-    /// An entry was made.
+    /// Tracks a newly created entry in `strict` mode.
     pub(super) fn add_unwitnessed_entry(&mut self, id: &EntryId) {
         if self.mode() == WitnessMode::Strict {
             self.new_entries.insert(id.clone());
         }
     }
 
-    /// An entry has an SVID now, or is gone.
+    /// Stops tracking an entry that has received an SVID or was deleted.
     pub(super) fn remove_unwitnessed_entry(&mut self, id: &str) {
         self.new_entries.remove(id);
     }
@@ -189,7 +186,7 @@ impl WitnessStatus {
     }
 }
 
-/// The policy of these settings; `None` when there is none yet.
+/// Parses the policy in these settings, if there is one.
 fn parse(
     settings: &WitnessSettings,
     read: impl Fn(&[u8]) -> Result<WitnessPolicy, PolicyError>,
@@ -215,7 +212,7 @@ impl State {
             grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
             ..WitnessSettings::default()
         });
-        // An operator who names witnesses wants them to be asked.
+        // Setting a policy implies that its witnesses should be contacted.
         let kept = match before.mode() {
             WitnessMode::Off if body.policy.is_some() => WitnessMode::Observe.into(),
             _ => before.mode,
@@ -264,7 +261,7 @@ impl State {
         if after.grace_seconds > GRACE_MAX {
             return Err(CommandRefusal::invalid("the grace is longer than 180 days"));
         }
-        // Servers of earlier releases know only keys with Ed25519.
+        // Earlier releases support only Ed25519 keys.
         let read: fn(&[u8]) -> _ = match self.format_version() >= FORMAT_WITHDRAWALS {
             true => WitnessPolicy::parse,
             false => WitnessPolicy::parse_ed25519_only,
@@ -278,8 +275,7 @@ impl State {
                 "there is no policy that names witnesses",
             ));
         }
-        // Strict mode refuses SVIDs while a quorum is missing, so the witnesses first have to show that they
-        // cosign.
+        // Strict mode refuses SVIDs without a quorum, so require evidence that the witnesses cosign before enabling it.
         let is_proved = after.policy == before.policy
             && before.mode() == WitnessMode::Observe
             && self.witnesses.record.quorum_at_ms > 0
@@ -311,7 +307,7 @@ impl State {
         Ok(())
     }
 
-    /// Leaves no leaf when it is accepted, as a checkpoint does.
+    /// Like a checkpoint, this appends no leaf on success.
     pub(super) fn record_cosignatures(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -341,7 +337,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// The checkpoint with the cosignatures of the policy's witnesses, and nobody else's.
+    /// Verifies a cosigned checkpoint, and drops all signatures except those of the log and the policy's witnesses.
     fn check_cosignatures(
         &self,
         now: Timestamp,
@@ -349,7 +345,7 @@ impl State {
     ) -> Decision<(Checkpoint, PolicyEvaluation)> {
         let policy = match (self.witnesses.mode(), &self.witnesses.policy) {
             (WitnessMode::Observe | WitnessMode::Strict, Some(policy)) => policy,
-            // Somebody has changed that while witnesses were asked.
+            // The settings changed while the witnesses were being contacted.
             _ => return Err(CommandRefusal::new(Refusal::Stale, "no witness is asked")),
         };
         let verifier = self.log_verifier().ok_or_else(not_initialized_refusal)?;
@@ -385,17 +381,17 @@ impl State {
         Ok((checkpoint, judgement))
     }
 
-    /// Refuses, in mode `strict`, what gives an identity to somebody new while a quorum is missing.
+    /// In `strict` mode, refuses a new identity while the quorum is missing.
     pub(super) fn check_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
         self.refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
     }
 
-    /// The same for somebody who has an SVID already.
+    /// In `strict` mode, refuses a renewal once the grace period has also passed.
     pub(super) fn check_quorum_for_renewal(&self, now: Timestamp) -> Decision<()> {
         self.refuse_from(MissingQuorumEffect::RefuseAll, now)
     }
 
-    /// The one of the two that is right for an entry.
+    /// Applies the check for a new identity or for a renewal, depending on the entry.
     pub(super) fn check_quorum_for_entry(&self, now: Timestamp, id: &EntryId) -> Decision<()> {
         if self.witnesses.new_entries.contains(id) {
             return self.check_quorum_for_new_identity(now);
@@ -415,7 +411,7 @@ impl State {
     }
 }
 
-/// The mode's name, as operators write it.
+/// Returns the mode's name, as operators write it.
 #[must_use]
 pub fn witness_mode_name(mode: WitnessMode) -> &'static str {
     match mode {
@@ -427,28 +423,28 @@ pub fn witness_mode_name(mode: WitnessMode) -> &'static str {
 
 /// Read access to the state of witnesses.
 impl State {
-    /// How witnesses stand; `None` if nobody has ever asked for them.
+    /// Returns the status of the witnesses, or `None` if they were never configured.
     #[must_use]
     pub fn witness_status(&self) -> Option<&Witnessing> {
         let record = &self.witnesses.record;
         record.settings.as_ref().map(|_| record)
     }
 
-    /// The policy by which witnesses are asked; `None` while they are not.
+    /// Returns the witness policy, or `None` while witnessing is off.
     #[must_use]
     pub fn witness_policy(&self) -> Option<&WitnessPolicy> {
         let policy = self.witnesses.policy.as_ref();
         policy.filter(|_| self.witnesses.mode() != WitnessMode::Off)
     }
 
-    /// For how long no quorum of witnesses has cosigned the log; `None` while none is asked.
+    /// Returns how long the quorum has been missing, or `None` while witnessing is off.
     #[must_use]
     pub fn quorum_missing_duration(&self, now: Timestamp) -> Option<Duration> {
         self.witness_policy()?;
         Some(self.witnesses.missing_for(now.max(self.now)))
     }
 
-    /// The checkpoint for readers of the log: with the cosignatures of witnesses, if they are asked.
+    /// Returns the checkpoint that is served to readers, with cosignatures if witnessing is on.
     #[must_use]
     pub fn published_checkpoint(&self) -> Option<&Checkpoint> {
         let shown = self.witnesses.record.shown.as_ref();

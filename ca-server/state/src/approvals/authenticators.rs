@@ -1,9 +1,9 @@
-//! Security keys, phones and computers with which people approve.
+//! Registers and revokes the WebAuthn authenticators that users approve with.
 //!
-//! Responsible for: whose authenticators they are, and withdrawing them.
-//! Always holds: who adds one has shown that it signs; one that was withdrawn stays so, for everybody, and whatever it has
-//! approved counts no more unless the action is done; no other page than the cluster's counts.
-//! Not here: what an authenticator signs (`mintmark_identity::webauthn`), and whether an approval counts (`signatures`).
+//! Registration requires proof of possession. Revocation is permanent and applies to all operators, and it removes the
+//! authenticator's approvals from requests that have not been executed. Only assertions from the cluster's approval
+//! page are accepted. `mintmark_identity::webauthn` verifies assertions, and `signatures` decides whether an approval
+//! counts.
 
 use std::collections::BTreeMap;
 
@@ -22,27 +22,25 @@ use super::super::format::FORMAT_WITHDRAWALS;
 use super::super::refusals::{CommandRefusal, Decision};
 use super::is_pending;
 
-/// All authenticators, with those that were withdrawn.
+/// Maximum number of authenticators, including revoked ones.
 pub const AUTHENTICATORS_MAX: usize = 10_000;
-/// Those of one person that count.
+/// Maximum number of unrevoked authenticators per user.
 pub const AUTHENTICATORS_PER_OPERATOR_MAX: usize = 10;
-/// The longest name in bytes.
+/// Maximum length of a name in bytes.
 const NAME_MAX: usize = 64;
-/// The longest part of what an authenticator answers. The browser's part has the address of the page in it.
+/// Maximum length of each field of an assertion. The client data includes the page's origin.
 const ASSERTION_FIELD_BYTES_MAX: usize = 1024;
-/// Bytes of the hash of a key that name an authenticator.
+/// Length of the key hash prefix that serves as an authenticator's ID.
 const ID_LENGTH: usize = 16;
 
-/// All authenticators, by their ids.
+/// All authenticators, keyed by ID.
 pub(super) type Authenticators = BTreeMap<String, Authenticator>;
 
-/// What an authenticator with this key is called.
 fn authenticator_id(public_key: &[u8]) -> String {
     let hash = Sha256::digest(public_key);
     hex::encode(hash.get(..ID_LENGTH).unwrap_or_default())
 }
 
-/// How a leaf names one.
 pub(in super::super) fn authenticator_leaf_subject(id: &str) -> String {
     format!("authenticator/{id}")
 }
@@ -56,7 +54,7 @@ impl State {
         self.check_format(FORMAT_WITHDRAWALS)?;
         self.check_governance_enabled()?;
         let person = self.approving_person(context.actor)?;
-        // Others have looked at it, or a copied key could add one.
+        // Require an approval or a recent sign-in. Otherwise a stolen session key could register an authenticator.
         if context.approval.is_none() && !person.is_sign_in_fresh(context.now) {
             return Err(CommandRefusal::sign_in_too_old());
         }
@@ -139,7 +137,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// The authenticator that has signed, if its owner can approve with it now.
+    /// Returns the authenticator of an assertion if its owner can currently approve with it.
     pub(super) fn usable_authenticator(
         &self,
         assertion: &Assertion,
@@ -149,7 +147,7 @@ impl State {
         let found = all.find(|one| one.credential_id == assertion.credential_id);
         let found = found.filter(|one| one.withdrawn_at_ms == 0);
         let found = found.ok_or_else(CommandRefusal::authenticator_unknown)?;
-        // Who has left the company has no session any more, but may still have the authenticator.
+        // A former employee may still have the authenticator, but no longer has a session.
         match self.owner(found).is_some_and(|owner| owner.is_active(now)) {
             true => Ok(found),
             false => Err(CommandRefusal::signed_out()),
@@ -161,7 +159,7 @@ impl State {
         self.operator(&id)
     }
 
-    /// Whether this key has signed the challenge on the cluster's page.
+    /// Verifies that this key signed the challenge on the cluster's approval page.
     pub(super) fn verify_assertion(
         &self,
         assertion: &Assertion,
@@ -193,21 +191,20 @@ impl State {
         }
     }
 
-    /// Forgets the authenticators of operators who are forgotten. Those that were withdrawn stay, so that nobody adds them
-    /// again.
+    /// Removes the authenticators of pruned operators. Revoked ones are kept so that they cannot be registered again.
     pub(in super::super) fn prune_authenticators(&mut self) {
         let mut all = std::mem::take(&mut self.approvals.authenticators);
         all.retain(|_, one| one.withdrawn_at_ms != 0 || self.owner(one).is_some());
         self.approvals.authenticators = all;
     }
 
-    /// Whether only authenticators approve.
+    /// Returns true if the rule accepts approvals only from authenticators.
     pub(super) fn requires_authenticators(&self) -> bool {
         self.approval_rule()
             .is_some_and(|rule| rule.demands_authenticators)
     }
 
-    /// Whether somebody can approve in the way that the rule demands.
+    /// Returns true if the operator has an authenticator, or the rule does not require one.
     pub(super) fn meets_authenticator_requirement(&self, operator: &SpiffeId) -> bool {
         let mut all = self.approvals.authenticators.values();
         !self.requires_authenticators()
@@ -217,13 +214,13 @@ impl State {
 
 /// Read access to authenticators.
 impl State {
-    /// Where people approve with an authenticator, if there is such a page.
+    /// Returns the origin of the approval page, if one is configured.
     #[must_use]
     pub fn approval_page(&self) -> Option<ApprovalPageOrigin> {
         ApprovalPageOrigin::parse(&self.approvals.page).ok()
     }
 
-    /// All authenticators, in order of their ids, also those that were withdrawn.
+    /// Iterates over all authenticators, including revoked ones, ordered by ID.
     pub fn authenticators(&self) -> impl ExactSizeIterator<Item = &Authenticator> {
         self.approvals.authenticators.values()
     }

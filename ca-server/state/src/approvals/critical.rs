@@ -1,9 +1,8 @@
-//! Which commands others have to approve.
+//! Classifies commands by whether they need approval.
 //!
-//! Responsible for: what approvals have to do with each command, in one list.
-//! Always holds: what takes from everybody or gives power is critical; what takes from one party never waits; a new command
-//! does not compile before it has a class here.
-//! Not here: who may send a command at all (`command`, `rights`).
+//! A command is critical if it grants privileges or takes something away from the whole trust domain. Revoking a single
+//! party's access never waits for approval. The match is exhaustive, so a new command does not compile until it is
+//! classified. `command` and `rights` decide who may send a command at all.
 
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::grant::Grant;
@@ -21,20 +20,21 @@ use super::super::State;
 use super::super::api_keys::api_key_selector;
 use super::super::refusals::{CommandRefusal, Decision};
 
-/// What approvals have to do with a command.
+/// Whether a command needs approval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandClass {
-    /// Others have to approve it.
+    /// It always needs approval.
     Critical,
-    /// They have to if it gives power: to a marked entry, by a role, or as a token that leads to either.
+    /// It needs approval if it grants privileges: an `admin` or `downstream` entry, a role, or a token that leads to
+    /// either.
     CriticalIfPrivileged,
-    /// It takes from one party, or is nothing that others care about.
+    /// It revokes a single party's access, or does not affect others.
     NoApprovalNeeded,
-    /// Servers, agents and strangers send it, or people about themselves.
+    /// It is sent by servers, agents or unauthenticated callers, or by users about themselves.
     Internal,
 }
 
-/// The class of a command.
+/// Classifies a command.
 #[must_use]
 #[expect(clippy::too_many_lines, reason = "a line for each command")]
 pub fn command_class(body: &Body) -> CommandClass {
@@ -53,7 +53,7 @@ pub fn command_class(body: &Body) -> CommandClass {
         | Body::RaiseFormat(_)
         | Body::BeginEpoch(_)
         | Body::NoteBackup(_)
-        // These decide who gets an identity, or whom workloads trust.
+        // These determine who gets an identity, or whom workloads trust.
         | Body::PutTokenIssuer(_)
         | Body::PutFederation(_)
         | Body::AppendAuthorities(_) => CommandClass::Critical,
@@ -78,7 +78,7 @@ pub fn command_class(body: &Body) -> CommandClass {
         | Body::RecordReport(_)
         | Body::OpenIncident(_)
         | Body::ChangeIncident(_)
-        // Values leave only to workloads, and to the private socket.
+        // Secret values are released only to workloads and the admin socket.
         | Body::CreateSecret(_)
         | Body::UpdateSecret(_)
         | Body::DeleteSecret(_)
@@ -126,14 +126,14 @@ pub fn command_class(body: &Body) -> CommandClass {
 }
 
 impl State {
-    /// Whether others have to approve this command of this actor first. At the private socket nothing waits.
+    /// Returns true if this actor's command needs approval first. Commands on the admin socket never do.
     #[must_use]
     pub fn needs_approval(&self, actor: &Actor, body: &Body) -> bool {
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
         is_remote && self.approval_rule().is_some() && self.is_subject_to_approval(actor, body)
     }
 
-    /// Whether a command is critical, or the site's policy has it approved.
+    /// Returns true if a command is critical, or the site policy requires approvals for it.
     pub(super) fn is_subject_to_approval(&self, actor: &Actor, body: &Body) -> bool {
         let is_demanded = || {
             let is_request = matches!(body, Body::OpenRequest(_));
@@ -142,7 +142,7 @@ impl State {
         self.is_critical(body) || is_demanded()
     }
 
-    /// Whether a command takes from everybody or gives power.
+    /// Returns true if a command grants privileges or takes something away from the whole trust domain.
     pub(super) fn is_critical(&self, body: &Body) -> bool {
         match command_class(body) {
             CommandClass::Critical => true,
@@ -180,7 +180,7 @@ impl State {
         }
     }
 
-    /// Whether one of these entries is marked, or gives an identity that has power already.
+    /// Returns true if any entry is `admin` or `downstream`, or assigns an identity that already has privileges.
     fn gives_power_by<'a>(&self, mut entries: impl Iterator<Item = &'a Entry>) -> bool {
         let ways = std::cell::OnceCell::new();
         entries.any(|entry| {
@@ -192,7 +192,7 @@ impl State {
         })
     }
 
-    /// Whether who joins by this token is a server, or a node that could give itself a mark or a role.
+    /// Returns true if the token admits a server, or a node that could obtain a privileged identity.
     fn token_gives_power(&self, alias: &str, token_sha256: &[u8]) -> bool {
         let alias = SpiffeId::parse(alias).ok();
         if alias.as_ref().is_some_and(SpiffeId::is_server) {
@@ -206,7 +206,8 @@ impl State {
             || served.any(|entry| ways.contains(&entry.spiffe_id))
     }
 
-    /// Whoever has a new secret of this key has what is granted to the key, also after losing an own role.
+    /// Returns true if a grant names this key. The holder of a new secret gets the key's roles, and keeps them after
+    /// losing their own.
     fn is_key_with_role(&self, id: &str) -> bool {
         let selector = id.parse().ok().and_then(|id| api_key_selector(&id));
         selector.is_some_and(|selector| {
@@ -216,7 +217,7 @@ impl State {
         })
     }
 
-    /// Whether a grant only ends sooner or reaches less far than before: that takes from its holders.
+    /// Returns true if an update only shortens a grant or narrows its scope, which reduces its holders' access.
     fn only_narrows(&self, body: &PutGrant) -> bool {
         let new = body
             .grant
@@ -231,7 +232,7 @@ impl State {
             && new.ends_no_later_than(old)
     }
 
-    /// SHA-256 of what a command is about, as far as somebody else could change it while the request waits.
+    /// Hashes the objects that a command affects, to detect changes while its request is pending.
     pub(super) fn affected_objects_sha256(&self, body: &Body) -> Decision<Vec<u8>> {
         let mut hasher = Sha256::new();
         match body {
@@ -270,7 +271,7 @@ impl State {
                     hasher.update(old.unwrap_or_default().to_be_bytes());
                 }
             }
-            // Whatever was ended meanwhile stays ended.
+            // An issuer or federation that was removed in the meantime must stay removed.
             Body::PutTokenIssuer(body) => {
                 let name = body.issuer.as_ref().map_or("", |issuer| &issuer.name);
                 let old = self.token_issuers().find(|one| one.name == name);
@@ -315,8 +316,8 @@ impl State {
     }
 }
 
-/// What can be done at once in an emergency: it stops harm, or keeps the service running. Nothing in it hands out the
-/// cluster's keys, or changes who decides from the next day on.
+/// Returns true for actions that may skip approval in an emergency, because they contain damage or keep the service
+/// running. None of them exports the cluster's keys or changes who has authority for more than a day.
 pub(super) fn is_allowed_in_emergency(
     body: &Body,
     is_short_lived_grant: impl Fn(&PutGrant) -> bool,

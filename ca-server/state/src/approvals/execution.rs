@@ -1,9 +1,8 @@
-//! Doing what was approved.
+//! Executes approved actions.
 //!
-//! Responsible for: carrying an action out with its last approval, and letting a server do once what needs its secrets.
-//! Always holds: who asked still has the right, and what the action is about is as it was when people read it; an approval
-//! is for one action, and used up by it.
-//! Not here: whether enough people approved (`requests`).
+//! An action runs with its last approval. If it needs a server's secrets, the approval instead allows a server to
+//! perform it once. The requester must still be authorized, and the affected objects must be unchanged since the
+//! approvers saw them. An approval covers one action and is consumed by it.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -27,11 +26,11 @@ use super::super::command::refused_command_leaf;
 use super::super::refusals::{CommandRefusal, Decision, to_stored_result};
 use super::{decode_action, end};
 
-/// Certificates begin earlier than they are issued, by this at the most.
+/// Maximum backdating of a certificate.
 const BACKDATE_MAX_MS: i64 = 60_000;
 
 impl State {
-    /// Does what a request asks for, in the name of who asked. The request remembers what came of it.
+    /// Executes a request on behalf of its requester, and stores the result in the request.
     pub(super) fn execute_request(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
         let Some(request) = self.approvals.requests.get(id).cloned() else {
             return;
@@ -73,7 +72,7 @@ impl State {
         }
     }
 
-    /// The action, if who asked may still ask for it and nothing has changed that it is about.
+    /// Returns the action if the requester is still authorized to request it and the affected objects are unchanged.
     fn current_action(
         &self,
         request: &ActionRequest,
@@ -84,11 +83,11 @@ impl State {
         let objects = self.affected_objects_sha256(&action).ok()?;
         let by_admins_only = self.check_may_request(actor, &action, now).ok()?;
         let is_same = objects == request.objects_sha256 && request.epoch == self.epoch();
-        // Somebody who lost a role since needs other approvals.
+        // A requester who has since lost a role needs different approvers.
         (is_same && (!by_admins_only || request.by_admins_only)).then_some(action)
     }
 
-    /// Decides about the action as if it had just been sent.
+    /// Applies the action as if it had just been submitted.
     fn perform(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -111,7 +110,7 @@ impl State {
         })
     }
 
-    /// Does a part of a command that somebody else answers for.
+    /// Runs part of a command on behalf of another actor.
     pub(super) fn on_behalf_of<T>(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -136,7 +135,7 @@ impl State {
         result
     }
 
-    /// Who asked need not be signed in any more.
+    /// The requester does not need to be signed in any longer.
     fn roles_of_requester(&self, actor: &Actor, now: Timestamp) -> ScopedRoles {
         if actor.kind() != Kind::Operator {
             return ScopedRoles::admin();
@@ -148,7 +147,7 @@ impl State {
         )
     }
 
-    /// Finds the approval that a command names, if it names one and needs it.
+    /// Looks up the approval that a command refers to, if the command needs one.
     pub(in super::super) fn find_approval(
         &self,
         context: &ApplyContext<'_>,
@@ -181,7 +180,7 @@ impl State {
         }))
     }
 
-    /// Notes that a command has done what was allowed once.
+    /// Marks a one-time approval as used after its command succeeds.
     pub(in super::super) fn record_approval_used(
         &mut self,
         approval: UsedApproval,
@@ -200,14 +199,14 @@ impl State {
     }
 }
 
-/// Whether a command was accepted, and with it at least one of its parts if it has any.
+/// Returns true if the command was accepted and, if it has items, at least one of them was.
 fn has_done_something(result: &CommandResult) -> bool {
     let mut items = result.items.iter();
     result.refusal() == Refusal::Unspecified
         && (result.items.is_empty() || items.any(|item| item.refusal() == Refusal::Unspecified))
 }
 
-/// Whether a command is what was allowed; `Some(true)` if nothing is allowed after it.
+/// Returns `None` if the approval does not cover the command, and otherwise whether the command consumes it.
 fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
     let is_it = match (allowed.action.as_ref()?, body) {
         (Allowed::Mint(mint), Body::IssueBatch(batch)) => {
@@ -236,7 +235,7 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
             let mut revoked = body.revoked_authorities.iter();
             body.epoch == allowed.epoch && revoked.all(|id| allowed.authorities.contains(id))
         }
-        // Before the epoch begins, what was withdrawn in the lost time is withdrawn again.
+        // Before the new epoch starts, revocations that the restore lost are repeated.
         (Allowed::ConfirmRestore(allowed), Body::TaintAuthority(body)) => {
             let is_named = allowed.authorities.contains(&body.authority_id);
             return is_named.then_some(false);
@@ -251,7 +250,7 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
     is_it.then_some(true)
 }
 
-/// Whether a new token is good for no longer than was allowed, and comes with nothing else.
+/// Returns true if a new token expires within the approved TTL and creates no alias entry.
 fn ends_in_time(body: &CreateJoinToken, ttl_seconds: u64, now: Timestamp) -> bool {
     let life = Duration::from_secs(ttl_seconds).saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
     let latest = now.saturating_add(life).unix_millis();

@@ -1,10 +1,10 @@
-//! The site's policy: rules in Rego that deny what somebody wants from afar, or have others approve it.
+//! The site policy: Rego rules that deny remote commands or require approvals for them.
 //!
-//! Responsible for: its text, and which commands it is asked about.
-//! Always holds: nothing is accepted that an older policy has judged; withdrawing access never waits for a policy, and neither
-//! does mending it.
-//! Not here: evaluating it. Servers do that before they propose a command, because `apply()` must give the same result in
-//! every version and on every machine, however slow.
+//! This module stores the policy and determines which commands it applies to. A command that was evaluated against an
+//! older policy is rejected. Revoking access and changing the policy are never subject to it.
+//!
+//! Servers evaluate the policy before they propose a command, because `apply()` must give the same result in every
+//! release and on every host, however slow.
 
 use std::cell::OnceCell;
 
@@ -27,7 +27,7 @@ use super::super::grants::grant_leaf;
 use super::super::refusals::{CommandRefusal, Decision};
 use super::{CommandClass, command_class, decode_action};
 
-/// The longest policy in bytes. It has to fit into a request.
+/// Maximum size of a policy in bytes. It must fit into an approval request.
 pub const POLICY_BYTES_MAX: usize = 24 * 1024;
 
 impl State {
@@ -41,7 +41,7 @@ impl State {
         if body.text.len() > POLICY_BYTES_MAX {
             return Err(CommandRefusal::policy_too_long(POLICY_BYTES_MAX));
         }
-        // They were judged by another policy.
+        // Pending requests were evaluated against the previous policy.
         self.approvals.void_all_requests(context.now);
         let revision = self.approvals.policy.revision.saturating_add(1);
         self.approvals.policy = Policy {
@@ -60,13 +60,13 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Refuses what the present policy was not asked about.
+    /// Rejects a command that was not evaluated against the current policy.
     pub(in super::super) fn check_policy_was_evaluated(
         &self,
         context: &ApplyContext<'_>,
         body: &Body,
     ) -> Decision<()> {
-        // What was approved was asked about before, and a change of the policy has ended all requests.
+        // An approved action was evaluated when it was requested, and a policy change voids all requests.
         let is_current = context.approval.is_some()
             || context.actor.policy_revision == self.approvals.policy.revision;
         match is_current || !self.is_subject_to_policy(context.actor, body) {
@@ -75,14 +75,14 @@ impl State {
         }
     }
 
-    /// Whether the policy has to be asked about this command of this actor. At the private socket it is not.
+    /// Returns true if the policy must be evaluated for this actor's command. It never applies to the admin socket.
     #[must_use]
     pub fn is_subject_to_policy(&self, actor: &Actor, body: &Body) -> bool {
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
         is_remote && !self.approvals.policy.text.is_empty() && self.grants_anything(body)
     }
 
-    /// Whether a command gives anything to anybody.
+    /// Returns true if a command grants any kind of access.
     pub(super) fn grants_anything(&self, body: &Body) -> bool {
         match body {
             Body::OpenRequest(request) => {
@@ -106,7 +106,8 @@ impl State {
         }
     }
 
-    /// The leaves that a command would have in the audit log, as far as they can be known before. By these a policy judges.
+    /// Predicts the audit leaves of a command, as far as possible without applying it. They are the input to the
+    /// policy.
     #[must_use]
     pub fn predicted_audit_leaves(&self, actor: &Actor, body: &Body, now: Timestamp) -> Vec<Leaf> {
         let context = ApplyContext {
@@ -157,7 +158,7 @@ impl State {
         leaves
     }
 
-    /// The site's policy. Its text is empty if there is none.
+    /// Returns the site policy. Its text is empty if there is none.
     #[must_use]
     pub fn policy(&self) -> &Policy {
         &self.approvals.policy

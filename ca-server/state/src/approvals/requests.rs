@@ -1,8 +1,7 @@
-//! Asking for a critical action, and denying it.
+//! Opens and denies requests for critical actions.
 //!
-//! Responsible for: who may ask, for what, and how long a request lasts.
-//! Always holds: whoever asks could do the action alone if there were no rule, or asks for a role that only admins give.
-//! Not here: who may approve (`signatures`), and what follows from the last approval (`execution`).
+//! The requester must be authorized to perform the action if there were no approval rule, or be requesting a role that
+//! only admins can grant. Approvals are checked in `signatures`, and approved actions run in `execution`.
 
 use std::time::Duration;
 
@@ -27,15 +26,15 @@ use super::super::refusals::{CommandRefusal, Decision};
 use super::critical::is_allowed_in_emergency;
 use super::{EMERGENCY_CONFIRMATION_TIMEOUT, REQUEST_TTL, decode_action, end, is_person};
 
-/// The longest action that can wait, in bytes.
+/// Maximum size of a requested action in bytes.
 pub const ACTION_BYTES_MAX: usize = 32 * 1024;
-/// Requests that can be open at the same time.
+/// Maximum number of open requests.
 pub const OPEN_REQUESTS_MAX: usize = 200;
-/// The same of one party.
+/// Maximum number of open requests per requester.
 pub const OPEN_REQUESTS_PER_REQUESTER_MAX: usize = 20;
-/// The longest reason in bytes.
+/// Maximum length of a reason in bytes.
 const REASON_MAX: usize = 256;
-/// How long a role lasts at most that somebody asks for without having the right to give it.
+/// Maximum duration of a role that is requested by an operator who cannot grant it.
 const ELEVATION_MAX: Duration = Duration::from_hours(24);
 
 impl State {
@@ -96,7 +95,7 @@ impl State {
         self.check_room(&context.actor.spiffe_id)?;
         let requester = SpiffeId::parse(&context.actor.spiffe_id).ok();
         let operator = requester.and_then(|id| self.operator(&id.operator()?));
-        // Whoever has the key of a tool may be whoever approves what it asks for.
+        // A tool needs one more approval, because an approver might hold its API key.
         let of_tool = u32::from(!operator.is_some_and(is_person));
         let delay = Duration::from_secs(rule.delay_seconds);
         let due_at = context.now.saturating_add(delay);
@@ -149,7 +148,8 @@ impl State {
         Ok(())
     }
 
-    /// Whether somebody may ask for an action. `true`: for a role that only admins can give them.
+    /// Checks that the actor may request an action. Returns true if it is a role elevation that only admins can
+    /// approve.
     pub(super) fn check_may_request(
         &self,
         actor: &Actor,
@@ -184,7 +184,8 @@ impl State {
             Body::AddAuthenticator(_) if !roles.scopes_for(Permission::Approve).is_nowhere() => {
                 Ok(false)
             }
-            // Only the site's policy has others approve it: so whoever could do it alone can ask.
+            // Only the site policy requires approval here, so any operator who could otherwise perform the action may
+            // request it.
             action if !self.is_critical(action) => {
                 let token = Body::CreateJoinToken(CreateJoinToken::default());
                 let action = match action {
@@ -197,7 +198,7 @@ impl State {
         }
     }
 
-    /// In an emergency nobody else is there: so whoever acts has just signed in, as if to approve it.
+    /// An emergency has no approver, so the requester must have signed in as recently as an approver would.
     fn check_emergency(&self, context: &ApplyContext<'_>, request: &ActionRequest) -> Decision<()> {
         let action = decode_action(&request.action);
         let latest = context.now.saturating_add(ELEVATION_MAX);
@@ -252,7 +253,7 @@ pub(super) fn parse_request_id(text: &str) -> Decision<RequestId> {
         .map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
-/// Whether this gives the requester alone a role that soon ends.
+/// Returns true if the command grants a short-lived role to the requester alone.
 fn is_elevation(body: &PutGrant, requester: &SpiffeId, now: Timestamp) -> bool {
     let grant = body
         .grant

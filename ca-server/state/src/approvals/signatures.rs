@@ -1,10 +1,8 @@
-//! Approving what somebody else asked for.
+//! Verifies and records approvals.
 //!
-//! Responsible for: who may approve, and whether an approval counts.
-//! Always holds: nobody approves what they asked for; an approval is by a person who had the right before the request was
-//! made, and has it still; it is signed for this request alone, by the key of a sign-in a moment ago or by an authenticator
-//! that asked who was there.
-//! Not here: whose authenticators count (`authenticators`), and what follows from the last approval (`execution`).
+//! Operators cannot approve their own requests. An approver is a user who had the permission before the request was
+//! opened and still has it. The signature covers only this request, and is made with the key of a recent sign-in or by
+//! an authenticator with user verification.
 
 use mintmark_identity::approval::{RequestId, verify_approval};
 use mintmark_identity::clock::Timestamp;
@@ -27,7 +25,7 @@ use super::super::refusals::{CommandRefusal, Decision};
 use super::requests::parse_request_id;
 use super::{decode_action, is_person};
 
-/// The longest public key and signature that are looked at.
+/// Maximum length of a public key or a signature in bytes.
 const KEY_BYTES_MAX: usize = 128;
 
 impl State {
@@ -37,7 +35,7 @@ impl State {
         body: &ApproveAction,
     ) -> Decision<CommandResult> {
         let (id, approval) = self.check_approval(context.actor, body, context.now)?;
-        // A browser with an authenticator has no session, but the log names who approved.
+        // An authenticator's approval arrives without a session, but the audit log must name the approver.
         let approver = Actor {
             kind: Kind::Operator.into(),
             spiffe_id: approval.operator.clone(),
@@ -49,7 +47,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Every rule about an approval; changes nothing.
+    /// Validates an approval without changing the state.
     pub(in super::super) fn check_approval(
         &self,
         actor: &Actor,
@@ -71,7 +69,7 @@ impl State {
         Ok((id, approval))
     }
 
-    /// The approval of somebody who signed in a moment ago, by the key of that session.
+    /// Validates an approval signed with the session key of a recent sign-in.
     fn session_approval(
         &self,
         actor: &Actor,
@@ -101,7 +99,7 @@ impl State {
         })
     }
 
-    /// The approval of whoever owns an authenticator. That one asked a moment ago who was there.
+    /// Validates an approval signed by an authenticator, whose user verification replaces a recent sign-in.
     fn authenticator_approval(
         &self,
         assertion: &Assertion,
@@ -124,7 +122,7 @@ impl State {
         })
     }
 
-    /// Takes note of an approval, and does the action if it was the last one that was needed.
+    /// Records an approval, and executes the action if it was the last one required.
     fn add_approval(&mut self, context: &mut ApplyContext<'_>, id: &RequestId, approval: Approval) {
         let known = self.approvals.requests.get(id);
         let is_confirmation = known.is_some_and(|request| request.confirm_by_ms != 0);
@@ -152,7 +150,7 @@ impl State {
         }
     }
 
-    /// Whether enough people approve who still may.
+    /// Returns true if enough of the approvers are still authorized.
     fn is_approved(&self, id: &RequestId, now: Timestamp) -> bool {
         let Some(request) = self.approvals.requests.get(id) else {
             return false;
@@ -163,7 +161,7 @@ impl State {
         counting.count() >= request.approvals_needed as usize
     }
 
-    /// The person who sends the command, with the SVID of a session.
+    /// Returns the signed-in user who sent the command. Fails for tools and other actors.
     pub(super) fn approving_person(&self, actor: &Actor) -> Decision<&Operator> {
         let id = SpiffeId::parse(&actor.spiffe_id).ok();
         let id = id.filter(|_| actor.kind() == Kind::Operator);
@@ -173,7 +171,7 @@ impl State {
             .ok_or_else(CommandRefusal::only_people_approve)
     }
 
-    /// Whether this operator may approve the request: somebody else, by a role that was there before it.
+    /// Checks that the approver is not the requester and has held a suitable role since before the request.
     fn check_approver(
         &self,
         approver: &str,
@@ -208,8 +206,8 @@ impl State {
         }
     }
 
-    /// A copied key approves nothing, because nobody signs in with it. While nothing is issued, nobody can sign in at all:
-    /// then the last sign-in counts for what ends that.
+    /// Requires a recent sign-in, so that a stolen session key cannot approve. While issuance is held, signing in is
+    /// impossible, so the last sign-in suffices to confirm the restore.
     pub(super) fn check_recent_sign_in(
         &self,
         operator: &Operator,
@@ -227,7 +225,7 @@ impl State {
     }
 }
 
-/// Nobody counts twice.
+/// Rejects a second approval by the same operator.
 fn check_first_approval(request: &ActionRequest, approver: &str) -> Decision<()> {
     let mut approvals = request.approvals.iter();
     match approvals.any(|one| one.operator == approver) {

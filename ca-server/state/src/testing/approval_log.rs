@@ -1,13 +1,13 @@
-//! What the audit log alone says of approvals, judged by somebody who knows who has which grant.
+//! A checker that validates approvals from the audit log alone, given who holds which grant.
 //!
-//! It shares no code with the decisions: a mistake there does not hide here.
+//! It shares no code with the state machine, so a bug there cannot hide itself here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_identity::approval::verify_approval;
 use mintmark_proto::mintmark::audit::v1::{ApprovalChange, Leaf};
 
-/// Actions that nobody does from afar without others, once they have to be asked.
+/// Actions that a remote operator cannot perform alone once there is an approval rule.
 const CRITICAL: [&str; 14] = [
     "approvals.change",
     "authority.prepare",
@@ -25,24 +25,24 @@ const CRITICAL: [&str; 14] = [
     "witnesses.change",
 ];
 
-/// How a request stands.
+/// The state of a request.
 #[derive(Debug, Clone)]
 struct Request {
     opened_at: u64,
     requester: String,
     needed: usize,
-    /// Carried out after a time, or in an emergency.
+    /// Executed after a delay, or in an emergency.
     waits_for_nobody: bool,
     approvers: BTreeSet<String>,
     is_over: bool,
-    /// The command that carried it out, which may have more than one leaf.
+    /// The command that executed it, which may have more than one leaf.
     done_by: Option<u64>,
 }
 
-/// Reads a log from its beginning.
+/// Checks a log from its first leaf.
 #[derive(Debug, Default)]
 pub struct ApprovalLog {
-    /// Since which leaf each grant is there.
+    /// The index of the leaf that created each grant.
     grants: BTreeMap<String, u64>,
     suspended: BTreeSet<String>,
     /// How many approvals are needed; 0 with a delay.
@@ -52,17 +52,17 @@ pub struct ApprovalLog {
 }
 
 impl ApprovalLog {
-    /// How many actions were carried out that others approved.
+    /// Returns the number of approved actions that were executed.
     #[must_use]
     pub fn carried_out(&self) -> usize {
         self.carried_out
     }
 
-    /// Judges the next leaf. `may_approve` tells whether somebody, by SPIFFE ID, can approve by one of these grants, and
-    /// `is_person` whether that one is a person.
+    /// Checks the next leaf. `may_approve` returns whether a SPIFFE ID can approve through a given grant, and
+    /// `is_person` whether it belongs to a user.
     ///
     /// # Errors
-    /// What the leaf should not say.
+    /// A description of the violation.
     pub fn read(
         &mut self,
         leaf: &Leaf,
@@ -159,7 +159,7 @@ impl ApprovalLog {
         Ok(())
     }
 
-    /// Whether an action was approved by as many people as it takes, who could do so before it was asked for and still can.
+    /// Checks that an action has enough approvers who were authorized before the request and still are.
     fn judge(
         &mut self,
         leaf: &Leaf,
@@ -196,7 +196,7 @@ impl ApprovalLog {
     }
 }
 
-/// What a change of the rule says.
+/// Parses the subject of a rule change.
 fn rule(subject: &str) -> Option<usize> {
     match subject {
         "off" => None,
