@@ -32,6 +32,7 @@ pub enum KeyringError {
     /// The decrypted record is not a valid key.
     #[error("vault record {name} holds no usable key")]
     UnusableKey {
+        /// Name of the vault record.
         name: String,
         source: KeyError,
     },

@@ -38,6 +38,7 @@ pub enum VaultError {
     /// The state holds no data key wrapped to this server.
     #[error("data key {version} was not wrapped to this server")]
     NoWrappedDataKey {
+        /// The version of the missing data key.
         version: u32,
     },
     #[error("the cluster's data key cannot be decrypted")]

@@ -43,12 +43,14 @@ pub enum ProviderError {
     #[error("the identity provider {issuer} cannot be asked: {reason}")]
     Unreachable {
         issuer: String,
+        /// A description of the failure.
         reason: String,
     },
     /// The provider returned an invalid response.
     #[error("the identity provider {issuer} answers nonsense: {reason}")]
     InvalidAnswer {
         issuer: String,
+        /// Why the response is invalid.
         reason: String,
     },
 }
