@@ -1,9 +1,8 @@
-//! The server's gRPC API: SPIRE's services, and our own.
+//! The server's gRPC API: SPIRE's services and Mintmark's own.
 //!
-//! Always: each service has what it needs and no more, and every method passes the gate first (`request`); the same
-//! services answer on the TCP listener and on the private socket, and the caller makes the difference.
-//!
-//! Not here: what anything means; methods translate between the wire and the modules that do it.
+//! Each service holds only the dependencies it needs, and every method goes through the request guard (`request`)
+//! first. The TCP listener and the admin socket serve the same services; only the caller's identity differs. Methods
+//! translate between wire types and the modules that implement the behavior.
 
 pub mod agent;
 pub mod approval;
@@ -31,5 +30,5 @@ pub mod sign_in;
 pub mod svid;
 pub mod trust_domain;
 
-// Where they were before `request` had a module of its own.
+// Re-exported at the paths they had before they moved to `request`.
 pub use crate::request::{IDEMPOTENCY_HEADER, consistency};

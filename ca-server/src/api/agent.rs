@@ -1,9 +1,7 @@
 //! SPIRE's `Agent` service.
 //!
-//! Always: a ban or an eviction holds from the commit of its command on; renewing replaces the agent's
-//! SVID only once the agent was seen with the new one.
-//!
-//! Not here: first attestation (`attest`), and what a ban does (`state::agents`).
+//! A ban or an eviction takes effect when its command is committed (see `state::agents`). A renewed agent SVID replaces
+//! the previous one only once the agent has presented it. Initial attestation is in `attest`.
 
 mod filter;
 mod token;
@@ -37,15 +35,13 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// Agents that are looked at in one step; between two, commands are applied.
+/// Number of agents scanned per step. Commands can be applied between steps.
 const AGENTS_PER_SCAN_STEP: usize = 1_000;
 
 /// Implements SPIRE's `Agent` service.
 #[derive(Debug, Clone)]
 pub struct AgentService {
-    /// What every request passes.
     pub guard: RequestGuard,
-    /// Where SVIDs are asked for.
     pub svid_requests: SvidRequestHandler,
     pub attestors: Attestors,
 }
@@ -93,7 +89,7 @@ impl wire::agent_server::Agent for AgentService {
             .transpose();
         let after = after.map_err(|error| ApiError::invalid("page_token", error))?;
         let mask = request.output_mask.as_ref();
-        // One more than the page has says that there is another.
+        // Fetch one extra agent to find out whether there is a next page.
         let wanted = page.size.saturating_add(1);
         let mut found: Vec<AttestedNode> = Vec::new();
         self.find(&caller, &permit, after, |nodes| {
@@ -170,7 +166,7 @@ impl wire::agent_server::Agent for AgentService {
         let (_, permit) = self.guard.authorize(&request, Action::RenewAgent).await?;
         let params = request.into_inner().params;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
-        // SPIRE's agents attest again by themselves, and take this for their mistake.
+        // No grace period: SPIRE agents re-attest on their own, and treat this error as a fault on their side.
         self.guard
             .check_may_renew_without_attesting(&agent.id, Duration::ZERO)?;
         let params = params.ok_or_else(|| ApiError::invalid("params", "is missing"))?;
@@ -181,8 +177,8 @@ impl wire::agent_server::Agent for AgentService {
         Ok(Response::new(wire::RenewAgentResponse { svid }))
     }
 
-    /// Ignores the idempotency key: the token is not stored, so it could not be returned a second time. One that
-    /// nobody uses expires.
+    /// Ignores the idempotency key: the token is not stored, so it could not be returned a second time. An unused token
+    /// simply expires.
     async fn create_join_token(
         &self,
         request: Request<wire::CreateJoinTokenRequest>,
@@ -199,7 +195,7 @@ impl wire::agent_server::Agent for AgentService {
             (state.trust_domain().cloned(), may_choose)
         });
         let domain = domain.ok_or(ApiError::NotReady("no cluster yet"))?;
-        // An agent's ID ends in the token: another's could be asked for.
+        // An agent's ID ends in its token, so choosing the token would let the caller claim another agent's ID.
         if !may_choose && !request.get_ref().token.is_empty() {
             let problem = "can only be chosen by role admin; omit it";
             return Err(ApiError::invalid("token", problem).into());
@@ -235,7 +231,7 @@ impl wire::agent_server::Agent for AgentService {
 }
 
 impl AgentService {
-    /// Waits for an approval if the node of a token could give itself a mark or a role.
+    /// Requires approval if the token's node could give itself a privileged entry or a role.
     async fn allow_token(
         &self,
         permit: &Permit,
@@ -256,7 +252,7 @@ impl AgentService {
         self.guard.authorize_once(actor, asked_for).await
     }
 
-    /// Looks through the agents in sight after one, step by step, until `take` has enough.
+    /// Scans the agents visible to the caller in steps, starting after `after`, until `take` returns false.
     async fn find(
         &self,
         caller: &Caller,
@@ -284,8 +280,8 @@ impl AgentService {
         }
     }
 
-    /// The agent that a command is about. An agent that has not joined yet is not named, because its path has the
-    /// token that it will join with.
+    /// Resolves the agent that a command targets. Returns `NotFound` for an agent that has not joined yet, because its
+    /// path contains an unused join token that must stay out of the log.
     async fn named_agent(&self, wire: Option<&types::Spiffeid>) -> Result<String, ApiError> {
         let id = self.agent_id(wire)?;
         let consensus = &self.guard.consensus;

@@ -1,9 +1,7 @@
-//! `mintmark.approval.v1`: critical actions that others approve.
+//! `mintmark.approval.v1`: approval of critical actions by other operators.
 //!
-//! Always: an approval comes from the caller's own session, and `apply()` verifies it; who may not see all requests sees their
-//! own.
-//!
-//! Not here: how a call becomes a request (`request::approval`), and whether an approval counts (`state::approvals`).
+//! An approval comes from the caller's own session and is verified by `apply()` (`state::approvals`). Callers without
+//! cluster-wide read access see only their own requests. `request::approval` turns an RPC into an approval request.
 
 use mintmark_identity::approval::RequestId;
 use mintmark_identity::entropy::draw_bytes;
@@ -34,7 +32,7 @@ use crate::state::State;
 #[derive(Debug, Clone)]
 pub struct ApprovalService {
     guard: RequestGuard,
-    /// Has work after the last approval of a change of authorities.
+    /// Triggered after each approval, which may have completed a change of authorities.
     rotation: AuthorityRotation,
 }
 
@@ -202,7 +200,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .guard
             .evaluate_site_policy(actor, &body, Some(key))
             .await?;
-        // It cannot be approved yet.
+        // A request that was just opened cannot have been approved yet.
         match self.guard.open_request(actor, body, terms).await {
             Ok(_) | Err(ApiError::ApprovalNeeded { .. }) => {}
             Err(error) => return Err(error.into()),
@@ -309,7 +307,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
 }
 
 impl ApprovalService {
-    /// Approves or denies, and says how the request stands then.
+    /// Proposes an approval or a denial, and returns the updated request.
     async fn change(
         &self,
         permit: &Permit,
@@ -333,7 +331,7 @@ fn page_address(state: &State) -> String {
     page.map(|page| page.to_string()).unwrap_or_default()
 }
 
-/// Who oversees the cluster sees all requests, and everybody their own.
+/// Callers with cluster-wide read access see all requests; others see only their own.
 fn can_see(permit: &Permit, state: &State, request: &ActionRequest) -> bool {
     let oversees = permit.permitted_scopes(state, Permission::ReadClusterWide);
     oversees.is_everywhere() || request.requester == permit.actor().spiffe_id

@@ -1,12 +1,12 @@
-//! `mintmark.audit.v1`: the audit log for its readers.
+//! `mintmark.audit.v1`: read access to the audit log.
 //!
-//! Always: leaves are for administrators and operators, who get those that they see, also while they follow: the stream
-//! of a caller that lost its right ends within a second, whether there is a leaf or not. What proves the log (its checkpoint, and that a leaf is in it) is for anybody.
-//! Tiles come one by one, for commands that copy or search the log.
-//! A search gives only leaves that fit.
-//! Each call may ask for an answer that is fresh (`consistency`); a follower's begins fresh.
+//! Administrators and operators receive only the events within their scope. This also applies when following the log:
+//! if a caller loses access, its stream ends within a second, even when the log is idle. Checkpoints and inclusion
+//! proofs are public. Tiles are served individually, for commands that copy or search the log. A search returns only
+//! matching events.
 //!
-//! Not here: reading (`mintmark_audit::tail`), and signing checkpoints (`mintmark_audit::checkpoint`).
+//! A call can request a fresh read (`consistency`); for a stream, that applies to its start. Reading is implemented in
+//! `mintmark_audit::tail`, and checkpoint signing in `mintmark_audit::checkpoint`.
 
 use std::iter;
 use std::ops::Range;
@@ -36,12 +36,11 @@ use crate::state::State;
 /// Implements `mintmark.audit.v1.Audit`.
 #[derive(Debug, Clone)]
 pub struct AuditService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub audit: AuditLog,
-    /// What checkpoints have signed of it.
+    /// The part of the log that is covered by signed checkpoints.
     pub published_log: PublishedLog,
-    /// Streams end with it.
+    /// Open streams end when these tasks are cancelled.
     pub tasks: Tasks,
 }
 
@@ -59,10 +58,10 @@ impl From<&ServerContext> for AuditService {
 type TailStream = Pin<Box<dyn Stream<Item = Result<wire::TailResponse, Status>> + Send>>;
 type SearchStream = Pin<Box<dyn Stream<Item = Result<wire::SearchResponse, Status>> + Send>>;
 
-/// How many leaves at the end of the log are searched for a tenant's last ones, and how many at once.
+/// How far back from the end of the log to look for a tenant's latest events, and how many to read per step.
 const LOOK_BACK_MAX: u64 = 100_000;
 const LOOK_BACK_STEP: u64 = 256;
-/// Leaves that an answer of a search holds at the most: a quarter of a megabyte.
+/// Maximum number of events per search response, about 256 KiB.
 const SEARCH_RESULTS_MAX: usize = 256;
 
 impl wire::audit_server::Audit for AuditService {
@@ -101,7 +100,7 @@ impl wire::audit_server::Audit for AuditService {
         let mut left = u64::MAX;
         let consensus = &self.guard.consensus;
         if !consensus.read(|state| permit.view(state).is_unrestricted()) {
-            // What is counted is what the caller sees.
+            // The limit counts only the events that are visible to the caller.
             left = if limit == 0 { u64::MAX } else { limit };
             asked.limit = 0;
             if from_end {
@@ -161,7 +160,7 @@ impl wire::audit_server::Audit for AuditService {
         });
         let tree_size = proof_size(leaf_index, tree_size, size, signed)?;
         let hashes = self.audit.hashes();
-        // An expired wait shows as hashes that are not recorded.
+        // After a timeout, the proof below fails because the hashes are not recorded.
         let _ = tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(tree_size)).await;
         let proof = hashes
             .prove_inclusion(leaf_index, tree_size)
@@ -210,7 +209,8 @@ impl wire::audit_server::Audit for AuditService {
 }
 
 impl AuditService {
-    /// The first of the last `wanted` leaves that a caller sees. Those that are far from the end are not looked at.
+    /// Returns the index of the first of the last `wanted` events visible to the caller, looking back at most
+    /// `LOOK_BACK_MAX` events.
     async fn last_in_sight(
         &self,
         stream_caller: &mut StreamCaller,
@@ -245,7 +245,7 @@ impl AuditService {
     }
 }
 
-/// What the caller sees of what was found, up to `limit`, as long as it may read the log.
+/// Streams up to `limit` search results that are visible to the caller, for as long as it remains authorized.
 fn watched_search(
     guard: RequestGuard,
     mut stream_caller: StreamCaller,
@@ -283,7 +283,7 @@ fn tile_error(path: &str, error: TileError) -> ApiError {
     }
 }
 
-/// What identifies the log, and where it stands.
+/// Returns the log's identity and current head.
 fn log_info(state: &State) -> Result<wire::LogInfo, ApiError> {
     let verifier = state
         .log_verifier()
@@ -297,8 +297,8 @@ fn log_info(state: &State) -> Result<wire::LogInfo, ApiError> {
     })
 }
 
-/// The size of the tree that a proof is about: the one asked for, or else that of the last checkpoint,
-/// whose root somebody has signed, or else that of the whole log.
+/// Chooses the tree size for a proof: the requested size if given, else that of the last checkpoint if it covers the
+/// leaf (its root is signed), else that of the whole log.
 fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiError> {
     let chosen = match asked {
         0 if leaf < signed => signed,
@@ -320,10 +320,10 @@ fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiE
     Ok(chosen)
 }
 
-/// How long a stream may be silent before its caller is looked at again.
+/// How long a stream may be idle before its caller is authorized again.
 const CALLER_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the caller sees of the chunks, up to `left` leaves, as long as it may read them.
+/// Streams up to `left` events that are visible to the caller, for as long as it remains authorized.
 fn watched(
     guard: RequestGuard,
     mut stream_caller: StreamCaller,
@@ -352,7 +352,7 @@ fn watched(
     }
 }
 
-/// The leaves of a chunk that a caller sees, each run of neighbours as their places in the chunk.
+/// Returns the index ranges of the chunk's events that are visible to the caller.
 fn runs_in_sight(view: &ScopedState<'_>, chunk: &LeafChunk) -> Vec<Range<usize>> {
     if view.is_unrestricted() {
         return iter::once(0..chunk.leaves.len()).collect();

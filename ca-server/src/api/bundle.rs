@@ -1,10 +1,8 @@
 //! SPIRE's `Bundle` service.
 //!
-//! Always: the bundle that anybody may read is the one that verifies our SVIDs now. The cluster's own authorities come and
-//! go by rotation only.
-//!
-//! Not here: changing the bundles of other trust domains (`federated`), and adding the authorities of others
-//! (`foreign_authorities`).
+//! The public bundle is always the one that currently verifies this cluster's SVIDs. The cluster's own authorities are
+//! added and removed only by rotation. See `federated` for the bundles of other trust domains, and
+//! `foreign_authorities` for appending another server's authorities.
 
 mod federated;
 mod foreign_authorities;
@@ -51,19 +49,18 @@ impl wire::bundle_server::Bundle for BundleService {
         request: Request<wire::GetBundleRequest>,
     ) -> Result<Response<types::Bundle>, Status> {
         let (caller, permit) = self.0.authorize(&request, Action::GetBundle).await?;
-        // Callers on this machine may see what this server has, even if it is out of date. Everybody else should
-        // ask another one.
+        // Local callers may read this server's copy even if it is stale. Remote callers should try another server.
         if !matches!(caller.identity(), CallerIdentity::Local) {
             self.0.check_fresh()?;
         }
         let bundle = self.0.consensus.read(|state| state.trust_bundle());
         let bundle = bundle.ok_or(ApiError::NotReady("no cluster yet"))?;
-        // A bundle without authorities would say that nothing of this trust domain is valid.
+        // An empty bundle would invalidate every SVID of the trust domain.
         if bundle.is_empty() {
             return Err(ApiError::NotReady("no authority yet").into());
         }
         if let Some(agent) = permit.agent() {
-            // SPIRE's agents acknowledge by coming back for more.
+            // SPIRE agents acknowledge a bundle implicitly, by polling again.
             self.0
                 .acknowledgements
                 .record_bundle_polled(&agent.id, bundle.sequence.unwrap_or(0));
@@ -157,7 +154,7 @@ impl wire::bundle_server::Bundle for BundleService {
             .await?;
         self.0.wait_until_fresh(&request).await?;
         if permit.agent().is_some() {
-            // It asks another server then, and keeps what it has.
+            // If this server is stale, the agent keeps its bundle and tries another server.
             self.0.check_fresh()?;
         }
         let request = request.get_ref();

@@ -1,8 +1,7 @@
-//! `mintmark.compliance.v1`: reports that the log vouches for, reviews of access, and incidents.
+//! `mintmark.compliance.v1`: audit-logged reports, access reviews and incidents.
 //!
-//! Always: what changes goes through the log, which decides; an answer says how things stand then.
-//!
-//! Not here: what is in a report (`cli`), and the rules of grants and incidents (`state`).
+//! Every change is proposed to the log, where `state` accepts or rejects it, and the response reflects the resulting
+//! state. The CLI generates the contents of reports.
 
 use mintmark_audit::AuditLog;
 use mintmark_audit::tail::read_when_stored;
@@ -22,7 +21,6 @@ use crate::server_context::ServerContext;
 /// Implements `mintmark.compliance.v1.Compliance`.
 #[derive(Debug, Clone)]
 pub struct ComplianceService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub audit: AuditLog,
 }
@@ -42,7 +40,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         request: Request<wire::RecordReportRequest>,
     ) -> Result<Response<wire::RecordReportResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::RecordReport).await?;
-        // Whoever may only read leaves a leaf here.
+        // Even a read-only caller appends an audit event here.
         self.guard.rate_limit_report(&caller)?;
         let key = parse_idempotency_key(&request)?;
         let wire::RecordReportRequest { kind, sha256 } = request.into_inner();
@@ -88,7 +86,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         let body = command::Body::OpenIncident(OpenIncident { incident });
         let proposed = self.guard.propose(permit.actor().clone(), body, key);
         proposed.await?;
-        // Its number is the log's choice: the last one with this text.
+        // The state assigns the number, so look up the latest incident with this text.
         self.find_incident(|one| one.text == asked.text && one.aware_at_ms == asked.aware_at_ms)
     }
 
@@ -131,7 +129,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
 }
 
 impl ComplianceService {
-    /// The last incident that fits, as it stands.
+    /// Returns the latest incident that matches.
     fn find_incident(
         &self,
         fits: impl Fn(&Incident) -> bool,

@@ -1,6 +1,4 @@
-//! SPIRE's `Debug` service: a few numbers about this server.
-//!
-//! Not here: everything else that operators see (`cluster`).
+//! SPIRE's `Debug` service: basic statistics about this server. See `cluster` for the full status.
 
 use mintmark_identity::bundle::BundleCertificate;
 use mintmark_identity::clock::Timestamp;
@@ -21,7 +19,6 @@ use crate::server_context::ServerContext;
 /// Implements SPIRE's `Debug` service.
 #[derive(Debug, Clone)]
 pub struct DebugService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub own_svid: OwnSvid,
     /// When this process started.

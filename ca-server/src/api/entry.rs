@@ -1,9 +1,8 @@
 //! SPIRE's `Entry` service.
 //!
-//! Always: a batch gives one result for each item, in order, and a bad item does not spoil the others;
-//! what an agent may read is what it may serve.
-//!
-//! Not here: the rules of entries (`mintmark_identity::entry`, `state::entries`).
+//! A batch returns one result per item, in order, and an invalid item does not affect the others. An agent can read
+//! exactly the entries that it is authorized to serve. The rules for entries are in `mintmark_identity::entry` and
+//! `state::entries`.
 
 mod batch;
 mod filter;
@@ -35,7 +34,7 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// How often an update is tried again after somebody else has changed the same entry.
+/// Attempts at an update that conflicts with concurrent changes to the same entry.
 const ATTEMPTS: u32 = 4;
 
 /// Implements SPIRE's `Entry` service.
@@ -79,7 +78,7 @@ impl wire::entry_server::Entry for EntryService {
             .then(|| EntryId::parse(&page.after))
             .transpose();
         let after = after.map_err(|error| ApiError::invalid("page_token", error))?;
-        // One more than the page has says that there is another.
+        // Fetch one extra entry to find out whether there is a next page.
         let wanted = page.size.saturating_add(1);
         let mut found: Vec<Arc<RegistrationEntry>> = Vec::new();
         self.find(&caller, &permit, &filter, after, |state, entries| {
@@ -149,8 +148,8 @@ impl wire::entry_server::Entry for EntryService {
         Ok(Response::new(wire::BatchCreateEntryResponse { results }))
     }
 
-    /// Takes no notice of an idempotency key: what is asked for depends on the entry as it stands,
-    /// and asking twice comes to the same.
+    /// Ignores the idempotency key: the command depends on the current entry, and repeating an update gives the same
+    /// result.
     async fn batch_update_entry(
         &self,
         request: Request<wire::BatchUpdateEntryRequest>,
@@ -207,7 +206,7 @@ impl wire::entry_server::Entry for EntryService {
             .await?;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         self.0.rate_limit_report(&caller)?;
-        // Also while the answer is made: an agent that asks a hundred times at once gets one after the other.
+        // The slot is held while the response is built, so that an agent's concurrent calls are served one at a time.
         let mut turn = self.0.acquire_query_slot(&caller).await;
         self.0.check_fresh()?;
         let now = self.0.host.clock.now();
@@ -243,7 +242,7 @@ impl wire::entry_server::Entry for EntryService {
 }
 
 impl EntryService {
-    /// Looks for entries after one, step by step, until `take` has enough of those that pass.
+    /// Scans for matching entries in steps, starting after `after`, until `take` returns false.
     async fn find(
         &self,
         caller: &Caller,
@@ -285,7 +284,7 @@ impl EntryService {
             }
             None => draw()?,
         };
-        // The command's time will be the entry's.
+        // The creation time is later taken from the command.
         let mut entry = entry_from_create_request(entry, id, Timestamp::UNIX_EPOCH)?;
         check_dns_names(&entry)?;
         self.validate(&entry)?;
@@ -293,7 +292,7 @@ impl EntryService {
         Ok(entry)
     }
 
-    /// Callers who see only a part of the entries could otherwise find out that an id is taken elsewhere.
+    /// Only callers with unrestricted scope may choose an ID. Others could probe which IDs exist outside their scope.
     fn check_may_choose(&self, permit: &Permit) -> Result<(), ApiError> {
         let sees_all = self
             .0
@@ -306,7 +305,7 @@ impl EntryService {
         Err(ApiError::invalid("id", problem))
     }
 
-    /// Changes entries; those that changed meanwhile are looked at again.
+    /// Updates entries, retrying those that were changed concurrently.
     async fn update(
         &self,
         permit: &Permit,
@@ -320,8 +319,8 @@ impl EntryService {
             .iter()
             .all(|entry| self.knows(permit, entry, mask))
         {
-            // Another server may have acknowledged an entry, or a revision of it, that has not arrived here yet:
-            // what was acknowledged anywhere is not said to be absent.
+            // Another server may have acknowledged an entry, or a revision, that has not been applied here yet. Catch
+            // up, so that an acknowledged write is never reported as missing.
             let read = self.0.consensus.read_index().await;
             read.map_err(|_| ApiError::StaleState)?;
         }
@@ -342,7 +341,7 @@ impl EntryService {
             let again = stale.iter().map(|(_, entry)| entry);
             let again = again.map(|entry| self.updated(permit, entry, mask));
             let again = self.propose_items(actor, None, again.collect(), body).await;
-            // The first result is returned again; these items stay stale.
+            // If the retry fails, keep the previous outcomes; these items stay stale.
             let Ok(decided) = again else { break };
             for ((outcome, _), decided) in stale.iter_mut().zip(decided) {
                 **outcome = decided;
@@ -351,8 +350,8 @@ impl EntryService {
         Ok(outcomes)
     }
 
-    /// Whether the entry that an update names is in the state here, as far as the caller sees it, and no older than the
-    /// caller knows it; true of an update that names none.
+    /// Returns true if the local state has the updated entry, visible to the caller and at least at the caller's
+    /// revision. Also returns true if the update has no valid ID.
     fn knows(
         &self,
         permit: &Permit,
@@ -387,15 +386,16 @@ impl EntryService {
         self.validate(&entry)?;
         self.conceal(&mut entry);
         self.check_given_revision(&entry, &current, given_revision(update, mask))?;
-        // If the entry changes before this is decided, the log refuses it, and it is looked at again.
+        // If the entry changes before this command is applied, the update is rejected as stale and retried.
         Ok(update_entries::Update {
             expected_revision: current.revision,
             entry: Some((&entry).into()),
         })
     }
 
-    /// Refuses a change that is based on an older revision and would undo later changes. One with the same result
-    /// undoes nothing. A revision that does not exist yet is from before a restore, or from another cluster.
+    /// Rejects an update that is based on an older revision and would undo later changes. An update that leaves the
+    /// entry unchanged is accepted. So is a revision that does not exist yet: it predates a restore or comes from
+    /// another cluster.
     fn check_given_revision(
         &self,
         wanted: &RegistrationEntry,
@@ -423,7 +423,7 @@ impl EntryService {
         self.0.consensus.read(|state| state.hide_join_tokens(entry));
     }
 
-    /// Refuses early, and without a leaf, what every server would refuse.
+    /// Rejects early, without an audit event, an entry that every server would reject.
     fn validate(&self, entry: &RegistrationEntry) -> Result<(), ApiError> {
         self.0.consensus.read(|state| {
             let domain = state
@@ -436,15 +436,15 @@ impl EntryService {
     }
 }
 
-/// The revision that a caller changes. It counts only if the mask names it: SPIRE's clients send none, and whatever
-/// revision they have.
+/// Returns the revision that an update is based on, but only if the mask selects it. SPIRE's clients send no mask, and
+/// whichever revision they happen to have.
 fn given_revision(update: &types::Entry, mask: Option<&types::EntryMask>) -> Option<u64> {
     let counts = mask.is_some_and(|mask| mask.revision_number);
     let base_revision = u64::try_from(update.revision_number).ok();
     base_revision.filter(|base_revision| counts && *base_revision > 0)
 }
 
-/// No certificate could be issued for an entry with more.
+/// Limits the number of DNS names to what a certificate can be issued for.
 fn check_dns_names(entry: &RegistrationEntry) -> Result<(), ApiError> {
     let count = entry.dns_names.len();
     if count > DNS_NAMES_MAX {

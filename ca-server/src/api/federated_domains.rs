@@ -1,8 +1,6 @@
-//! What the services about other trust domains have in common.
+//! Helpers shared by the federation-related services (`bundle`, `trust_domain` and `federation`).
 //!
-//! Always: the log decides about each change; nothing is proposed that servers of an earlier release do not know.
-//!
-//! Not here: SPIRE's messages (`bundle`, `trust_domain`) and our own (`federation`).
+//! Every change goes through the log, and is only proposed once the cluster format shows that all servers support it.
 
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::ids::parse_trust_domain;
@@ -13,7 +11,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{FEDERATED_DOMAINS_MAX, FORMAT_WITHDRAWALS, State};
 
-/// The status of an item that was done.
+/// Returns the status of a successful batch item.
 pub(super) fn ok_status() -> types::Status {
     types::Status {
         code: 0,
@@ -21,10 +19,10 @@ pub(super) fn ok_status() -> types::Status {
     }
 }
 
-/// The status of an item that failed.
+/// Returns the status of a failed batch item.
 ///
 /// # Errors
-/// What the whole call has to say: that it is to be repeated once others have approved it.
+/// Passes approval errors through, because they apply to the whole call, which must be repeated once it is approved.
 pub(super) fn error_status(error: ApiError) -> Result<types::Status, ApiError> {
     match error {
         ApiError::ApprovalNeeded { .. } | ApiError::RequestEnded { .. } => Err(error),
@@ -32,7 +30,6 @@ pub(super) fn error_status(error: ApiError) -> Result<types::Status, ApiError> {
     }
 }
 
-/// Refuses a batch that is too long.
 pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
     match item_count > FEDERATED_DOMAINS_MAX {
         true => Err(ApiError::TooLarge {
@@ -43,7 +40,7 @@ pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
     }
 }
 
-/// The trust domain that a request names, which has to be another one.
+/// Parses a trust domain name, rejecting this cluster's own.
 pub(super) fn parse_foreign_domain(
     guard: &RequestGuard,
     name: &str,
@@ -59,7 +56,7 @@ pub(super) fn parse_foreign_domain(
     }
 }
 
-/// Federates with a trust domain, or changes how.
+/// Creates or updates a federation relationship.
 pub(super) async fn save_federation(
     guard: &RequestGuard,
     actor: &Actor,
@@ -70,7 +67,7 @@ pub(super) async fn save_federation(
     guard.propose(actor.clone(), body, None).await.map(drop)
 }
 
-/// Ends a federation.
+/// Removes a federation relationship.
 pub(super) async fn remove_federation(
     guard: &RequestGuard,
     actor: &Actor,

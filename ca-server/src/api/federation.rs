@@ -1,6 +1,6 @@
-//! `mintmark.federation.v1`: what operators see of federation beyond SPIRE's API.
+//! `mintmark.federation.v1`: federation features beyond SPIRE's API.
 //!
-//! Not here: beginning a federation, which goes by SPIRE's API (`trust_domain`, `bundle`).
+//! Relationships are created through SPIRE's API (`trust_domain`, `bundle`).
 
 use mintmark_identity::federation::BundleEndpoint;
 use mintmark_proto::mintmark::federation::v1 as wire;
@@ -18,9 +18,8 @@ use crate::state::{FederatedTrustDomain, State};
 /// Implements `mintmark.federation.v1.Federation`.
 #[derive(Debug, Clone)]
 pub struct FederationService {
-    /// What every request passes.
     pub guard: RequestGuard,
-    /// The bundle endpoint of this server, if it has one.
+    /// This server's bundle endpoint, if configured.
     pub bundle_endpoint: Option<BundleEndpoint>,
 }
 
@@ -44,7 +43,7 @@ impl wire::federation_server::Federation for FederationService {
             .await?;
         let endpoint = self.bundle_endpoint.as_ref();
         let endpoint = endpoint.ok_or(ApiError::NoBundleEndpoint)?;
-        // Its authorities have to be those that the endpoint will show.
+        // Catch up first: the invitation must contain the authorities that the endpoint will serve.
         let read = self.guard.consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
         let invitation = |state: &State| build_invitation(state, endpoint);

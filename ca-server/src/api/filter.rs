@@ -1,10 +1,8 @@
-//! Filters and paging of the list methods.
+//! Set matching and pagination for the list methods.
 //!
-//! Always: the four ways to match a set mean what SPIRE means by them; a page never holds more than
-//! [`PAGE_SIZE_MAX`] records, and its token is the last key that the caller has seen, so that records which
-//! come and go never repeat or skip another.
-//!
-//! Not here: which fields a filter has.
+//! The four match modes have the same semantics as in SPIRE. A page holds at most [`PAGE_SIZE_MAX`] records. The page
+//! token is the last key returned, so concurrent inserts and deletes never cause other records to be repeated or
+//! skipped.
 
 use std::collections::BTreeSet;
 
@@ -14,29 +12,29 @@ use mintmark_proto::spire::types;
 
 use crate::request::error::ApiError;
 
-/// Records on a page, when the caller does not say or says more.
+/// The default and maximum page size.
 pub const PAGE_SIZE_MAX: usize = 1000;
-/// The longest page token.
+/// Maximum length of a page token.
 const TOKEN_MAX: usize = 4096;
 
-/// How a record's set has to relate to the filter's.
+/// The required relation between a record's set and the filter's set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetMatch {
     /// Both sets are equal.
     Exact,
-    /// The record's is part of the filter's, and not empty.
+    /// The record's set is a non-empty subset of the filter's.
     Subset,
-    /// The filter's is part of the record's.
+    /// The record's set is a superset of the filter's.
     Superset,
-    /// They have something in common.
+    /// The sets intersect.
     Any,
 }
 
 impl SetMatch {
-    /// Reads the number that SPIRE's messages use.
+    /// Converts SPIRE's enum value.
     ///
     /// # Errors
-    /// For a number that means nothing.
+    /// If the value is unknown.
     pub fn from_wire(value: i32) -> Result<Self, ApiError> {
         match value {
             0 => Ok(Self::Exact),
@@ -50,7 +48,7 @@ impl SetMatch {
         }
     }
 
-    /// Whether a record with the set `actual` passes a filter with the set `requested`.
+    /// Returns true if the record's set `actual` matches the filter's set `requested`.
     #[must_use]
     pub fn matches<T: Ord>(self, actual: &BTreeSet<T>, requested: &BTreeSet<T>) -> bool {
         match self {
@@ -62,10 +60,10 @@ impl SetMatch {
     }
 }
 
-/// Reads the selectors that a list is narrowed to; errors name the `field`.
+/// Parses a selector filter. Errors refer to `field`.
 ///
 /// # Errors
-/// When there are none, or they or the way to match them mean nothing.
+/// If there are no selectors, or a selector or the match mode is invalid.
 pub fn parse_selector_match(
     field: &'static str,
     wire: &types::SelectorMatch,
@@ -77,20 +75,20 @@ pub fn parse_selector_match(
     Ok((SetMatch::from_wire(wire.r#match)?, asked))
 }
 
-/// Which part of a list is asked for.
+/// The pagination parameters of a list request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
-    /// Only records with keys after this one.
+    /// The page starts after this key.
     pub after: String,
-    /// The longest page.
+    /// Maximum number of records on the page.
     pub size: usize,
 }
 
 impl PageRequest {
-    /// Reads size and token of a request.
+    /// Parses the page size and token of a request.
     ///
     /// # Errors
-    /// When the size is negative, or this server did not make the token.
+    /// If the size is negative or the token is too long.
     pub fn from_wire(size: i32, token: &str) -> Result<Self, ApiError> {
         let size =
             usize::try_from(size).map_err(|_| ApiError::invalid("page_size", "is negative"))?;
@@ -111,8 +109,8 @@ impl PageRequest {
         })
     }
 
-    /// Takes a page off `records`, which come in the order of `key_of`. Returns it with the token of the
-    /// next page, which is empty when there is none.
+    /// Takes one page from `records`, which must be sorted by `key_of`. Returns the page and the next page token, which
+    /// is empty on the last page.
     pub fn take_page<'a, T>(
         &self,
         records: impl Iterator<Item = &'a T>,

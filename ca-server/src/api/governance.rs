@@ -1,9 +1,7 @@
-//! `mintmark.governance.v1`: operators, their roles, and who gives them.
+//! `mintmark.governance.v1`: operators and their role grants.
 //!
-//! Always: what changes goes through the log, which decides; an answer that changes something says how it stands then.
-//! Lists come in pages that fit into one answer.
-//!
-//! Not here: the rules of grants and operators (`state::grants`, `state::operators`), and signing in.
+//! Every change is proposed to the log, where `state::grants` or `state::operators` accepts or rejects it, and the
+//! response reflects the resulting state. Lists are paginated so that each page fits into one response.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::{Grant, GrantId};
@@ -23,9 +21,9 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// Bytes of a page, about: half of what an answer may have.
+/// Approximate size limit of a page: half of the response limit.
 const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// SPIFFE IDs of entries marked `admin` that a status names.
+/// Maximum number of `admin` entries whose SPIFFE IDs a status lists.
 const LISTED_ADMIN_IDS_MAX: usize = 100;
 
 /// Implements `mintmark.governance.v1.Governance`.
@@ -122,7 +120,7 @@ impl wire::governance_server::Governance for GovernanceService {
         let now = self.0.host.clock.now();
         let looked = self.0.read_with_query_slot(&caller, |state| {
             let operators = state.operators().map(|one| record::Operator {
-                // Who sees the list can end either.
+                // A lockout is shown as a suspension, because resuming the operator lifts either.
                 suspended: one.suspended || state.operator_locked_out_until(&one.id, now).is_some(),
                 ..record::Operator::from(one)
             });
@@ -161,7 +159,7 @@ impl wire::governance_server::Governance for GovernanceService {
 impl GovernanceService {
     fn grant(&self, id: &GrantId) -> Result<record::Grant, ApiError> {
         let stands = |state: &State| state.grant(id).map(Into::into);
-        // Only when somebody ended it in the same moment.
+        // Missing only if it was ended concurrently.
         let gone = || ApiError::NotFound {
             item_name: format!("grant {id}"),
         };
@@ -190,7 +188,7 @@ impl GovernanceService {
     }
 }
 
-/// The id of a grant to store. `apply()` checks the rest.
+/// Parses the ID of a grant. `apply()` validates the other fields.
 fn grant_id(wire: Option<&record::Grant>) -> Result<GrantId, ApiError> {
     let wire = wire.ok_or_else(|| ApiError::invalid("grant", "is missing"))?;
     let id = wire.id.parse();
@@ -218,8 +216,8 @@ fn status(state: &State, now: Timestamp) -> wire::GetStatusResponse {
     }
 }
 
-/// Takes a page off `records`, which come in the order of their ids, and ends it early if it grows too large. Returns it
-/// with the token of the next page, which is empty when there is none.
+/// Takes one page from `records`, which must be sorted by ID, and ends it early at the size limit. Returns the page and
+/// the next page token, which is empty on the last page.
 pub(super) fn take_size_limited_page<T: Message>(
     page: &PageRequest,
     records: impl Iterator<Item = T>,

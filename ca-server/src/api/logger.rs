@@ -1,8 +1,6 @@
-//! SPIRE's `Logger` service: the level of this server's log.
+//! SPIRE's `Logger` service, which controls this server's log level (`mintmark_runtime::telemetry`).
 //!
-//! Always: it holds until the server ends, or reads its configuration again.
-//!
-//! Not here: the log itself (`mintmark_runtime::telemetry`).
+//! A change lasts until the server exits or reloads its configuration.
 
 use mintmark_proto::spire::logger as wire;
 use mintmark_proto::spire::types::{LogLevel, Logger};
@@ -14,7 +12,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 
-/// Levels of both. SPIRE has two more for what ends a server; here those are errors.
+/// Maps SPIRE's levels to those of `tracing`. SPIRE also has `panic` and `fatal`, which are treated as `error`.
 const LEVELS: [(LogLevel, LevelFilter, &str); 5] = [
     (LogLevel::Error, LevelFilter::ERROR, "error"),
     (LogLevel::Warn, LevelFilter::WARN, "warn"),
@@ -49,7 +47,7 @@ fn describe(log: &LogControl) -> Response<Logger> {
     })
 }
 
-/// The filter for a level that somebody asks for.
+/// Returns the filter directive for a requested level.
 fn filter_for(level: i32) -> Result<&'static str, ApiError> {
     let wanted = match LogLevel::try_from(level) {
         Ok(LogLevel::Panic | LogLevel::Fatal) => LogLevel::Error,

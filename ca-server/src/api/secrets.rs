@@ -1,9 +1,8 @@
-//! `mintmark.secrets.v1.Secrets`: secrets of workloads.
+//! `mintmark.secrets.v1.Secrets`: workload secrets.
 //!
-//! Always: a value is sealed before it leaves this server for the log, and whoever gets one gets it after the leaf that says
-//! so is committed; an agent that has the present value already gets none, and leaves no leaf.
-//!
-//! Not here: who may have which secret (`state::secrets`), and which process is which workload (the agent).
+//! A value is encrypted before it is proposed to the log, and is released only after the audit event for the release is
+//! committed. An agent that already has the current version receives no value and causes no event. The access rules are
+//! in `state::secrets`; the agent attests the workload.
 
 use std::sync::Arc;
 
@@ -25,15 +24,14 @@ use crate::request::{RequestGuard, check_accepted, parse_idempotency_key};
 use crate::server_context::ServerContext;
 use crate::state::{FORMAT_WITHDRAWALS, State};
 
-/// Entries of one workload that an agent may name.
+/// Maximum number of entries that an agent may list for one workload.
 const ENTRIES_MAX: usize = 1_000;
-/// Attempts while others change the same secret.
+/// Attempts at an operation that conflicts with concurrent changes to the same secret.
 const ATTEMPTS: usize = 3;
 
 /// Implements `mintmark.secrets.v1.Secrets`.
 #[derive(Debug, Clone)]
 pub struct SecretsService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub keyring: Arc<Keyring>,
 }
@@ -221,7 +219,7 @@ impl SecretsService {
         let mut attempts = 1..ATTEMPTS;
         loop {
             let present = |state: &State| state.secret(name).map(|secret| secret.version);
-            // If there is none, the log says so, or that the caller does not see it.
+            // If the secret is missing or outside the caller's scope, the state rejects the command.
             let present = self.guard.consensus.read(present).unwrap_or_default();
             let value = asked.value.clone();
             let value = value.map(|value| self.seal(name, present.saturating_add(1), value));
@@ -251,7 +249,7 @@ impl SecretsService {
         self.find(&name)
     }
 
-    /// The secret that a caller has just changed.
+    /// Looks up a secret that the caller has just changed.
     fn find(&self, name: &SecretName) -> Result<wire::Secret, ApiError> {
         let found = |state: &State| state.secret(name).map(Into::into);
         let found = self.guard.consensus.read(found);
@@ -259,7 +257,7 @@ impl SecretsService {
         found.ok_or(ApiError::NotFound { item_name })
     }
 
-    /// Seals a value as this version of a secret.
+    /// Encrypts a value as the given version of a secret.
     fn seal(
         &self,
         name: &SecretName,
@@ -290,7 +288,7 @@ impl SecretsService {
         Ok(sealed?)
     }
 
-    /// The value that a workload of the calling agent may have by one of these entries.
+    /// Looks up the value, provided that one of these entries grants it to a workload of the calling agent.
     async fn find_for_workload(
         &self,
         actor: &Actor,
@@ -315,14 +313,15 @@ impl SecretsService {
         if !matches!(found, Err(ApiError::Refused { .. })) {
             return found;
         }
-        // What was allowed a moment ago, on another server, may not have arrived here yet.
+        // Access may have just been granted through another server, and not be applied here yet.
         let read = consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
         consensus.read(find)
     }
 
-    /// Hands out a value, unless the caller has it already: to a workload with these entries, or to a person. There is no other
-    /// way to a value. It is opened first, so that the log tells of none that this server could not give.
+    /// Releases a value to a workload with these entries, or to an operator, unless the caller already has it. This is
+    /// the only path to a value. It is decrypted first, so that the audit log never records a release that this server
+    /// could not perform.
     async fn release(
         &self,
         actor: &Actor,
@@ -361,12 +360,12 @@ impl SecretsService {
     }
 }
 
-/// The present value of a secret, and by which entry it goes out.
+/// The current encrypted value of a secret, and the entry that authorizes its release.
 struct SealedValue {
     name: SecretName,
     version: wire::SecretVersion,
     record: SealedRecord,
-    /// Empty for a person.
+    /// Empty if the caller is an operator.
     entry_id: String,
 }
 
@@ -405,7 +404,7 @@ fn parse_name(name: &str) -> Result<SecretName, ApiError> {
     SecretName::parse(name).map_err(|error| ApiError::invalid("name", format!("is wrong: {error}")))
 }
 
-/// Whether somebody else has just changed the secret that a command was made from.
+/// Returns true if the command was based on a version of the secret that has since changed.
 fn is_stale(error: &ApiError) -> bool {
     matches!(error, ApiError::Refused { kind: refusal, .. } if *refusal == Refusal::Stale)
 }

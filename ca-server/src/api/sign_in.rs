@@ -1,8 +1,6 @@
-//! How operators get their SVIDs, and keys for tools.
+//! Operator sign-in and API key management.
 //!
-//! Always: a session starts only with a `VerifiedSignIn`.
-//!
-//! Not here: verifying evidence (`verifier`), and what operators may do (`policy`).
+//! A session can only be started from a `VerifiedSignIn` (see `verifier`). `policy` defines what operators may do.
 
 mod api_keys;
 mod operator_names;
@@ -57,7 +55,7 @@ impl wire::sign_in_server::SignIn for SignInService {
             .guard
             .authorize(&request, Action::GetSignInNonce)
             .await?;
-        // Each nonce brings attempts of its own.
+        // Each nonce allows further sign-in attempts, so nonces are rate-limited too.
         self.guard.rate_limit_report(&caller)?;
         let (provider, metadata) = self.verifier.provider().await?;
         let SignInSettings {

@@ -1,9 +1,7 @@
-//! SPIRE's `TrustDomain` service: where the bundles of other trust domains are fetched.
+//! SPIRE's `TrustDomain` service: federation relationships and their bundle endpoints.
 //!
-//! Always: a batch gives one result for each item, in order; whoever deletes a relationship ends the federation, so the
-//! bundle goes too.
-//!
-//! Not here: fetching (`crate::federation`), and bundles alone (`bundle`).
+//! A batch returns one result per item, in order. Deleting a relationship also deletes its bundle. Fetching is in
+//! `crate::federation`, and bundles without an endpoint are managed through `bundle`.
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_proto::convert::federation::{endpoint_from_spire, relationship_to_spire};
@@ -30,7 +28,6 @@ type Mask<'a> = Option<&'a types::FederationRelationshipMask>;
 /// Implements SPIRE's `TrustDomain` service.
 #[derive(Debug, Clone)]
 pub struct TrustDomainService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub bundle_refresher: BundleRefresher,
 }
@@ -164,7 +161,7 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
             .await?;
         self.guard.rate_limit_report(&caller)?;
         let domain = parse_foreign_domain(&self.guard, &request.get_ref().trust_domain)?;
-        // One that was made a moment ago, on another server, may not have arrived here yet.
+        // The relationship may have just been created through another server, and not be applied here yet.
         let read = self.guard.consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
         let refreshed = self.bundle_refresher.refresh(&domain).await;
@@ -177,7 +174,7 @@ type RelationshipResult = Result<types::FederationRelationship, ApiError>;
 
 type ItemOutcome = (Option<types::Status>, Option<types::FederationRelationship>);
 
-/// An item of a batch.
+/// Converts a result into a batch item.
 fn outcome(shown: RelationshipResult) -> Result<ItemOutcome, ApiError> {
     match shown {
         Ok(shown) => Ok((Some(ok_status()), Some(shown))),

@@ -1,6 +1,4 @@
-//! Which agents a list is about.
-//!
-//! Not here: pages (`api::filter`).
+//! Filters for listing and counting agents. Pagination is in `api::filter`.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
@@ -11,7 +9,6 @@ use mintmark_proto::spire::agent::{count_agents_request, list_agents_request};
 use crate::api::filter::{SetMatch, parse_selector_match};
 use crate::request::error::ApiError;
 
-/// What a list is narrowed to.
 #[derive(Debug, Default)]
 pub(super) struct AgentFilter {
     attestation_type: String,
@@ -21,7 +18,7 @@ pub(super) struct AgentFilter {
     expires_before: Option<Timestamp>,
 }
 
-/// Both messages of SPIRE's have the same fields.
+/// SPIRE's count and list filters are distinct types with the same fields.
 macro_rules! read_fields {
     ($wire:expr) => {
         AgentFilter {
@@ -73,7 +70,7 @@ impl AgentFilter {
     }
 }
 
-/// SPIRE's command line sends `2006-01-02 15:04:05 -0700 -07`; RFC 3339 is taken too.
+/// Parses the format that SPIRE's CLI sends (`2006-01-02 15:04:05 -0700 -07`), or RFC 3339.
 pub(super) fn parse_expires_before(text: &str) -> Result<Option<Timestamp>, ApiError> {
     if text.is_empty() {
         return Ok(None);

@@ -1,8 +1,6 @@
-//! Making a join token.
+//! Creates join tokens; `mintmark_attestation::join_token` consumes them.
 //!
-//! Always: of a join token nothing but its SHA-256 leaves this server, except to who asked for it.
-//!
-//! Not here: using one (`mintmark_attestation::join_token`).
+//! The token itself is returned only to the requester. Only its SHA-256 hash is replicated.
 
 use std::time::Duration;
 
@@ -18,21 +16,21 @@ use mintmark_proto::spire::types;
 use crate::request::error::ApiError;
 use crate::state::PENDING_AGENT_PREFIX;
 
-/// How long a token lives when nobody says; SPIRE's default.
+/// Default TTL of a token, the same as in SPIRE.
 pub(super) const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(600);
-/// The longest a token may live: it is a bearer secret.
+/// Maximum TTL of a token, which is a bearer secret.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// A token that nobody knows yet.
+/// A join token that has not been stored or returned yet.
 pub(super) struct NewJoinToken {
-    /// What the agent shows.
+    /// The secret that the agent presents.
     pub(super) value: String,
-    /// What the log keeps.
+    /// The record that is stored in the log.
     pub(super) record: JoinToken,
 }
 
 impl NewJoinToken {
-    /// Draws a token, or takes the one that was asked for.
+    /// Generates a random token, or uses the one in the request.
     pub(super) fn from_request(
         request: &wire::CreateJoinTokenRequest,
         domain: &TrustDomain,
@@ -51,20 +49,20 @@ impl NewJoinToken {
             "" => draw_token(entropy),
             token => token.to_owned(),
         };
-        // Entries use such names for agents that have yet to join.
+        // Entries use this prefix for agents that have not joined yet.
         if value.starts_with(PENDING_AGENT_PREFIX) {
             let problem = format!("must not begin with {PENDING_AGENT_PREFIX}");
             return Err(ApiError::invalid("token", problem));
         }
-        // The token becomes a part of a SPIFFE ID.
+        // The token becomes part of a SPIFFE ID.
         join_token::agent_id(domain, &value).map_err(|error| ApiError::invalid("token", error))?;
         let alias = request
             .agent_id
             .as_ref()
             .map(|id| alias(id, domain))
             .transpose()?;
-        // The alias becomes an entry when the token is consumed: until then nothing in the log may
-        // name the agent, because its path holds the token.
+        // The alias entry is only created when the token is consumed. Until then the log must not contain the agent's
+        // ID, because its path includes the token.
         let record = JoinToken {
             token_sha256: join_token::token_sha256(value.as_bytes()).to_vec(),
             expires_at_ms: now.saturating_add(ttl).unix_millis(),
@@ -79,7 +77,7 @@ impl NewJoinToken {
 fn alias(wire: &types::Spiffeid, domain: &TrustDomain) -> Result<SpiffeId, ApiError> {
     let id = SpiffeId::try_from(wire);
     let id = id.map_err(|error| ApiError::Convert(error.with_parent_field("agent_id")))?;
-    // The servers' own ID as alias would make it a token that admits servers.
+    // With the servers' own ID as its alias, the token would admit servers.
     if !id.is_member_of(domain) || !id.has_path() || id.is_reserved() {
         let problem = format!("is {id}, which cannot be the alias of an agent of {domain}");
         return Err(ApiError::invalid("agent_id", problem));

@@ -1,9 +1,7 @@
-//! The bundles of other trust domains, as SPIRE's `Bundle` service has them.
+//! The federated-bundle methods of SPIRE's `Bundle` service.
 //!
-//! Always: a batch gives one result for each item, in order; whoever deletes a bundle ends the federation, so that the next
-//! fetch does not bring the bundle back.
-//!
-//! Not here: where bundles are fetched (`trust_domain`).
+//! A batch returns one result per item, in order. Deleting a bundle also removes the federation relationship
+//! (`trust_domain`), so that the next fetch does not restore the bundle.
 
 use std::sync::Arc;
 
@@ -25,24 +23,24 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{ENTRY_BATCH_MAX, State};
 
-/// How often it is tried to delete a bundle while others make entries that federate with its trust domain.
+/// Attempts to delete a bundle while entries that federate with its trust domain are being created concurrently.
 const ATTEMPTS: usize = 3;
 
-/// What became of one bundle, for the results of all batches.
+/// The result for one bundle of a create, update or set batch.
 pub(super) struct BundleOutcome {
     pub(super) status: Option<types::Status>,
     pub(super) bundle: Option<types::Bundle>,
 }
 
-/// How the bundles of a batch take the place of the present ones.
+/// How the bundles of a batch replace the stored ones.
 pub(super) struct BundleChange {
     pub(super) condition: Condition,
-    /// The fields that change. `None`: all.
+    /// The fields to change, or `None` for all.
     pub(super) input_mask: Option<types::BundleMask>,
     pub(super) output_mask: Option<types::BundleMask>,
 }
 
-/// Puts each bundle in the place of the present one, if there is one and the condition holds.
+/// Stores each bundle for which the change's condition holds.
 pub(super) async fn put_bundles(
     guard: &RequestGuard,
     actor: &Actor,
@@ -89,11 +87,11 @@ async fn put_bundle(
     };
     save_federation(guard, actor, wanted).await?;
     let stands = guard.consensus.read(present);
-    // Only when somebody deleted it in the same moment.
+    // Missing only if it was deleted concurrently.
     stands.ok_or_else(|| bundle_not_found_error(&domain))
 }
 
-/// The present bundle with the fields of another one that a mask names.
+/// Returns `present` with the fields selected by `mask` taken from `wanted`.
 fn merge(present: &Bundle, wanted: Bundle, mask: &types::BundleMask) -> Bundle {
     let mut merged = present.clone();
     if mask.x509_authorities {
@@ -114,7 +112,7 @@ fn merge(present: &Bundle, wanted: Bundle, mask: &types::BundleMask) -> Bundle {
     merged
 }
 
-/// Deletes a bundle, and does what `mode` says with the entries that federate with its trust domain.
+/// Deletes a bundle. `mode` determines what happens to the entries that federate with its trust domain.
 pub(super) async fn delete_bundle(
     guard: &RequestGuard,
     actor: &Actor,
@@ -142,7 +140,7 @@ pub(super) async fn delete_bundle(
     }
 }
 
-/// Deletes the entries that federate with a trust domain, or ends that of each.
+/// Deletes the entries that federate with a trust domain, or dissociates them from it.
 async fn release_entries(
     guard: &RequestGuard,
     actor: &Actor,

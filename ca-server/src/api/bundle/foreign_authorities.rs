@@ -1,8 +1,7 @@
-//! Authorities of others in the trust bundle: those of a SPIRE server of the same trust domain.
+//! Adds foreign authorities to the trust bundle: those of a SPIRE server in the same trust domain.
 //!
-//! Always: nothing is proposed that the bundle has already, so that asking again changes nothing.
-//!
-//! Not here: what such an authority counts for (`state::foreign_authorities`).
+//! Authorities that are already in the bundle are not proposed again, so the call is idempotent.
+//! `state::foreign_authorities` defines what they are trusted for.
 
 use mintmark_identity::bundle::{BundleCertificate, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
@@ -16,7 +15,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::FORMAT_WITHDRAWALS;
 
-/// Adds the authorities of a request to the bundle.
+/// Adds the request's authorities to the bundle.
 pub(super) async fn append(
     guard: &RequestGuard,
     actor: &Actor,

@@ -1,9 +1,7 @@
-//! Which machine an agent is.
+//! Maps agents to their nodes and connection status, using what each server has observed (`fanout`).
 //!
-//! Always: an answer has only agents that the caller sees; a server that does not answer is named, because its agents may be
-//! connected.
-//!
-//! Not here: what each server has seen (`fanout`).
+//! The response contains only agents that are visible to the caller. It lists the servers that did not respond, because
+//! agents may be connected to them.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +14,13 @@ use crate::policy::{Permit, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
-/// Names of one node in an answer, and others that have one of them.
+/// Maximum number of node names, and of name conflicts, returned per agent.
 const NAMES_MAX: usize = 8;
 
-/// Says of each agent which machine it is, and when it was last seen.
+/// Returns each agent's node and the time it was last seen.
 ///
 /// # Errors
-/// When too many are asked for, or a name is not a SPIFFE ID.
+/// If the request has too many agents, or an ID is not a valid SPIFFE ID.
 pub(super) async fn locate_agents(
     guard: &RequestGuard,
     permit: &Permit,
@@ -51,7 +49,7 @@ pub(super) async fn locate_agents(
         if let Some(agent) = agents.get_mut(&sight.agent_id) {
             agent.connected |= sight.connected;
             agent.last_seen_ms = agent.last_seen_ms.max(sight.last_seen_ms);
-            // The state has it a moment later.
+            // The host reaches the replicated state slightly later, so prefer the live value.
             if !sight.host.is_empty() {
                 agent.host = sight.host;
             }
@@ -67,7 +65,7 @@ pub(super) async fn locate_agents(
     })
 }
 
-/// What the state has. An agent was seen at the latest when it got its last SVID.
+/// Describes an agent from the replicated state, where its last issuance or attestation stands in for "last seen".
 fn recorded(view: &ScopedState<'_>, id: &SpiffeId, now: Timestamp) -> Option<wire::AgentSight> {
     let node = view.agent(id)?;
     let namesakes = view.node_name_conflicts(id, now).map(|one| wire::Namesake {

@@ -1,4 +1,4 @@
-//! Backups over the private socket, and going on after a restore.
+//! RPCs for creating a backup and for resuming service after a restore.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -25,10 +25,10 @@ use crate::restore::denials::{
 };
 use crate::state::State;
 
-/// Denials that one request repeats.
+/// Maximum number of denials that one request can replay.
 const DENIALS_MAX: usize = 50_000;
 
-/// Pieces of a backup.
+/// A stream of backup chunks.
 pub type BackupStream = Pin<Box<dyn Stream<Item = Result<wire::BackupChunk, Status>> + Send>>;
 
 pub async fn create_backup(
@@ -73,7 +73,7 @@ impl From<LogKeyError> for ApiError {
     }
 }
 
-/// Begins an epoch in the running cluster, whose data was restored from an older copy on purpose.
+/// Starts a new epoch in a running cluster whose data was deliberately restored from an older copy.
 pub async fn confirm_restore(
     guard: &RequestGuard,
     keyring: &Keyring,
@@ -118,7 +118,7 @@ pub async fn confirm_restore(
     })
 }
 
-/// Who asks from afar needs an approval of the whole list.
+/// Requires remote callers to have the whole list of denials approved.
 async fn allow_confirmation(
     guard: &RequestGuard,
     actor: Actor,
@@ -142,7 +142,8 @@ async fn allow_confirmation(
     guard.authorize_once(actor, asked_for).await
 }
 
-/// Repeats what was denied in the time that is lost. Returns how much of it, and what a person has to repeat.
+/// Replays the denials that the restore lost. Returns the number applied, and those that an operator must replay
+/// manually.
 async fn repeat(
     guard: &RequestGuard,
     actor: &Actor,
@@ -181,8 +182,8 @@ async fn repeat(
     for body in denied.entry_deletion_commands() {
         propose_denial(guard, actor, body).await?;
     }
-    // A batch can be refused as a whole or entry by entry, and an entry that the actor cannot see is refused as if it
-    // did not exist. So only the state tells which deletions are still needed.
+    // A batch can be rejected as a whole or per entry, and an entry that the actor cannot see is rejected as if it did
+    // not exist. Only the state shows which deletions are still needed.
     for one in deletions {
         if guard.consensus.read(|state| has_entry(state, &one.subject)) {
             by_hand.push(one.clone());
@@ -195,7 +196,7 @@ async fn repeat(
 
 enum DenialOutcome {
     Applied,
-    /// The state does not have what it would take away.
+    /// The state does not contain the target of the denial.
     NotNeeded,
     LeftToOperator,
 }
@@ -227,10 +228,10 @@ type NextEpochLogKey = (
     u64,
 );
 
-/// Name and key of the next epoch's log.
+/// Generates the name and key of the next epoch's audit log.
 ///
 /// # Errors
-/// When this server cannot use the vault.
+/// If this server cannot use the vault.
 pub fn create_next_log_key(
     guard: &RequestGuard,
     keyring: &Keyring,

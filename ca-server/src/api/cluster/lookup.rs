@@ -1,9 +1,7 @@
-//! Finds entries by words, and what ends next.
+//! Keyword search over entries, and the list of upcoming expirations, as shown by `mintmark ui`.
 //!
-//! Always: an answer has only what the caller sees; the state is looked at in short steps, so a search among very many
-//! entries holds up nobody.
-//!
-//! Not here: how the answers are shown (`mintmark ui`).
+//! Responses contain only what is visible to the caller. The state is scanned in short steps, so that a search over
+//! many entries does not block other work.
 
 use std::fmt::Write as _;
 
@@ -20,36 +18,36 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{State, join_token_leaf_subject};
 
-/// Entries or agents that are looked at in one step.
+/// Number of entries or agents scanned per step.
 const RECORDS_PER_SCAN_STEP: usize = 2_000;
-/// Bytes of a search text, and words in it.
+/// Maximum size of a search text, in bytes and in words.
 const TEXT_MAX: usize = 4_096;
 const WORDS_MAX: usize = 16;
-/// A page with more bytes than this is full. An entry can have a megabyte.
+/// A page is full once it exceeds this size. A single entry can be as large as a megabyte.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// An agent renews its SVID after 40 to 48 % of its life. One that has not done so after two thirds is switched off, or
-/// cannot.
+/// An agent renews its SVID after 40 to 48 % of its lifetime. One that has not renewed after two thirds is offline or
+/// unable to renew.
 const RENEWAL_OVERDUE_FRACTION: (i64, i64) = (2, 3);
-/// Items of each kind that end next.
+/// Maximum number of expiring items of each kind.
 const EXPIRING_MAX: usize = 1_000;
 
-/// The last entry that somebody has seen.
+/// A pagination cursor: the last entry returned.
 type Position = (SpiffeId, EntryId);
 
-/// Entries that somebody looks for.
+/// A parsed search request.
 #[derive(Debug)]
 pub(super) struct EntrySearch {
-    /// In lower case.
+    /// The search terms, lowercased.
     words: Vec<String>,
     page_size: usize,
     after: Option<Position>,
 }
 
 impl EntrySearch {
-    /// Reads a request.
+    /// Parses a request.
     ///
     /// # Errors
-    /// When it is too long, or this server did not make the page token.
+    /// If the text is too long, or the page token is invalid.
     pub(super) fn from_wire(request: &wire::FindEntriesRequest) -> Result<Self, ApiError> {
         let words: Vec<String> = request
             .text
@@ -77,7 +75,7 @@ impl EntrySearch {
         })
     }
 
-    /// Returns the next page of entries that have all the words.
+    /// Returns the next page of entries that contain all search terms.
     pub(super) async fn run(
         self,
         guard: &RequestGuard,
@@ -101,7 +99,7 @@ impl EntrySearch {
         }
     }
 
-    /// Adds those that fit, as long as there is room.
+    /// Adds matching entries until the page is full.
     fn fill(&self, page: &mut EntryPage, entries: &[&RegistrationEntry]) {
         let mut text = String::new();
         for entry in entries.iter().filter(|entry| self.fits(entry, &mut text)) {
@@ -115,7 +113,7 @@ impl EntrySearch {
         }
     }
 
-    /// Whether an entry has all the words. `text` is used again for each entry.
+    /// Returns true if the entry contains all search terms. `text` is a reusable buffer.
     fn fits(&self, entry: &RegistrationEntry, text: &mut String) -> bool {
         if self.words.is_empty() {
             return true;
@@ -137,12 +135,12 @@ impl EntrySearch {
     }
 }
 
-/// Entries that were found.
+/// A page of search results.
 #[derive(Debug, Default)]
 struct EntryPage {
     entries: Vec<Entry>,
     bytes: usize,
-    /// Whether another one was found, for which there was no room.
+    /// Whether a further match did not fit on this page.
     has_next: bool,
 }
 
@@ -163,7 +161,7 @@ fn parse_position(token: &str) -> Option<Position> {
     Some((spiffe_id, EntryId::parse(entry_id).ok()?))
 }
 
-/// What ends next, the nearest end first.
+/// Lists the entries, join tokens and overdue agent SVIDs that expire next, soonest first.
 pub(super) async fn list_expiring(
     guard: &RequestGuard,
     caller: &Caller,
@@ -219,7 +217,7 @@ pub(super) async fn list_expiring(
     items
 }
 
-/// When the SVID of an agent ends that has not renewed it in time, unless it ended before `since`.
+/// Returns the expiry of an agent's SVID if its renewal is overdue, unless it expired before `since`.
 fn late_svid_end(agent: &AttestedNode, since: i64, now: i64) -> Option<(i64, SpiffeId)> {
     let end = agent.svid_not_after_ms;
     if agent.banned || end == 0 || end < since {

@@ -1,10 +1,7 @@
-//! Batches of changes: what became of each item.
+//! Proposes batches of entry changes and tracks the outcome of each item.
 //!
-//! Always: there is one outcome for each item, in the order of the request; an item that is refused
-//! before it is proposed does not spoil the others; a batch that is too long for one command becomes
-//! several, and when one of them fails its items say so.
-//!
-//! Not here: what an item asks for (`api::entry`), and what is decided (`state::entries`).
+//! There is one outcome per item, in request order. An item that is rejected before it is proposed does not affect the
+//! others. A batch that is too large for one command is split, and if one command fails, its items report that failure.
 
 use std::sync::Arc;
 
@@ -21,22 +18,23 @@ use crate::api::entry::EntryService;
 use crate::request::error::ApiError;
 use crate::state::ENTRY_BATCH_MAX;
 
-/// Items in one request: more than fit into one message, but for deletions. SPIRE's CLI sends whole files.
+/// Maximum number of items per request. Except for deletions, this is more than fit into a message. SPIRE's CLI sends
+/// whole files.
 pub(super) const BATCH_ITEMS_MAX: usize = 50_000;
-/// Bytes of items in one command, about: half of what the log takes.
+/// Approximate limit on the size of the items in one command: half of what the log accepts.
 const COMMAND_BYTES_MAX: usize = 512 * 1024;
 
-/// What became of one item.
+/// The outcome of one item.
 #[derive(Debug)]
 pub(super) enum ItemOutcome {
-    /// It was not decided, or not in time to know.
+    /// The item was not applied, or its result did not arrive in time.
     Failed(Arc<ApiError>),
-    /// It was decided.
+    /// The state accepted or rejected the item.
     Decided(Box<ItemResult>),
 }
 
 impl ItemOutcome {
-    /// The status of the item, and the entry as it stands.
+    /// Returns the item's status and the resulting entry.
     pub(super) fn to_wire(
         &self,
         mask: Option<&types::EntryMask>,
@@ -64,13 +62,12 @@ impl ItemOutcome {
         }
     }
 
-    /// Whether it was made from something that changed meanwhile.
+    /// Returns true if the item was based on a revision that has since changed.
     pub(super) fn is_stale(&self) -> bool {
         matches!(self, Self::Decided(item) if item.refusal() == Refusal::Stale)
     }
 }
 
-/// Refuses a batch that is too long.
 pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
     if item_count > BATCH_ITEMS_MAX {
         return Err(ApiError::TooLarge {
@@ -81,20 +78,19 @@ pub(super) fn check_batch_size(item_count: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Where ids of new entries come from. They sort by the order of creation, which decides between entries of the same
-/// second. With an idempotency key they follow from it instead, so that a repeated request is the same one.
+/// Generates IDs for new entries. IDs sort in creation order, which breaks ties between entries created in the same
+/// second. With an idempotency key they are derived from the key instead, so that a retry yields the same command.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EntryIdSource<'a> {
     /// The time of the request.
     pub(super) now: Timestamp,
     pub(super) entropy: &'a dyn Entropy,
     pub(super) idempotency_key: Option<[u8; 16]>,
-    /// What the ids begin with.
     pub(super) prefix: &'a str,
 }
 
 impl EntryIdSource<'_> {
-    /// The id for the item at this position.
+    /// Returns the ID for the item at `position`.
     pub(super) fn id_at(&self, position: usize) -> Result<EntryId, ApiError> {
         let bytes = match self.idempotency_key {
             None => ordered(self.now, position, draw_u64(self.entropy)),
@@ -105,7 +101,7 @@ impl EntryIdSource<'_> {
     }
 }
 
-/// Milliseconds, the position in the request, and randomness, as in a UUID of version 7.
+/// Combines the timestamp in milliseconds, the position in the request and random bits, like a version 7 UUID.
 fn ordered(now: Timestamp, position: usize, random: u64) -> [u8; 16] {
     const POSITIONS: u64 = 1 << 12;
     let (position, millis) = (position as u64, now.unix_millis().cast_unsigned());
@@ -114,7 +110,7 @@ fn ordered(now: Timestamp, position: usize, random: u64) -> [u8; 16] {
     (ordered | u128::from(random)).to_be_bytes()
 }
 
-/// The text form of 16 bytes as a UUID that somebody made up (version 8).
+/// Formats 16 bytes as a custom (version 8) UUID.
 fn uuid(mut bytes: [u8; 16]) -> String {
     let [_, _, _, _, _, _, version, _, variant, ..] = &mut bytes;
     *version = *version & 0x0f | 0x80;
@@ -140,11 +136,10 @@ fn derived(key: &[u8; 16], purpose: &str, position: usize) -> [u8; 16] {
 }
 
 impl EntryService {
-    /// Proposes the items that are acceptable, in as many commands as they need, and puts what was
-    /// decided back into the order of the request.
+    /// Proposes the valid items in as many commands as needed, and returns the outcomes in request order.
     ///
     /// # Errors
-    /// When no item was decided.
+    /// If the batch needed a single command and that command failed.
     pub(super) async fn propose_items<T: Message>(
         &self,
         actor: &Actor,
@@ -183,7 +178,7 @@ impl EntryService {
     }
 }
 
-/// Takes out the items that are acceptable; in their places nothing is left.
+/// Splits off the valid items. The second vector has `None` at their positions and the error at all others.
 fn sort<T>(asked: Vec<Result<T, ApiError>>) -> (Vec<T>, Vec<Option<ApiError>>) {
     let mut acceptable = Vec::new();
     let places = asked.into_iter().map(|item| match item {
@@ -197,8 +192,7 @@ fn sort<T>(asked: Vec<Result<T, ApiError>>) -> (Vec<T>, Vec<Option<ApiError>>) {
     (acceptable, places)
 }
 
-/// Cuts items into parts that fit into a command. An item that does not fit is a part of its own: the
-/// log says no to it.
+/// Splits items into groups that fit into one command. An oversized item gets its own group, which the log rejects.
 fn parts<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
     let mut parts: Vec<Vec<T>> = Vec::new();
     let mut bytes = 0_usize;
@@ -218,7 +212,7 @@ fn parts<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
     parts
 }
 
-/// Puts what was decided into the places that nothing refused.
+/// Fills the positions of the valid items with their outcomes.
 fn merge(
     places: Vec<Option<ApiError>>,
     decided: Vec<ItemOutcome>,

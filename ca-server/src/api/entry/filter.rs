@@ -1,10 +1,8 @@
-//! Which entries a list is about.
+//! Filters for listing and counting entries. Pagination is in `api::filter`.
 //!
-//! Always: a filter on an identity, a parent or a selector is answered from the state's index, and a
-//! page begins after the last entry of the page before; both cost what they find, not what there is. What no index
-//! answers is looked for in steps, between which commands are applied.
-//!
-//! Not here: pages (`api::filter`).
+//! Filters on SPIFFE ID, parent ID or selector use the state's indexes, and a page starts after the last entry of the
+//! previous page, so the cost depends on the matches and not on the total number of entries. Other filters scan in
+//! steps, between which commands can be applied.
 
 use std::collections::BTreeSet;
 
@@ -20,10 +18,9 @@ use crate::api::filter::{SetMatch, parse_selector_match};
 use crate::policy::ScopedState;
 use crate::request::error::ApiError;
 
-/// Entries that are looked at in one step.
+/// Number of entries scanned per step.
 const ENTRIES_PER_SCAN_STEP: usize = 1_000;
 
-/// What a list is narrowed to.
 #[derive(Debug, Clone, Default)]
 pub(super) struct EntryFilter {
     spiffe_id: Option<SpiffeId>,
@@ -34,7 +31,7 @@ pub(super) struct EntryFilter {
     downstream: Option<bool>,
 }
 
-/// Both messages of SPIRE's have the same fields.
+/// SPIRE's count and list filters are distinct types with the same fields.
 macro_rules! read_fields {
     ($wire:expr) => {
         EntryFilter {
@@ -46,7 +43,7 @@ macro_rules! read_fields {
                 .map(|wire| parse_selector_match("by_selectors", wire))
                 .transpose()?,
             federates_with: $wire.by_federates_with.as_ref().map(domains).transpose()?,
-            // SPIRE's command line always sends both; these values are its way to ask for neither.
+            // SPIRE's CLI always sends both fields; an empty hint and `false` mean "do not filter".
             hint: $wire
                 .by_hint
                 .clone()
@@ -79,7 +76,7 @@ impl EntryFilter {
         Ok(read_fields!(wire))
     }
 
-    /// The same filter with the names that agents have in entries now.
+    /// Rewrites the agent IDs in the filter to the form in which entries currently store them.
     pub(super) fn with_current_agent_ids(mut self, view: &ScopedState<'_>) -> Self {
         let parent = self.parent_id.as_ref();
         self.parent_id = parent.map(|parent| view.id_as_stored_in_entries(parent));
@@ -89,8 +86,7 @@ impl EntryFilter {
         self
     }
 
-    /// The entries that pass, in order of their ids, starting after `after`. If not all were looked at, also where
-    /// to continue.
+    /// Returns the matching entries after `after` in ID order, and a cursor if the scan is incomplete.
     pub(super) fn next_matches<'a>(
         &self,
         view: &ScopedState<'a>,
@@ -104,7 +100,7 @@ impl EntryFilter {
         (found, next)
     }
 
-    /// At least the entries that pass, in order, if an index has them.
+    /// Returns a sorted superset of the matches if an index applies.
     fn indexed<'a>(&self, view: &ScopedState<'a>) -> Option<Vec<&'a RegistrationEntry>> {
         let needed = match &self.selectors {
             Some((SetMatch::Exact | SetMatch::Superset, asked)) => asked.first(),

@@ -1,9 +1,7 @@
-//! Which files an entry was made from: `mintmark entry apply` has to know its own entries again.
+//! Records which file or directory an entry came from, so that `mintmark entry apply` can recognize its own entries.
 //!
-//! Always: the origin stands in the entry's id, which never changes and which every client shows. It is drawn by the
-//! server, so callers who may not choose ids have it too, and learn nothing about others' ids.
-//!
-//! Not here: what is done with an entry that its files no longer have (the command line).
+//! The origin is a prefix of the entry ID, which is immutable and shown by every client. The server generates the ID,
+//! so this also works for callers that may not choose IDs, and reveals nothing about other entries' IDs.
 
 use std::path::Path;
 
@@ -12,19 +10,20 @@ use tonic::Request;
 
 use crate::request::error::ApiError;
 
-/// Metadata of a creation: the origin that the ids of the new entries get.
+/// Request metadata that sets the origin of newly created entries.
 pub const ORIGIN_HEADER: &str = "mintmark-entry-origin";
-/// Begins the ids of entries that have an origin.
+/// ID prefix of entries that have an origin.
 const PREFIX: &str = "file-";
-/// Bytes of the hash. Few enough for a short id; two names that collide do harm only if both have the same SPIFFE ID.
+/// Length of the hash in bytes, kept small for short IDs. A collision only matters if both files contain the same
+/// SPIFFE ID.
 const LENGTH: usize = 4;
 
-/// A file or directory with entries, by its name.
+/// The hashed name of a file or directory of entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryOrigin([u8; LENGTH]);
 
 impl EntryOrigin {
-    /// The origin of entries from this path. The directories above it differ between machines, and do not count.
+    /// Derives the origin from the last component of `path`. Parent directories differ between hosts and are ignored.
     #[must_use]
     pub fn from_path(path: &Path) -> Self {
         let name = path.file_name().unwrap_or(path.as_os_str());
@@ -36,10 +35,10 @@ impl EntryOrigin {
         Self(origin)
     }
 
-    /// The origin that a request names, if it names one.
+    /// Reads the origin from the request metadata, if present.
     ///
     /// # Errors
-    /// When it is malformed.
+    /// If the value is malformed.
     pub(super) fn from_request<T>(request: &Request<T>) -> Result<Option<Self>, ApiError> {
         let Some(value) = request.metadata().get(ORIGIN_HEADER) else {
             return Ok(None);
@@ -50,13 +49,13 @@ impl EntryOrigin {
         Ok(Some(Self(origin)))
     }
 
-    /// As the metadata has it.
+    /// Encodes the origin for request metadata.
     #[must_use]
     pub fn to_hex(self) -> String {
         hex::encode(self.0)
     }
 
-    /// What the ids of its entries begin with.
+    /// Returns the ID prefix of entries with this origin.
     #[must_use]
     pub fn entry_id_prefix(self) -> String {
         format!("{PREFIX}{}-", self.to_hex())

@@ -1,11 +1,9 @@
-//! `SyncAuthorizedEntries`: what an agent may serve, without sending it all each time.
+//! `SyncAuthorizedEntries`: incremental polling of the entries that an agent may serve. Pushed updates are in `fanout`.
 //!
-//! Always: up to [`FULL_ENTRIES_MAX`] entries come whole, if they fit into a message; of more, their revisions
-//! come in pages, and then the entries whose ids the agent asks for, as they stand when it asks. An id
-//! that is not the agent's to serve is left out, as SPIRE does. The agent is looked at again before every
-//! page. No page is larger than gRPC clients take, and none is made before the one before it was sent.
-//!
-//! Not here: pushing changes (`fanout`).
+//! Up to [`FULL_ENTRIES_MAX`] entries are sent in full if they fit into one message. Otherwise the server sends pages
+//! of revisions, followed by the current version of each entry that the agent requests. As in SPIRE, IDs that the agent
+//! may not serve are omitted. The agent is authorized again before every page. Pages stay within the message limit of
+//! gRPC clients, and each is built only after the previous one was sent.
 
 use std::iter;
 use std::sync::Arc;
@@ -30,17 +28,16 @@ use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
 use crate::state::State;
 
-/// As many entries come whole, and as many on a page. SPIRE's number.
+/// Maximum number of entries sent in full, and per page. The same as in SPIRE.
 const FULL_ENTRIES_MAX: usize = 500;
-/// Revisions on a page; each has about 60 bytes.
+/// Maximum number of revisions per page, at about 60 bytes each.
 const REVISIONS_MAX: usize = 5_000;
-/// Bytes of a page, about. gRPC clients take 4 MiB by default.
+/// Approximate size limit of a page. gRPC clients accept 4 MiB by default.
 const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// What the method returns.
 pub(super) type ResponseStream = BoxStream<SyncAuthorizedEntriesResponse>;
 
-/// An answer, page by page.
+/// The lazily built pages of one response.
 type ResponsePages = Box<dyn Iterator<Item = SyncAuthorizedEntriesResponse> + Send>;
 
 pub(super) fn sync_authorized_entries(
@@ -57,13 +54,13 @@ pub(super) fn sync_authorized_entries(
             Err(ApiError::invalid("ids", "are for later messages"))?;
         }
         let mask = first.output_mask;
-        // The turn lasts until the agent has read the answer: it has one at a time.
+        // The slot is held until the agent has read the response, which limits it to one response at a time.
         let mut turn = guard.acquire_query_slot(&caller).await;
         guard.check_fresh()?;
         let look = |state: &State, now| turn.run_timed(|| authorized_entries(state, &agent, now));
         let found = stream_caller.read(&guard, look).await?;
         for page in opening(found, mask) {
-            // The one before may have waited for a slow reader.
+            // Time may have passed while a slow reader consumed the previous page.
             stream_caller.check(&guard).await?;
             yield page;
         }
@@ -89,7 +86,7 @@ pub(super) fn sync_authorized_entries(
     stream
 }
 
-/// The entries that an agent may serve, in order of their ids. They are converted when the state has been let go.
+/// Returns the entries that an agent may serve, in ID order. Callers convert them after releasing the state lock.
 pub(super) fn authorized_entries(
     state: &State,
     agent: &SpiffeId,
@@ -107,7 +104,7 @@ fn each_once(mut ids: Vec<String>) -> Vec<String> {
     ids
 }
 
-/// Those of the entries with these ids that an agent may serve.
+/// Returns the entries among `ids` that the agent may serve.
 fn wanted(
     state: &State,
     agent: &SpiffeId,
@@ -121,7 +118,7 @@ fn wanted(
         .collect()
 }
 
-/// All entries, or the revisions of all.
+/// Builds the initial response: all entries if they fit, otherwise their revisions.
 fn opening(authorized: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> ResponsePages {
     if authorized.len() <= FULL_ENTRIES_MAX {
         let entries = authorized
@@ -150,7 +147,7 @@ fn opening(authorized: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> 
     }))
 }
 
-/// The entries that an agent asked for.
+/// Builds the response to a request for specific entries.
 fn entry_pages(found: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> ResponsePages {
     let entries = found
         .into_iter()
@@ -164,8 +161,7 @@ fn entry_pages(found: Vec<Arc<RegistrationEntry>>, mask: Option<EntryMask>) -> R
     }))
 }
 
-/// Cuts records into pages, each made when it is asked for; there is always at least one, and at least one record on
-/// each but an only one.
+/// Lazily splits records into pages. Yields at least one page, which is empty only if there are no records.
 fn pages<T: Message, P>(
     records: impl Iterator<Item = T>,
     count_max: usize,
@@ -218,7 +214,7 @@ mod tests {
         );
     }
 
-    /// An agent with so many entries of its own, and one of somebody else's.
+    /// Sets up an agent with the given number of entries, plus one entry of another agent.
     async fn agent_with(entries: usize, long: usize) -> (TestServer, SpiffeId) {
         let fixture = TestServer::new().await;
         let agent = fixture.join("a", &[]).await;
@@ -255,7 +251,7 @@ mod tests {
         page.entries.iter().map(|entry| entry.id.clone()).collect()
     }
 
-    /// The first answer.
+    /// Returns the initial response.
     fn opened(
         fixture: &TestServer,
         agent: &SpiffeId,
@@ -265,7 +261,7 @@ mod tests {
         opening(fixture.context.consensus.read(found), mask).collect()
     }
 
-    /// The answer to a question for these ids.
+    /// Returns the response to a request for these IDs.
     fn answered(
         fixture: &TestServer,
         agent: &SpiffeId,

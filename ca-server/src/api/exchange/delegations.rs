@@ -1,8 +1,7 @@
-//! People who let programs act for them.
+//! Delegations, with which an operator lets a workload act on their behalf.
 //!
-//! Always: the person is the caller, never a field of the request; each person sees and ends their own delegations only.
-//!
-//! Not here: which delegations are allowed (`state::delegations`), and the tokens (`mintmark_agent`).
+//! The delegating operator is always the caller, never a request field. Operators can list and end only their own
+//! delegations. The rules are in `state::delegations`, and `mintmark_agent` issues the tokens.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::exchange::v1 as wire;
@@ -34,7 +33,7 @@ impl ExchangeService {
             one.program == request.program && one.audience == request.audience
         };
         let delegation = self.delegations_of(permit).into_iter().find(is_new);
-        // Only when it ended in the same moment.
+        // Missing only if it ended concurrently.
         let delegation = delegation.ok_or_else(|| ApiError::NotFound {
             item_name: "the delegation".to_owned(),
         })?;
@@ -44,7 +43,7 @@ impl ExchangeService {
         })
     }
 
-    /// Those of the caller that have not ended.
+    /// Returns the caller's active delegations.
     pub(super) fn delegations_of(&self, permit: &Permit) -> Vec<wire::Delegation> {
         let now = self.guard.host.clock.now();
         let id = SpiffeId::parse(&permit.actor().spiffe_id).ok();

@@ -1,10 +1,11 @@
-//! An epoch whose number was taken before.
+//! Resolves the reuse of an epoch number.
 //!
-//! A restore begins the epoch after the one in the backup. So a second restore from the same backup begins an epoch
-//! whose number agents know already, with another history, and they believe nothing of it. The cluster then goes on to
-//! the next one.
+//! A restore starts the epoch after the one in the backup. A second restore from the same backup therefore reuses a
+//! number that agents already know with a different history, and they reject its updates. The cluster resolves this by
+//! advancing to the next epoch.
 //!
-//! Always: only a statement about another log that our trust-domain key signed causes that, and only after a restore.
+//! This only happens after a restore, and only for a statement about a different log that is signed by this cluster's
+//! trust-domain key.
 
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{Actor, BeginEpoch, command};
@@ -14,13 +15,13 @@ use crate::api::cluster::backup::create_next_log_key;
 use crate::request::error::ApiError;
 use crate::state::State;
 
-/// The public key of the audit log, which no two epochs share.
+/// Returns the public key of the audit log, which is unique to an epoch.
 fn own_log(state: &State) -> String {
     let verifier = state.log_verifier();
     verifier.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Whether an agent stands in an epoch with the number of ours, but not in ours.
+/// Returns true if the agent is in a different epoch that has the same number as ours.
 pub(super) fn has_conflicting_epoch(begin: &wire::agent_message::Begin, state: &State) -> bool {
     let from = begin.resume_from.as_ref();
     from.is_some_and(|from| from.epoch == state.epoch())
@@ -29,7 +30,7 @@ pub(super) fn has_conflicting_epoch(begin: &wire::agent_message::Begin, state: &
 }
 
 impl MintmarkAgentService {
-    /// Begins the next epoch when a statement shows that this one's number was taken.
+    /// Starts the next epoch if the statement proves that the current number was already used.
     pub(super) async fn begin_next_epoch_on_conflict(
         &self,
         presented_statement: Option<&wire::GetStatementResponse>,
@@ -52,7 +53,7 @@ impl MintmarkAgentService {
                 epoch,
                 "agents know another epoch with the number of this one, from an earlier restore: the next one has begun"
             ),
-            // Another server may have done the same a moment ago.
+            // Another server may have just done the same.
             Err(error) => tracing::debug!(%error, "no other epoch begins"),
         }
     }

@@ -1,6 +1,6 @@
-//! Making, listing, rotating and revoking API keys.
+//! Creates, lists, rotates and revokes API keys.
 //!
-//! Always: the secret is in the answer alone, never in a command.
+//! The secret appears only in the response, never in a command.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::State;
 
-/// Draws a secret with this lifetime.
+/// Generates a secret with the given lifetime.
 fn draw(
     guard: &RequestGuard,
     id: OperatorId,
@@ -30,7 +30,7 @@ fn draw(
     }
     let secret = ApiKeySecret::generate(id, &*guard.host.entropy);
     let now = guard.host.clock.now();
-    // The state counts from the time of the command, which may be a moment earlier.
+    // The state checks the lifetime against the command's timestamp, which may be slightly earlier.
     let longest = now.saturating_add(SECRET_LIFETIME_MAX.saturating_sub(CLOCK_SKEW_MAX));
     let kept = HashedSecret {
         sha256: secret.sha256(),
@@ -40,7 +40,7 @@ fn draw(
     Ok((secret, kept))
 }
 
-/// More than the clocks of servers differ.
+/// An upper bound on the clock skew between servers.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 fn answer(secret: &ApiKeySecret, kept: &HashedSecret) -> wire::CreateKeyResponse {
@@ -51,10 +51,10 @@ fn answer(secret: &ApiKeySecret, kept: &HashedSecret) -> wire::CreateKeyResponse
     }
 }
 
-/// Makes a key.
+/// Creates an API key.
 ///
 /// # Errors
-/// When its label or life is wrong, or the log does not take it.
+/// If the label or lifetime is invalid, or the command fails.
 pub async fn create_api_key(
     guard: &RequestGuard,
     permit: &Permit,
@@ -73,10 +73,10 @@ pub async fn create_api_key(
     Ok(answer(&secret, &kept))
 }
 
-/// Makes another secret of a key.
+/// Adds a new secret to an API key.
 ///
 /// # Errors
-/// As [`create_api_key`], and when two secrets are good already.
+/// As for [`create_api_key`], and if the key already has two valid secrets.
 pub async fn rotate_api_key(
     guard: &RequestGuard,
     permit: &Permit,
@@ -100,10 +100,10 @@ pub async fn rotate_api_key(
     Ok(answer(&secret, &kept))
 }
 
-/// Ends a key, and what was begun with it.
+/// Revokes an API key and the sessions started with it.
 ///
 /// # Errors
-/// When there is none, or the log does not take it.
+/// If the key does not exist, or the command fails.
 pub async fn revoke_api_key(
     guard: &RequestGuard,
     permit: &Permit,
@@ -115,7 +115,7 @@ pub async fn revoke_api_key(
     Ok(())
 }
 
-/// All keys that are good.
+/// Lists the API keys that are still valid.
 #[must_use]
 pub fn list_api_keys(state: &State, now: Timestamp) -> Vec<wire::Key> {
     let keys = state

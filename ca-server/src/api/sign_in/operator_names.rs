@@ -1,7 +1,7 @@
-//! What identity providers call operators.
+//! Operator names, as reported by the identity provider.
 //!
-//! Always: a name lies in a sealed record of its own, and nowhere else: not in a certificate, not in a leaf. Erasing the
-//! record leaves an id that is nobody's. If a name cannot be stored, sign-in still succeeds.
+//! A name is stored only in its own sealed record, never in a certificate or an audit event. Erasing the record leaves
+//! an anonymous ID. Sign-in succeeds even if the name cannot be stored.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{State, operator_name_vault_record};
 
-/// The name of one operator, if there is one and this server can open it.
+/// Returns an operator's name, if one is stored and this server can decrypt it.
 pub fn operator_name(guard: &RequestGuard, keyring: &Keyring, id: &OperatorId) -> Option<String> {
     let name = operator_name_vault_record(id);
     let find = |state: &State| SealedRecord::find(state, keyring.node_id(), &name);
@@ -27,10 +27,10 @@ fn open(keyring: &Keyring, sealed: &SealedRecord) -> Result<String, KeyringError
     Ok(String::from_utf8_lossy(bytes.expose()).into_owned())
 }
 
-/// All names, by the operator's id.
+/// Returns all names, keyed by operator ID.
 ///
 /// # Errors
-/// When this server is sealed.
+/// If this server is sealed.
 pub fn all_operator_names(
     guard: &RequestGuard,
     keyring: &Keyring,
@@ -49,7 +49,7 @@ pub fn all_operator_names(
     found.into_iter().map(open).collect()
 }
 
-/// Keeps the name of an operator, if there is none yet.
+/// Stores an operator's name unless one is already stored.
 pub async fn save_operator_name(
     guard: &RequestGuard,
     keyring: &Keyring,
@@ -89,10 +89,10 @@ async fn put(
     Ok(())
 }
 
-/// Forgets a name for good.
+/// Erases a name permanently.
 ///
 /// # Errors
-/// When there is none, or the log does not take it.
+/// If no name is stored, or the command fails.
 pub async fn erase_operator_name(
     guard: &RequestGuard,
     permit: &Permit,

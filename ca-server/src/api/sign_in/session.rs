@@ -1,9 +1,7 @@
-//! Starts the sessions of operators.
+//! Starts operator sessions.
 //!
-//! Always: a session begins with a [`VerifiedSignIn`], and its SVID is for the key that the evidence was made for. The
-//! state accepts the operator first.
-//!
-//! Not here: verifying evidence (`verifier`).
+//! A session requires a [`VerifiedSignIn`], and its SVID is issued for the key that the credential is bound to. The
+//! state must accept the operator before the SVID is issued.
 
 use mintmark_identity::operator::{Operator, SESSION_LENGTH_MAX};
 use mintmark_identity::selector::Selectors;
@@ -21,13 +19,13 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::State;
 
-/// Selectors that a refusal repeats, so that an admin can be told.
+/// Maximum number of selectors listed in a rejection, for the user to pass on to an admin.
 const SELECTORS_IN_ERROR_MAX: usize = 12;
 
-/// Records the sign-in, unless the state refuses it, and issues the SVID.
+/// Records the sign-in and issues the session's SVID.
 ///
 /// # Errors
-/// When the state refuses the operator, or no SVID can be issued.
+/// If the state rejects the operator, or issuance fails.
 pub async fn start_session(
     guard: &RequestGuard,
     keyring: &Keyring,
@@ -84,7 +82,7 @@ async fn record(
         .map(drop)
 }
 
-/// A person who signed in for the first time on another server at the same moment.
+/// Finds the operator record created by the same user's concurrent first sign-in on another server.
 async fn became_known(
     guard: &RequestGuard,
     operator: &Operator,
@@ -97,7 +95,7 @@ async fn became_known(
     Ok(known.filter(|known| known.id != operator.id))
 }
 
-/// Somebody without a grant can tell an admin what to make one for.
+/// Adds the caller's selectors to a missing-grant error, so that an admin knows what to create a grant for.
 fn with_selectors(error: ApiError, shown: &Selectors) -> ApiError {
     match error {
         ApiError::Refused {

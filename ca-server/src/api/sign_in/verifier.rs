@@ -1,10 +1,8 @@
-//! Verifies who signs in: a person with an ID token, a tool with an API key, or somebody whose session goes on.
+//! Authenticates sign-ins: with an ID token, with an API key, or as the renewal of a session.
 //!
-//! Always: only this module creates a [`VerifiedSignIn`], which contains the signing request that the evidence was shown
-//! with. Limits by address come before cryptography, and callers who present a secret have a separate limit. Refusals
-//! leave a leaf.
-//!
-//! Not here: what evidence shows (`mintmark_attestation::operator`), and what follows from it (`session`).
+//! Only this module creates a [`VerifiedSignIn`], which contains the CSR that was presented with the credential.
+//! Per-address rate limits apply before any cryptography, and callers that present a known secret have a separate
+//! limit. Rejections are audited. The credentials themselves are checked by `mintmark_attestation::operator`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,10 +33,10 @@ use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// How long an API key is good for before it has to be shown again.
+/// Maximum length of an API key session, after which the key must be presented again.
 const API_KEY_SESSION_TTL: Duration = Duration::from_secs(3600);
 
-/// Somebody who has shown who they are.
+/// An authenticated sign-in.
 #[derive(Debug)]
 pub struct VerifiedSignIn {
     operator: Operator,
@@ -47,14 +45,14 @@ pub struct VerifiedSignIn {
 }
 
 impl VerifiedSignIn {
-    /// The operator to record, the name that the provider gave, and what the SVID is to be issued for.
+    /// Returns the operator to record, the name reported by the provider, and the CSR for the SVID.
     #[must_use]
     pub fn into_parts(self) -> (Operator, Option<String>, VerifiedCsr) {
         (self.operator, self.name, self.csr)
     }
 }
 
-/// Verifies evidence. A clone is the same verifier.
+/// Verifies sign-in credentials. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct SignInVerifier {
     guard: RequestGuard,
@@ -73,10 +71,10 @@ impl From<&ServerContext> for SignInVerifier {
 }
 
 impl SignInVerifier {
-    /// The identity provider, as the cluster's settings name it and as it describes itself.
+    /// Returns the identity provider's settings and its discovery metadata.
     ///
     /// # Errors
-    /// When the cluster has none, or it cannot be asked.
+    /// If no provider is configured, or it is unreachable.
     pub async fn provider(&self) -> Result<(Provider, Arc<ProviderMetadata>), ApiError> {
         let settings = self.provider_settings()?;
         let known = self.provider.cached_metadata(&settings.issuer).await;
@@ -84,7 +82,7 @@ impl SignInVerifier {
         Ok((settings, known))
     }
 
-    /// A nonce for the next ID token.
+    /// Issues a nonce for an ID token.
     #[must_use]
     pub fn issue_nonce(&self) -> Vec<u8> {
         let host = &self.guard.host;
@@ -97,7 +95,7 @@ impl SignInVerifier {
         Ok(found.ok_or(SignInError::NoProvider)?)
     }
 
-    /// Refuses evidence, with a leaf.
+    /// Converts a sign-in error, and audits it if the caller is at fault.
     fn refuse(&self, caller: &Caller, error: SignInError) -> ApiError {
         if error.is_caller_fault() {
             self.guard.record_failed_sign_in(caller);
@@ -105,10 +103,10 @@ impl SignInVerifier {
         error.into()
     }
 
-    /// Verifies a person who comes from the identity provider.
+    /// Verifies an ID token from the identity provider.
     ///
     /// # Errors
-    /// When the caller asks too often, or the ID token does not prove who holds the key.
+    /// If the caller is rate-limited, or the token is invalid or not bound to the CSR's key.
     pub async fn verify_by_token(
         &self,
         caller: &Caller,
@@ -160,10 +158,11 @@ impl SignInVerifier {
         Ok(oidc::token_selectors(token, settings, granted)?)
     }
 
-    /// Verifies a tool with an API key. A key that another server made a moment ago may not have arrived here yet.
+    /// Verifies an API key. Catches up with the leader before rejecting it, since the key may have just been created
+    /// through another server.
     ///
     /// # Errors
-    /// When the caller asks too often, or the key is not valid.
+    /// If the caller is rate-limited, or the key is invalid.
     pub async fn verify_by_api_key(
         &self,
         caller: &Caller,
@@ -194,7 +193,7 @@ impl SignInVerifier {
             suspended: false,
             signed_in_at: now,
             session_until: until.min(now.saturating_add(API_KEY_SESSION_TTL)),
-            // Jobs with one key run at the same time.
+            // Concurrent jobs may share one API key, so the session is not tied to a single private key.
             session_key_sha256: None,
         };
         Ok(VerifiedSignIn {
@@ -204,10 +203,10 @@ impl SignInVerifier {
         })
     }
 
-    /// Verifies somebody who signed in earlier and whom the provider still accepts.
+    /// Verifies a session renewal, for which the provider must still accept the user.
     ///
     /// # Errors
-    /// When the caller asks too often, the session is over, or the ID token is not of the same person.
+    /// If the caller is rate-limited, the session has ended, or the ID token is for a different user.
     pub async fn verify_renewal(
         &self,
         caller: &Caller,
@@ -227,7 +226,7 @@ impl SignInVerifier {
             consensus.read(|state| state.operator(&id).cloned())
         };
         let key = spki_sha256(csr.public_key_spki());
-        // That somebody is suspended, the state says.
+        // Let suspended operators through, so that the state rejects them with the actual reason.
         let is_open = |one: &Operator| {
             one.suspended || now < one.session_until && one.is_session_key(Some(&key))
         };
@@ -245,7 +244,7 @@ impl SignInVerifier {
         });
         let token = token.map_err(|error| self.refuse(caller, error))?;
         let mut selectors = self.selectors(&token, &settings)?;
-        // A provider need not repeat how somebody signed in when it is only asked again.
+        // A refreshed token need not repeat how the user originally authenticated, so keep those selectors.
         let known = operator.selectors.iter();
         let is_of_sign_in = |one: &&Selector| {
             one.kind() == "factor" || (one.kind(), one.value()) == SILENT_SIGN_IN_SELECTOR
@@ -263,7 +262,7 @@ impl SignInVerifier {
         })
     }
 
-    /// The operator that a certificate says to be for, if there is one. Nothing is verified.
+    /// Returns the known operator that a certificate claims to identify. Nothing is verified.
     fn claimed(&self, chain: &[Vec<u8>]) -> Option<OperatorId> {
         let leaf = Certificate::parse(chain.first()?).ok()?;
         let id = SpiffeId::parse(leaf.content.names.uris.first()?).ok()?;
@@ -272,9 +271,9 @@ impl SignInVerifier {
         id.operator().filter(known)
     }
 
-    /// The last SVID of a session, which may have expired.
+    /// Verifies the session's last SVID, which may have expired.
     fn last_svid(&self, chain: &[Vec<u8>], now: Timestamp) -> Option<VerifiedX509Svid> {
-        // Somebody who has a tainted key can forge any session.
+        // An attacker with a tainted key could forge any session.
         let counts = |one: &Authority| !one.tainted && one.state() != AuthorityState::Retired;
         let trust = |state: &State| state.trust_from_authorities(counts, &[]);
         let trust = self.guard.consensus.read(trust)?;
@@ -290,7 +289,7 @@ impl SignInVerifier {
     }
 }
 
-/// The operator that this person signed in as last. If there are two, a suspended one counts.
+/// Finds the operator record of a user. If there are several, a suspended one takes precedence.
 pub fn find_operator_by_person(guard: &RequestGuard, person: &Selector) -> Option<Operator> {
     guard.consensus.read(|state| {
         let operators = state.operators();
@@ -299,7 +298,7 @@ pub fn find_operator_by_person(guard: &RequestGuard, person: &Selector) -> Optio
     })
 }
 
-/// When somebody signs in who did so before: later than that, also if another server's clock is ahead.
+/// Returns a sign-in time that is later than the previous one, even if another server's clock is ahead.
 pub fn monotonic_sign_in_time(operator: &Operator, now: Timestamp) -> Timestamp {
     let next = operator
         .signed_in_at

@@ -1,6 +1,4 @@
-//! Tells callers who they are to the cluster.
-//!
-//! Not here: what they may do (`policy`).
+//! The `WhoAmI` RPC.
 
 use mintmark_identity::permitted_scopes::ScopedRoles;
 use mintmark_proto::mintmark::signin::v1 as wire;
@@ -10,7 +8,7 @@ use super::operator_names::operator_name;
 use crate::policy::{Caller, CallerIdentity, CallerRole};
 use crate::request::RequestGuard;
 
-/// Who the caller is, and what they may do.
+/// Describes the caller's identity and roles.
 pub fn describe_caller(
     guard: &RequestGuard,
     keyring: &Keyring,
