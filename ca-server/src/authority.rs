@@ -1,11 +1,8 @@
-//! The authorities of the cluster: their keys, their life, and the key beneath them.
+//! The cluster's signing authorities: their keys, their lifecycle and the keys that protect them.
 //!
-//! Always: an authority belongs to the cluster, not to a server; the replicated state says which
-//! state it is in, and the replicated vault holds its key, encrypted. This module uses keys that
-//! `mintmark_vault` decrypts, and proposes changes.
-//!
-//! Not here: which transitions are allowed (`state::authorities`), when one is due
-//! (`mintmark_identity::rotation`), what is signed with an authority (`issuance`).
+//! An authority belongs to the cluster, not to a server. Its state is replicated, and its key is stored encrypted in
+//! the replicated vault. This module uses keys decrypted by `mintmark_vault` and proposes changes. `state::authorities`
+//! defines the allowed transitions, `mintmark_identity::rotation` their schedule, and `issuance` signs with the result.
 
 pub mod data_key;
 pub mod lifecycle;

@@ -1,9 +1,7 @@
-//! Copies of a whole cluster, in one encrypted file each.
+//! Backups of a whole cluster, each in a single encrypted file. See `restore` for using them.
 //!
-//! Always: a copy is of one moment; only who has a recipient's key can read it; the trust-domain key signed
-//! all of it, so that a changed or cut file is noticed before anything of it is used.
-//!
-//! Not here: going on from a copy (`restore`).
+//! A backup is a consistent snapshot that only its recipients can decrypt. It is signed by the trust-domain key, so
+//! that modification or truncation is detected before its contents are used.
 
 pub mod age;
 pub mod content;

@@ -1,9 +1,7 @@
-//! Replacing the vault's data key after a server has left.
+//! Replaces the vault's data key after a server has been removed.
 //!
-//! Always: a new data key is drawn here, and leaves this server only wrapped to the servers that stay; each step
-//! is one command, so whoever leads next goes on where this server stopped.
-//!
-//! Not here: which step is due, and what it may change (`mintmark_state::DataKeyStep`).
+//! The new key is generated here, and leaves this server only wrapped for the remaining servers. Each step
+//! (`mintmark_state::DataKeyStep`) is a single command, so the next leader can continue where this one stopped.
 
 use mintmark_identity::entropy::Entropy;
 use mintmark_proto::mintmark::raft::v1::{
@@ -17,22 +15,22 @@ use thiserror::Error;
 
 use crate::state::{DataKeyStep, State};
 
-/// Why a step could not be prepared.
+/// An error preparing a data key step.
 #[derive(Debug, Error)]
 pub enum DataKeyError {
-    /// This server cannot open the records that it has to encrypt again.
+    /// This server cannot decrypt the records that it has to re-encrypt.
     #[error("the vault is not usable")]
     Keyring(#[from] KeyringError),
     /// A server's vault key cannot be used.
     #[error("the data key cannot be encrypted for server {node_id}")]
     Wrap {
-        /// Server whose vault key cannot be used.
+        /// The server with the unusable vault key.
         node_id: u64,
         source: WrapError,
     },
 }
 
-/// What a step is made from; copied out of the state.
+/// The inputs of a step, copied out of the state.
 #[derive(Debug)]
 pub struct DataKeyStepDraft {
     step: DataKeyStep,
@@ -43,10 +41,10 @@ pub struct DataKeyStepDraft {
 }
 
 impl DataKeyStepDraft {
-    /// Reads the state.
+    /// Collects the inputs of `step`.
     ///
     /// # Errors
-    /// When this server has no part in the vault.
+    /// If this server does not have the current data key, or a record is missing.
     pub fn from_state(
         state: &State,
         node_id: u64,
@@ -81,16 +79,16 @@ impl DataKeyStepDraft {
         })
     }
 
-    /// Makes the command of the step.
+    /// Builds the step's command.
     ///
     /// # Errors
-    /// When this server is sealed, or a key cannot be used.
+    /// If this server is sealed, or a key cannot be used.
     pub fn into_command(
         self,
         keyring: &Keyring,
         entropy: &dyn Entropy,
     ) -> Result<command::Body, DataKeyError> {
-        // A sealed server finds out before it draws a key in vain.
+        // Fail before generating a key if this server is sealed.
         let present = keyring.data_key(&self.cluster_id, &self.present)?;
         let version = self.present.version;
         Ok(match &self.step {

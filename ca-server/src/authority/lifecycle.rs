@@ -1,9 +1,8 @@
 //! Creates authorities, and proves that a server can sign with them.
 //!
-//! Always: a new authority's key is sealed before it leaves this module, and what is proposed can be
-//! verified by whoever holds the bundle: the certificate is self-signed, a proof is a signature.
-//!
-//! Not here: when an authority is due (`rotation`), which transitions are allowed (`state::authorities`).
+//! A new authority's key must be sealed before it is proposed. Everything else that is proposed is publicly verifiable:
+//! the certificate is self-signed or signed by the upstream CA, and a proof is a signature. `rotation` decides when an
+//! authority is due, and `state::authorities` which transitions are allowed.
 
 use std::time::Duration;
 
@@ -25,12 +24,12 @@ use zeroize::Zeroizing;
 use super::upstream::{self, UpstreamAuthority, UpstreamError};
 use crate::state::new_authority_lifetime;
 
-/// What is signed to prove that a server can use a key.
+/// Domain separator of the signature that proves that a server can use a key.
 const PROOF_CONTEXT: &[u8] = b"mintmark-authority-proof-v1\0";
-/// A `kid` is this much of the hash of its key: short in every token, and no two are the same.
+/// Length of a `kid`, a truncated key hash: short enough for every token, long enough to be unique.
 const KID_BYTES: usize = 16;
 
-/// Why an authority cannot be made or proven.
+/// An error creating an authority or proving possession of its key.
 #[derive(Debug, Error)]
 pub enum LifecycleError {
     /// The key could not be generated.
@@ -39,48 +38,48 @@ pub enum LifecycleError {
     /// The certificate could not be created.
     #[error("the authority's certificate cannot be made")]
     Certificate(#[from] SelfSignError),
-    /// A certificate that cannot be read back.
+    /// The certificate could not be parsed.
     #[error("the authority's certificate cannot be read")]
     UnreadableCertificate(#[from] CaCertificateError),
-    /// A key that does not belong to the authority.
+    /// The key does not belong to the authority.
     #[error("the opened key is not that of authority {0}")]
     KeyMismatch(String),
-    /// The authority above.
+    /// The upstream authority failed.
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
-    /// Hybrid signatures need a hybrid root.
+    /// Hybrid signatures require a hybrid root.
     #[error(
         "an upstream authority does not sign with ML-DSA-65: set `settings.pq` to off, or use no upstream authority"
     )]
     UpstreamNotPostQuantum,
-    /// A kind that is not made here.
+    /// Authorities of this kind are not supported.
     #[error("authorities of this kind are not made")]
     UnsupportedKind,
 }
 
-/// A new authority, with its key in the clear.
+/// A new authority with its plaintext key.
 pub struct NewAuthority {
-    /// As it will stand in the state.
+    /// The record to store in the state.
     pub authority: Authority,
-    /// To be sealed.
+    /// The private key, which the caller must seal.
     pub key: Zeroizing<Vec<u8>>,
 }
 
-/// What a new authority is made from.
+/// The parameters of a new authority.
 #[derive(Debug, Clone, Copy)]
 pub struct NewAuthoritySpec<'a> {
     pub trust_domain: &'a TrustDomain,
     pub settings: &'a Settings,
     /// X.509 or JWT.
     pub kind: AuthorityKind,
-    /// Time at which the authority is created.
+    /// The creation time.
     pub now: Timestamp,
 }
 
-/// Makes an authority.
+/// Creates a self-signed X.509 authority or a JWT authority.
 ///
 /// # Errors
-/// When a key or certificate cannot be made.
+/// If the key or certificate cannot be generated.
 pub fn create_authority(
     spec: &NewAuthoritySpec<'_>,
     entropy: &dyn Entropy,
@@ -129,10 +128,10 @@ pub fn create_authority(
     })
 }
 
-/// Makes an X.509 authority below another one.
+/// Creates an X.509 authority signed by an upstream CA.
 ///
 /// # Errors
-/// When the one above does not sign, or not what others would accept.
+/// If the upstream fails to sign, or returns a certificate that relying parties would reject.
 pub async fn create_intermediate_authority(
     spec: &NewAuthoritySpec<'_>,
     upstream: &dyn UpstreamAuthority,
@@ -177,11 +176,10 @@ fn kid(spki: &[u8]) -> String {
     hex::encode(hash.get(..KID_BYTES).unwrap_or(&hash))
 }
 
-/// Signs as a proof that server `node_id` can use the key, and verifies the signature like somebody who
-/// only has the authority's public half.
+/// Signs a proof that server `node_id` can use the key, and verifies it against the authority's public key.
 ///
 /// # Errors
-/// When the key is not the authority's or does not sign.
+/// If the key does not belong to the authority, or signing fails.
 pub fn prove_key_usable(
     authority: &Authority,
     key: &AuthorityKey,

@@ -1,8 +1,7 @@
-//! The key that signs the checkpoints of the audit log.
+//! Generates the key that signs audit log checkpoints.
 //!
-//! Always: each epoch has a key and a log of its own.
-//!
-//! Not here: signing (`mintmark_vault::keyring`), and which log is the current one, which the replicated state says.
+//! Each epoch has its own key and its own log. The replicated state records the current one, and
+//! `mintmark_vault::keyring` signs with it.
 
 use mintmark_identity::entropy::{draw_bytes, draw_secret};
 use mintmark_identity::secret::SecretBytes;
@@ -14,18 +13,18 @@ use thiserror::Error;
 
 /// Name of the vault record that holds the key.
 const VAULT_RECORD: &str = "log-key";
-/// Bytes of an Ed25519 seed.
+/// Length of an Ed25519 seed.
 const SEED_BYTES: usize = 32;
 
-/// A key could not be made.
+/// An error generating a log key.
 #[derive(Debug, Error)]
 #[error("a log key cannot be made")]
 pub struct LogKeyError(#[from] SignError);
 
-/// Makes the key of an epoch's log. `seal` encrypts a vault record of this name.
+/// Generates the log key of an epoch. `seal` encrypts it as a vault record with the given name.
 ///
 /// # Errors
-/// When it cannot be made or sealed.
+/// If the key cannot be generated or sealed.
 pub fn generate_log_key<E: From<LogKeyError>>(
     host: &Host,
     trust_domain: &TrustDomain,
@@ -33,7 +32,7 @@ pub fn generate_log_key<E: From<LogKeyError>>(
     seal: impl Fn(&str, &[u8]) -> Result<VaultRecord, E>,
 ) -> Result<(LogKey, VaultRecord), E> {
     let entropy = host.entropy.as_ref();
-    // Two logs of one trust domain never share an origin, whoever made them.
+    // The random suffix keeps origins unique, even if two clusters start the same epoch of one trust domain.
     let suffix = hex::encode(draw_bytes::<4>(entropy));
     let origin = format!("{trust_domain}/audit/{epoch}-{suffix}");
     let seed: SecretBytes = draw_secret(entropy, SEED_BYTES);

@@ -1,8 +1,6 @@
-//! What operators order about the replacement of authorities.
+//! Operator commands that control the replacement of authorities. The `rotation` job performs the steps.
 //!
-//! Always: the same order again changes nothing; nothing is proposed that the cluster's format does not know.
-//!
-//! Not here: the steps, which the rotation job takes (`rotation`).
+//! The commands are idempotent, and are only proposed if the cluster format supports them.
 
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
 use mintmark_proto::mintmark::raft::v1::{Actor, ControlReplacement, ReplaceAuthorities, command};
@@ -13,7 +11,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, State};
 
-/// What is to be replaced.
+/// Specifies which authorities to replace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplacementRequest {
     kinds: Vec<AuthorityKind>,
@@ -21,10 +19,10 @@ pub struct ReplacementRequest {
 }
 
 impl ReplacementRequest {
-    /// These kinds, or all when there are none.
+    /// Creates a request for the given kinds, or for all kinds if the list is empty.
     ///
     /// # Errors
-    /// When there are no authorities of a kind.
+    /// If a kind is not supported.
     pub fn new(kinds: Vec<AuthorityKind>, keep_old: bool) -> Result<Self, ApiError> {
         if kinds.iter().any(|kind| !ROTATED_KINDS.contains(kind)) {
             return Err(ApiError::invalid("kinds", "has one that is not offered"));
@@ -37,10 +35,10 @@ impl ReplacementRequest {
     }
 }
 
-/// Starts the replacement, or goes on with the same one. Returns whether it began now.
+/// Starts a replacement, or resumes an identical one. Returns true if a new one was started.
 ///
 /// # Errors
-/// When another one is under way, or the cluster does not take it.
+/// If a different replacement is in progress, or the command fails.
 pub async fn start_replacement(
     guard: &RequestGuard,
     actor: Actor,
@@ -62,7 +60,7 @@ pub async fn start_replacement(
             control_replacement(guard, actor, Order::Continue, idempotency_key).await?;
             return Ok(false);
         }
-        // The state refuses a different one, and says which there is.
+        // The state rejects a conflicting replacement, and names the running one.
         Some((false, _)) | None => {}
     }
     let body = command::Body::ReplaceAuthorities(ReplaceAuthorities {
@@ -77,10 +75,10 @@ pub async fn start_replacement(
     Ok(true)
 }
 
-/// Pauses, continues or aborts it.
+/// Pauses, resumes or aborts the running replacement.
 ///
 /// # Errors
-/// When there is none, or the cluster does not take it.
+/// If there is none, or the command fails.
 pub async fn control_replacement(
     guard: &RequestGuard,
     actor: Actor,

@@ -1,16 +1,11 @@
-//! Rotation: authorities are prepared, proven, published, activated and retired without anybody
-//! asking.
+//! The job that automatically prepares, proves, publishes, activates and retires authorities.
 //!
-//! Always: the decision is a function of state and time ([`mod@plan`]), taken again and again, so
-//! that an interrupted rotation continues where it stopped, on any server. The leader acts first. A
-//! server that sees an overdue step acts too, because the leader may be sealed; the state refuses a
-//! step that was already taken. A cold start needs no operator.
+//! The next steps are a function of state and time ([`mod@plan`]) and are recomputed on every run, so any server can
+//! resume an interrupted rotation. The leader acts first. A follower takes over an overdue step, because the leader may
+//! be sealed; the state rejects a step that was already taken. A cold start needs no operator.
 //!
-//! The same job takes the steps of a replacement that an operator ordered, and those by which the vault gets
-//! another data key and the cluster another trust-domain key.
-//!
-//! Not here: the instants (`mintmark_identity::rotation`), who is missing
-//! (`state::acknowledgements`).
+//! The same job performs operator-requested replacements, and replaces the vault's data key and the trust-domain key.
+//! The schedule is in `mintmark_identity::rotation`, and `state::acknowledgements` tracks pending acknowledgements.
 
 pub use mintmark_state::rotation as plan;
 
@@ -44,24 +39,24 @@ use super::trust_domain_key_change;
 use super::upstream::{UpstreamError, UpstreamSetting};
 use crate::state::authority_kind_name;
 
-/// How often the job looks, when nothing wakes it.
+/// How often the job runs unless it is woken earlier.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two looks that changes of the state cause.
+/// Minimum interval between runs triggered by state changes.
 const WAKE_PAUSE: Duration = Duration::from_millis(20);
-/// How long a step has to be due before a server that does not lead takes it.
+/// How long a step must be overdue before a follower performs it.
 const FOLLOWER_TAKEOVER_DELAY: Duration = Duration::from_secs(15);
-/// First and longest pause after a failure.
+/// Initial and maximum backoff after a failure.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// How often what has expired is dropped from the state.
+/// How often expired records are pruned from the state.
 const PRUNE_PERIOD: Duration = Duration::from_secs(60);
 
-/// Why a step could not be made.
+/// An error performing a rotation step.
 #[derive(Debug, Error)]
 pub enum RotationError {
-    /// A key could not be opened.
+    /// A key could not be decrypted.
     #[error("the vault is not usable")]
     Keyring(#[from] KeyringError),
-    /// The key or certificate.
+    /// The key, certificate or proof could not be created.
     #[error("the authority could not be made or proven")]
     Lifecycle(#[from] LifecycleError),
     #[error("the data key cannot be replaced")]
@@ -69,7 +64,7 @@ pub enum RotationError {
     /// The command could not be proposed.
     #[error("the log did not take the step")]
     Propose(#[from] ProposeError),
-    /// The replicated state refused the step.
+    /// The replicated state rejected the step.
     #[error("the step was refused: {0}")]
     Refused(String),
     /// There is no cluster yet.
@@ -121,15 +116,15 @@ impl AuthorityRotation {
         rotation
     }
 
-    /// Asks the job to look now.
+    /// Wakes the job immediately.
     pub fn run_now(&self) {
         self.0.loop_waker.wake();
     }
 
-    /// Prepares an authority because an operator asks for it. Returns its id.
+    /// Prepares an authority outside the rotation schedule, and returns its ID.
     ///
     /// # Errors
-    /// When the vault is sealed, or the state does not allow it now.
+    /// If the vault is sealed, or the state rejects the command.
     pub async fn prepare_authority(
         &self,
         kind: AuthorityKind,
@@ -152,7 +147,7 @@ impl AuthorityRotation {
             }
             let (now, node_id) = (job.host.clock.now(), job.keyring.node_id());
             let steps = job.consensus.read(|state| due_steps(state, node_id, now));
-            // A step that is still due keeps its pauses. Those that another server took are forgotten.
+            // Steps that are still due keep their backoff. Steps that another server completed are dropped.
             due.retain(|(step, _)| steps.contains(step));
             for step in steps {
                 if !due.iter().any(|(known, _)| *known == step) {
@@ -167,7 +162,7 @@ impl AuthorityRotation {
     }
 }
 
-/// What has been tried of one step.
+/// The retry state of one step.
 #[derive(Debug)]
 struct StepAttempt {
     since: Instant,
@@ -185,7 +180,8 @@ impl StepAttempt {
         }
     }
 
-    /// A refusal is itself applied, and would wake the job at once, so a failed step waits by itself.
+    /// Returns true once the backoff has elapsed. A rejected command is applied too and wakes the job immediately, so
+    /// each step needs its own delay.
     fn may_try(&self) -> bool {
         self.not_before.is_none_or(|at| Instant::now() >= at)
     }
@@ -206,7 +202,7 @@ impl StepAttempt {
 }
 
 impl RotationJob {
-    /// Shows for every authority on its way that this server can use it.
+    /// Proves that this server can use the key of every pending authority.
     async fn prove_all(&self) -> Result<(), RotationError> {
         let node_id = self.keyring.node_id();
         let (due, in_use, data_key) = self.consensus.read(|state| {
@@ -243,7 +239,7 @@ impl RotationJob {
         Ok(())
     }
 
-    /// Tries a step, if it is this server's turn.
+    /// Attempts a step if this server is the leader or the step is overdue, subject to backoff.
     async fn attempt(&self, step: &RotationStep, attempt: &mut StepAttempt) {
         let leads = self.consensus.role() == RaftRole::Leader;
         if !attempt.may_try() || (!leads && attempt.since.elapsed() < FOLLOWER_TAKEOVER_DELAY) {
@@ -264,7 +260,7 @@ impl RotationJob {
                 }
                 self.loop_waker.wake();
             }
-            // Once is enough: it is tried every few seconds, perhaps for hours.
+            // Warn only once: the step is retried every few seconds, possibly for hours.
             Err(error) if attempt.backoff.consecutive_failures() > 1 => {
                 tracing::debug!(?step, error = %describe_with_causes(&error), "an authority is not rotated yet");
             }
@@ -346,7 +342,7 @@ impl RotationJob {
             })
             .ok_or(RotationError::NotInitialized)?;
         let wrapped = wrapped.ok_or(KeyringError::NoWrappedDataKey)?;
-        // A sealed server finds out before it makes keys in vain.
+        // Fail before generating keys if this server is sealed.
         self.keyring.data_key(&cluster_id, &wrapped)?;
         let (trust_domain, settings) = (&trust_domain, &settings);
         let plan = NewAuthoritySpec {
@@ -360,8 +356,7 @@ impl RotationJob {
             (UpstreamSetting::Authority(upstream), AuthorityKind::X509) => {
                 create_intermediate_authority(&plan, &**upstream, entropy).await?
             }
-            // A self-signed authority would change the root that relying parties trust. Only `upstream.none` allows
-            // that.
+            // A self-signed authority would change the root that relying parties trust, which requires `upstream.none`.
             (UpstreamSetting::Unset, AuthorityKind::X509) if self.is_below_another() => {
                 return Err(LifecycleError::from(UpstreamError::NotConfigured).into());
             }
@@ -387,7 +382,7 @@ impl RotationJob {
         Ok(id)
     }
 
-    /// Whether the cluster's newest X.509 authority stands below another one.
+    /// Returns true if the newest X.509 authority was signed by an upstream CA.
     fn is_below_another(&self) -> bool {
         self.consensus.read(|state| {
             let newest = state
@@ -397,7 +392,7 @@ impl RotationJob {
         })
     }
 
-    /// Drops from the state what has expired, now and then.
+    /// Periodically prunes expired records from the state.
     async fn prune(&self, last: Instant) -> Instant {
         if last.elapsed() < PRUNE_PERIOD || self.consensus.role() != RaftRole::Leader {
             return last;

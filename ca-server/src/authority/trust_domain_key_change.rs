@@ -1,9 +1,8 @@
-//! Making the next trust-domain key.
+//! Generates the next trust-domain key.
 //!
-//! Always: it is sealed under a data key that no removed server has had, and comes with a certificate for the
-//! present key of every server, so no server has to ask for one.
-//!
-//! Not here: when it is due, and how servers change over to it (`mintmark_state::State::key_change`).
+//! The key is sealed under a data key that no removed server ever had. It comes with a certificate for each server's
+//! current key, so that no server has to request one. `mintmark_state::State::key_change` determines when the key is
+//! due and how servers switch to it.
 
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::svid::x509::certificate::Certificate;
@@ -21,22 +20,22 @@ use mintmark_vault::trust_domain_key::{
 use super::statement::trust_domain_pin;
 use crate::state::State;
 
-/// What it is made from; copied out of the state.
+/// The inputs for a new key, copied out of the state.
 #[derive(Debug)]
 pub struct TrustDomainKeyDraft {
     trust_domain: TrustDomain,
     epoch: u64,
     cluster_id: [u8; 16],
     data_key: WrappedDataKey,
-    /// The present certificates of all servers.
+    /// The current peer certificates of all servers.
     servers: Vec<PeerCertificate>,
 }
 
 impl TrustDomainKeyDraft {
-    /// Reads the state.
+    /// Collects the inputs.
     ///
     /// # Errors
-    /// When there is no cluster, or this server has no part in its vault.
+    /// If the cluster is not initialized, or this server has no data key.
     pub fn from_state(state: &State, node_id: u64) -> Result<Self, KeyringError> {
         let missing = || KeyringError::NotInitialized;
         let data_key = state.wrapped_data_key(node_id);
@@ -53,16 +52,16 @@ impl TrustDomainKeyDraft {
         })
     }
 
-    /// Makes the key.
+    /// Generates the key and builds the command.
     ///
     /// # Errors
-    /// When this server is sealed, or a certificate cannot be made.
+    /// If this server is sealed, or a certificate cannot be created.
     pub fn into_command(
         self,
         keyring: &Keyring,
         entropy: &dyn Entropy,
     ) -> Result<command::Body, KeyringError> {
-        // A sealed server finds out before it makes a key in vain.
+        // Fail before generating a key if this server is sealed.
         keyring.data_key(&self.cluster_id, &self.data_key)?;
         let key = TrustDomainKey::generate(&self.trust_domain, entropy)?;
         let pin =

@@ -1,10 +1,10 @@
-//! Interface to an upstream authority, which signs the cluster's authorities.
+//! The interface to an upstream CA, which signs the cluster's X.509 authorities.
 //!
-//! Always: what an upstream gives is checked as a relying party would check an SVID below it, before anybody else
-//! hears of it; the upstream's key never leaves it.
+//! Before a certificate from the upstream is used, it is validated the way a relying party would validate an SVID
+//! issued under it. The upstream's key never leaves its implementation.
 //!
-//! Not here: when an authority is made (`rotation`). To add an upstream, implement [`UpstreamAuthority`] in a file of
-//! its own, run `conformance::check_upstream` on it, and name it in the configuration.
+//! To add an upstream, implement [`UpstreamAuthority`] in its own file, run `conformance::check_upstream` against it,
+//! and add it to the configuration.
 
 #[cfg(test)]
 pub mod conformance;
@@ -32,70 +32,71 @@ use mintmark_runtime::error_text::describe_with_causes;
 use rustls_pki_types::CertificateDer;
 use thiserror::Error;
 
-/// Certificates above the cluster's own authority, the root included.
+/// Maximum length of the issuer chain, including the root.
 pub const UPSTREAM_CHAIN_MAX: usize = 4;
-/// Life of an authority that is made to see whether it can be.
+/// TTL of the throwaway authority that tests an upstream.
 const TRIAL_AUTHORITY_TTL: Duration = Duration::from_hours(1);
 
-/// Why an upstream signs nothing.
+/// An error from an upstream authority.
 #[derive(Debug, Error)]
 pub enum UpstreamError {
-    /// Its files or its answer cannot be used.
+    /// The upstream's files or its response are unusable.
     #[error("the upstream authority {name} cannot be used: {problem}")]
     Unusable {
         name: String,
-        /// What is wrong, and what would be right.
+        /// The problem and how to fix it.
         problem: String,
     },
-    /// The cluster has one, and this server's file names none.
+    /// The cluster uses an upstream, but this server's configuration does not specify one.
     #[error(
         "the cluster's authorities are signed by an upstream authority, and this server's configuration names none: add \
          `upstream.disk`, or set `upstream.none` to leave it for good"
     )]
     NotConfigured,
-    /// What it signed would not be accepted.
+    /// The certificate that the upstream signed failed validation.
     #[error("what the upstream authority {name} signed does not verify: {problem}")]
     Rejected {
         name: String,
-        /// What a relying party would say.
+        /// The validation error.
         problem: String,
     },
 }
 
-/// What an upstream signed.
+/// An intermediate certificate signed by an upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedIntermediate {
-    /// Certificate of the cluster's authority, DER.
+    /// The DER certificate of the cluster's authority.
     pub certificate: Vec<u8>,
-    /// The certificates above it, up to the root.
+    /// The issuer chain, ending with the root.
     pub issuer_chain: Vec<Vec<u8>>,
 }
 
-/// An authority above the cluster's own.
+/// A CA that signs the cluster's authorities.
 #[async_trait]
 pub trait UpstreamAuthority: Send + Sync + Debug {
-    /// What logs and errors call it.
+    /// Returns the name used in logs and errors.
     fn name(&self) -> String;
 
-    /// The certificate that it would sign with now. When it changes, the cluster makes a new authority.
+    /// Returns the current signing certificate. When it changes, the cluster prepares a new authority.
     async fn certificate(&self) -> Result<CaCertificate, UpstreamError>;
 
-    /// The same, if it could sign now: whoever asks does not wait until a signature is needed.
+    /// Like `certificate`, but also checks that signing is possible, to detect problems before a signature is needed.
     async fn check_usable(&self) -> Result<CaCertificate, UpstreamError> {
         self.certificate().await
     }
 
-    /// Signs the certificate of an authority below it.
+    /// Signs an intermediate certificate. The caller validates the result.
     async fn sign_and_verify(
         &self,
         request: IntermediateRequest,
     ) -> Result<SignedIntermediate, UpstreamError>;
 }
 
-/// Has an upstream sign, and checks what it gives: an SVID below it has to verify by its root alone.
+/// Requests a signature from the upstream, and checks that an SVID issued under the result verifies against the root
+/// alone.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// If the upstream fails to sign, or the result does not validate.
 pub async fn sign(
     upstream: &dyn UpstreamAuthority,
     request: IntermediateRequest,
@@ -117,10 +118,10 @@ pub async fn sign(
     tried.map(|()| signed).map_err(rejected)
 }
 
-/// Has an upstream sign an authority whose key is dropped, to find out whether it could sign one that is needed.
+/// Tests an upstream by having it sign an authority whose key is then discarded.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// If the upstream fails to sign, or the result does not validate.
 pub async fn sign_trial_authority(
     upstream: &dyn UpstreamAuthority,
     trust_domain: &TrustDomain,
@@ -181,7 +182,7 @@ fn try_out(
     verified.map(drop).map_err(|error| text(&error))
 }
 
-/// What a server's configuration says of an authority above the cluster's.
+/// A server's upstream configuration.
 #[derive(Debug, Clone, Default)]
 pub enum UpstreamSetting {
     /// The configuration does not mention an upstream authority.

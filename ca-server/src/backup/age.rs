@@ -1,10 +1,8 @@
-//! Files in the format of [age](https://age-encryption.org/v1): backups for X25519 recipients, and files of keys that a
-//! passphrase protects.
+//! The [age](https://age-encryption.org/v1) file format, used with X25519 recipients for backups and with a passphrase
+//! for key files.
 //!
-//! Always: a file can be decrypted by every tool that knows the format; content is given out only once its
-//! piece was authenticated; a file that was cut off is noticed at its end.
-//!
-//! Not here: what the content means. Why this is our own code: `docs/decisions/0004`.
+//! Any age implementation can decrypt these files. Plaintext is returned only after its chunk is authenticated, and
+//! truncation is detected at the end of the file. `docs/decisions/0004` explains why this is not a dependency.
 
 mod header;
 mod keys;
@@ -20,47 +18,47 @@ use zeroize::Zeroizing;
 pub use self::keys::{AgeIdentity, AgeKeyError, AgeRecipient};
 pub use self::stream::{Decryptor, Encryptor};
 
-/// Bytes of every key but the file's own.
+/// Length of all keys except the file key.
 const KEY_BYTES: usize = 32;
-/// Bytes of the file's own key.
+/// Length of the file key.
 const FILE_KEY_BYTES: usize = 16;
 
-/// Why a file cannot be decrypted.
+/// An error decrypting an age file.
 #[derive(Debug, Error)]
 pub enum AgeError {
-    /// It does not begin like one.
+    /// The file does not start with an age header.
     #[error("it is not a file that was encrypted with age")]
     NotAgeFile,
-    /// Its head breaks the format.
+    /// The header is malformed.
     #[error("its head is damaged: {0}")]
     InvalidHeader(&'static str),
-    /// It is for others.
+    /// None of the identities is a recipient.
     #[error("it is not encrypted for this key")]
     NoMatchingKey,
-    /// It is for whoever knows a passphrase.
+    /// The file is encrypted with a passphrase.
     #[error("it is encrypted with a passphrase, not for a key")]
     NeedsPassphrase,
-    /// It is for a key.
+    /// The file is encrypted to a key.
     #[error("it is encrypted for a key, not with a passphrase")]
     NeedsKey,
-    /// The passphrase is another one.
+    /// The passphrase is incorrect.
     #[error("the passphrase is wrong")]
     WrongPassphrase,
-    /// Trying a passphrase would take too much memory.
+    /// The scrypt work factor would require too much memory.
     #[error("its passphrase needs a work factor of {0}, and more than {max} is refused", max = passphrase::SCRYPT_WORK_FACTOR_MAX)]
     WorkFactorTooHigh(u32),
-    /// Bytes were changed, or the end is missing.
+    /// The payload is corrupt or truncated.
     #[error("it is damaged or cut off after {0} bytes of content")]
     DamagedAfterBytes(u64),
-    /// The cryptographic library refuses.
+    /// The cryptographic library failed.
     #[error("the cryptographic library refused")]
     CryptoFailure,
-    /// It cannot be read.
+    /// Reading the file failed.
     #[error("it cannot be read")]
     Io(#[from] io::Error),
 }
 
-/// HKDF with SHA-256, as the format uses it everywhere.
+/// Derives a key with HKDF-SHA-256, the format's only general-purpose KDF.
 fn derive(secret: &[u8], salt: &[u8], info: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>, AgeError> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     let extracted = Salt::new(HKDF_SHA256, salt).extract(secret);

@@ -1,9 +1,7 @@
-//! What a backup holds: writing it frame by frame, and reading it back.
+//! The framed plaintext format of a backup. `create` supplies the contents and `age` encrypts them.
 //!
-//! Always: what is read hashes up to what the trust-domain key signed, and to the audit root of the state; a
-//! frame is bounded before it is read.
-//!
-//! Not here: encryption (`age`), and what is written (`create`).
+//! Reading verifies the trust-domain key's signature over the contents, and checks the leaves against the state's audit
+//! root. The length of a frame is checked before the frame is read.
 
 use std::io::{self, Read};
 
@@ -21,49 +19,49 @@ use thiserror::Error;
 use super::age::AgeError;
 use crate::state::{SnapshotError, State};
 
-/// The first line.
+/// The first line of a backup.
 const MAGIC: &[u8] = b"mintmark-backup-v1\n";
-/// Bytes of one frame; ours have at most a quarter.
+/// Maximum frame size. Mintmark writes frames of at most a quarter of this.
 const FRAME_MAX: u32 = 4 * 1024 * 1024;
-/// Bytes of the state in one frame.
+/// Bytes of state per frame.
 const STATE_PIECE: usize = 256 * 1024;
 
-/// Why a backup cannot be used.
+/// An error reading a backup.
 #[derive(Debug, Error)]
 pub enum BackupContentError {
-    /// It cannot be decrypted.
+    /// Decryption failed.
     #[error("the file cannot be decrypted")]
     Age(#[from] AgeError),
-    /// It cannot be read to its end.
+    /// The file is corrupt or truncated.
     #[error("the file is damaged or cut off")]
     Io(#[from] io::Error),
-    /// It is something else, or of a newer release.
+    /// The file is not a backup, or was written by a newer release.
     #[error("the file holds no backup that this release knows")]
     UnknownFormat,
-    /// A frame is not where it belongs, or too long.
+    /// A frame is out of order, too long or otherwise invalid.
     #[error("the backup is damaged: {0}")]
     Malformed(&'static str),
-    /// The seal does not fit.
+    /// The signature is invalid.
     #[error("the backup is not sealed by the trust-domain key that it names")]
     InvalidSignature(#[from] StatementError),
-    /// The key is not the one that was asked for.
+    /// The signing key does not match the expected pin.
     #[error("the backup is of the trust domain with the pin {}", hex::encode(.found))]
     PinMismatch {
-        /// Pin of the key that sealed it.
+        /// Pin of the key that signed the backup.
         found: TrustDomainKeyPin,
     },
-    /// The state cannot be read.
+    /// The state cannot be decoded.
     #[error("the state in the backup cannot be used")]
     State(#[from] SnapshotError),
 }
 
-/// Makes frames, and remembers what they hash to.
+/// Encodes frames and keeps their running hash.
 pub struct BackupWriter {
     hash: Sha256,
 }
 
 impl BackupWriter {
-    /// Begins; returns the first bytes.
+    /// Starts a backup and returns its first bytes.
     #[must_use]
     pub fn new(head: Head) -> (Self, Vec<u8>) {
         let mut writer = Self {
@@ -76,20 +74,20 @@ impl BackupWriter {
 
     fn frame(&mut self, part: Part) -> Vec<u8> {
         let frame = Frame { part: Some(part) }.encode_to_vec();
-        // Callers bound what they put into a frame.
+        // Callers limit the size of a frame's contents.
         let length = u32::try_from(frame.len()).unwrap_or(u32::MAX);
         let bytes = [length.to_be_bytes().as_slice(), &frame].concat();
         self.hash.update(&bytes);
         bytes
     }
 
-    /// Frames of the whole state.
+    /// Splits the encoded state into frames.
     pub fn state_frames<'a>(&'a mut self, state: &'a [u8]) -> impl Iterator<Item = Vec<u8>> + 'a {
         let pieces = state.chunks(STATE_PIECE);
         pieces.map(move |piece| self.frame(Part::State(piece.to_vec())))
     }
 
-    /// A frame of leaves.
+    /// Encodes a frame of audit log leaves.
     pub fn leaf_frame(&mut self, first_index: u64, leaves: Vec<Vec<u8>>) -> Vec<u8> {
         self.frame(Part::Leaves(Leaves {
             first_index,
@@ -97,10 +95,10 @@ impl BackupWriter {
         }))
     }
 
-    /// The last frame. `sign` signs the SHA-256 of everything before it.
+    /// Returns the last frame. `sign` signs the SHA-256 hash of everything before it.
     ///
     /// # Errors
-    /// Those of `sign`.
+    /// Any error from `sign`.
     pub fn finish<E>(
         mut self,
         sign: impl FnOnce(&[u8; 32]) -> Result<Seal, E>,
@@ -110,22 +108,22 @@ impl BackupWriter {
     }
 }
 
-/// What was read of a backup that is whole.
+/// The contents of a complete, verified backup.
 #[derive(Debug)]
 pub struct VerifiedBackup {
-    /// What it says of itself.
+    /// The backup's metadata.
     pub head: Head,
-    /// The state, ready to be changed.
+    /// The decoded state.
     pub state: State,
-    /// Pin of the key that sealed it.
+    /// Pin of the key that signed the backup.
     pub pin: TrustDomainKeyPin,
 }
 
-/// Reads a backup to its end, and hands over its leaves in order. Nothing that was handed over counts before this
-/// returns.
+/// Reads and verifies a backup, passing its leaves to `on_leaves` in order. The leaves must not be trusted until this
+/// function returns successfully.
 ///
 /// # Errors
-/// Whatever is wrong with the file, and what `on_leaves` fails with.
+/// If the backup is invalid, or `on_leaves` fails.
 pub async fn read_backup<E: From<BackupContentError>>(
     input: &mut impl Read,
     expected_pin: Option<&TrustDomainKeyPin>,
@@ -187,7 +185,7 @@ fn check_seal(
 struct FrameReader<'a, R> {
     input: &'a mut R,
     hash: Sha256,
-    /// SHA-256 of everything before the last frame.
+    /// SHA-256 hash of everything before the most recently read frame.
     before: [u8; 32],
 }
 

@@ -1,9 +1,7 @@
-//! Making a backup of the cluster that runs.
+//! Creates a backup of a running cluster, as a stream for an RPC or for `schedule`.
 //!
-//! Always: the state is of one moment, and the leaves are those that it counts; the log says for whom a copy is
-//! before anything of it leaves this server. Commands wait only while the state is encoded.
-//!
-//! Not here: where the file goes (the caller's stream, or `schedule`).
+//! A backup holds a consistent snapshot of the state and exactly the audit leaves that it covers. The recipients are
+//! recorded in the audit log before any data leaves this server. Commands are blocked only while the state is encoded.
 
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::tail::{LeavesError, read_when_stored};
@@ -23,51 +21,51 @@ use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 use crate::state::{BACKUP_RECIPIENTS_MAX, FORMAT_EPOCHS, State};
 
-/// Bytes of leaves that are read at once.
+/// Bytes of leaves per read.
 const LEAVES_BYTES: usize = 256 * 1024;
-/// Average size of a leaf, which only the progress display needs.
+/// Average size of a leaf, used only to estimate progress.
 const LEAF_BYTES: u64 = 350;
-/// Pieces that wait for a slow reader.
+/// Maximum number of chunks queued for a slow reader.
 const QUEUED_PIECES_MAX: usize = 4;
 
-/// Why there is no backup.
+/// An error creating a backup.
 #[derive(Debug, Error)]
 pub enum CreateBackupError {
-    /// For nobody, or too many.
+    /// There are no recipients, or too many.
     #[error("a backup is for 1 to {BACKUP_RECIPIENTS_MAX} keys")]
     InvalidRecipientCount,
-    /// The log does not take it.
+    /// The audit event could not be committed.
     #[error(transparent)]
     RecordInAuditLog(#[from] ApiError),
-    /// This server cannot open the keys.
+    /// This server cannot decrypt the keys.
     #[error("the keys cannot be opened")]
     Keyring(#[from] KeyringError),
-    /// Some leaves are not on this server.
+    /// Some leaves are not available on this server.
     #[error("the audit log cannot be read")]
     ReadAuditLog(#[from] LeavesError),
-    /// It cannot be encrypted.
+    /// Encryption failed.
     #[error("the backup cannot be encrypted")]
     Age(#[from] AgeError),
-    /// It cannot be signed.
+    /// Signing failed.
     #[error("the backup cannot be sealed")]
     Sign(#[from] StatementError),
 }
 
-/// A part of the file, and how much of the content is in the file by then.
+/// A chunk of the backup file, with progress information.
 #[derive(Debug)]
 pub struct BackupChunk {
-    /// Bytes of the file.
+    /// The encrypted bytes.
     pub data: Vec<u8>,
-    /// Bytes of content, about.
+    /// Estimated plaintext bytes processed so far.
     pub bytes_done: u64,
-    /// The same of all.
+    /// Estimated total plaintext bytes.
     pub bytes_total: u64,
 }
 
-/// Pieces in order; a failure is the last one. Without a failure the file is whole when no other comes.
+/// The chunks of a backup, in order. An error ends the stream; if the channel closes without one, the file is complete.
 pub type BackupChunks = mpsc::Receiver<Result<BackupChunk, CreateBackupError>>;
 
-/// What a backup is made from.
+/// Creates backups from this server's state.
 #[derive(Debug, Clone)]
 pub struct BackupSource {
     context: ServerContext,
@@ -82,10 +80,10 @@ impl From<&ServerContext> for BackupSource {
 }
 
 impl BackupSource {
-    /// Begins a backup for these recipients; `actor` asked for it.
+    /// Starts a backup for these recipients on behalf of `actor`.
     ///
     /// # Errors
-    /// What can be known before the first piece.
+    /// Failures that occur before the first chunk. Later ones are sent through the channel.
     pub async fn create(
         &self,
         actor: Actor,
@@ -95,7 +93,7 @@ impl BackupSource {
             return Err(CreateBackupError::InvalidRecipientCount);
         }
         let copy = self.context.consensus.read(|state| {
-            // Not even the state is encoded while the keys cannot be opened.
+            // Check that the keys can be decrypted before encoding the state.
             SealedVaultKeys::find(state, self.context.keyring.node_id())
         })?;
         let keys = copy.data_keys(&self.context.keyring)?;
@@ -113,20 +111,20 @@ impl BackupSource {
         let by_server = Actor::server(self.context.keyring.node_id());
         self.context.tasks.spawn_isolated("backup", async move {
             let made = match making.run(copy, keys).await {
-                // An approval is for the beginning.
+                // The actor's approval covered only the start, so the server records the completion.
                 Ok(()) => own.note(&by_server, &recipients, true).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = made {
-                // Nobody reads any more: then there is nobody to tell.
+                // If the receiver is gone, the error cannot be reported.
                 let _ = send.send(Err(error)).await;
             }
         });
         Ok(pieces)
     }
 
-    /// Notes in the audit log for whom a backup is encrypted, or that it is complete. A cluster of an older format
-    /// cannot.
+    /// Records a backup's recipients, or its completion, in the audit log. With an older cluster format, only logs a
+    /// warning.
     async fn note(
         &self,
         actor: &Actor,
@@ -153,7 +151,7 @@ impl BackupSource {
     }
 }
 
-/// Sealed keys that are needed to open the vault.
+/// The encrypted keys that a backup needs from the vault.
 struct SealedVaultKeys {
     cluster_id: Vec<u8>,
     wrapped: Vec<WrappedDataKey>,
@@ -227,7 +225,7 @@ impl BackupInProgress {
         self.encryptor.push(&last)?;
         let data = self.encryptor.finish()?;
         let (bytes_done, bytes_total) = (self.bytes_total, self.bytes_total);
-        // The reader has gone, so it gets no more pieces.
+        // The receiver may already be gone.
         let _ = self
             .send
             .send(Ok(BackupChunk {
@@ -239,7 +237,7 @@ impl BackupInProgress {
         Ok(())
     }
 
-    /// Encrypts, and sends what is ready. Ends the work when nobody reads any more.
+    /// Encrypts `content` and sends any complete chunks. Fails if the receiver is gone.
     async fn give(&mut self, content: &[u8], counts: u64) -> Result<(), CreateBackupError> {
         self.encryptor.push(content)?;
         self.bytes_done = self.bytes_done.saturating_add(counts);
@@ -273,7 +271,7 @@ impl BackupInProgress {
     }
 }
 
-/// The state of this moment, and what the file says of it.
+/// Encodes a snapshot of the state together with the backup's header.
 fn copy(host: &Host, consensus: &Consensus, data_keys: Vec<DataKey>) -> (Head, Vec<u8>) {
     consensus.read(|state| {
         let bytes = state.encode();

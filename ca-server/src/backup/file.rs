@@ -1,6 +1,7 @@
-//! A backup as a file that appears when it is whole.
+//! Writes a backup file atomically.
 //!
-//! Always: until then it has another name, and it is removed when it stays incomplete; it is for its owner only.
+//! The file has a temporary name until it is complete, is removed if it stays incomplete, and is accessible only to its
+//! owner.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,10 +9,10 @@ use std::sync::Arc;
 
 use mintmark_runtime::disk::Disk;
 
-/// Bytes that are written at once: each time the disk is waited for.
+/// Size of the write buffer. It is large because every write waits for the disk.
 const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Ends the name of a backup that is not whole.
+/// File name suffix of an incomplete backup.
 pub const PARTIAL_SUFFIX: &str = ".part";
 
 /// A backup file that gets its final name when it is complete.
@@ -28,7 +29,7 @@ impl NewBackupFile {
     /// Starts the file under a temporary name.
     ///
     /// # Errors
-    /// `AlreadyExists` when there is a file of this name, which may be the only backup.
+    /// `AlreadyExists` if `path` exists, since that file may be the only backup.
     pub fn create(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Self> {
         if disk.exists(path)? {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -48,10 +49,10 @@ impl NewBackupFile {
         })
     }
 
-    /// Adds bytes to the end of the backup.
+    /// Appends to the backup.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     pub async fn write(&mut self, data: &[u8]) -> io::Result<()> {
         self.waiting.extend_from_slice(data);
         if self.waiting.len() < BUFFERED_BYTES_MAX {
@@ -67,10 +68,10 @@ impl NewBackupFile {
         self.disk.run(written).await?
     }
 
-    /// Gives it its name.
+    /// Flushes the file and renames it to its final name.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     pub async fn finish(mut self) -> io::Result<()> {
         self.flush().await?;
         self.disk.rename(&self.partial, &self.path)?;
@@ -82,7 +83,7 @@ impl NewBackupFile {
 impl Drop for NewBackupFile {
     fn drop(&mut self) {
         if !self.is_whole {
-            // There may be none yet.
+            // The file may not have been created yet.
             let _ = self.disk.remove_file(&self.partial);
         }
     }

@@ -1,7 +1,7 @@
-//! What the backups are called that servers make by themselves.
+//! File names of scheduled backups.
 //!
-//! Always: a name tells the cluster, the time and the server, so no two servers write the same file, and each cluster
-//! knows its own.
+//! A name identifies the cluster, the time and the server, so that servers never write the same file and each cluster
+//! recognizes its own backups.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -15,16 +15,14 @@ use mintmark_proto::mintmark::audit::v1::SearchRequest;
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// Begin of each name.
 const PREFIX: &str = "mintmark-";
-/// End of each name.
 const SUFFIX: &str = ".age";
-/// Characters of the trust domain in a name: a file system allows 255 in all.
+/// Maximum length of the trust domain in a name. File systems limit the whole name to 255 bytes.
 const DOMAIN_MAX: usize = 128;
-/// Bytes of the cluster's id that tell it from another with the same trust domain.
+/// Bytes of the cluster ID in a name, which distinguish clusters with the same trust domain.
 const ID_BYTES: usize = 4;
 
-/// Naming of one server's backups: `mintmark-example.org-1f2e3d4c-20270115T080000Z-1.age`.
+/// The naming scheme of one server, for example `mintmark-example.org-1f2e3d4c-20270115T080000Z-1.age`.
 #[derive(Debug)]
 pub struct BackupNames {
     cluster: String,
@@ -32,7 +30,7 @@ pub struct BackupNames {
 }
 
 impl BackupNames {
-    /// Those of this server; none before it has a cluster.
+    /// Returns this server's scheme, or `None` before the cluster is initialized.
     #[must_use]
     pub fn for_server(state: &State, node_id: u64) -> Option<Self> {
         let domain: String = state
@@ -49,7 +47,7 @@ impl BackupNames {
         })
     }
 
-    /// The name of one that is made now.
+    /// Returns the name of a backup created at `now`.
     #[must_use]
     pub fn name_at(&self, now: Timestamp) -> String {
         let (cluster, node_id) = (&self.cluster, self.node_id);
@@ -62,20 +60,20 @@ impl BackupNames {
         Some((time_in(time)?, node_id))
     }
 
-    /// Whether a server of this cluster gave this name.
+    /// Returns true if a server of this cluster generated the name.
     #[must_use]
     pub fn belongs_to_cluster(&self, name: &str) -> bool {
         self.parts(name).is_some()
     }
 
-    /// Whether this server gave it.
+    /// Returns true if this server generated the name.
     #[must_use]
     pub fn belongs_to_server(&self, name: &str) -> bool {
         let own = self.node_id.to_string();
         self.parts(name).is_some_and(|(_, node_id)| node_id == own)
     }
 
-    /// The time in a name, also in one of an older release.
+    /// Extracts the timestamp from a name, including those of release 0.2.
     #[must_use]
     pub fn parse_time(&self, name: &str) -> Option<Timestamp> {
         let time = self.parts(name).map(|(time, _)| time);
@@ -83,7 +81,7 @@ impl BackupNames {
     }
 }
 
-/// `2026-12-21T17:48:41Z` without what some file systems do not like.
+/// Formats a time like `2026-12-21T17:48:41Z`, without the separators that some file systems reject.
 fn stamp(at: Timestamp) -> String {
     let text = Timestamp::from_unix_secs(at.unix_secs()).to_string();
     text.replace(['-', ':'], "")
@@ -105,23 +103,22 @@ fn time_in(stamp: &str) -> Option<Timestamp> {
     text.parse().ok()
 }
 
-/// The time in a name of release 0.2, which says nothing of the cluster: `mintmark-20270115T080000Z.age`.
+/// Parses a name from release 0.2, which does not identify the cluster: `mintmark-20270115T080000Z.age`.
 fn older_time(name: &str) -> Option<Timestamp> {
     time_in(name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?)
 }
 
-/// Backups of release 0.2. Which cluster made one stands in the audit logs only.
+/// Recognizes backups from release 0.2, whose cluster can only be determined from the audit log.
 #[derive(Debug)]
 pub struct LegacyBackups {
     log: SearchIndex,
     known: BTreeMap<String, bool>,
 }
 
-/// How far two times may differ: clocks are never exactly equal, and a server may have waited for the log.
+/// Allowed difference between a file's timestamp and its audit event, to cover clock skew and commit latency.
 const TIME_TOLERANCE: Duration = Duration::from_secs(30);
 
 impl LegacyBackups {
-    /// Nothing is known of any.
     #[must_use]
     pub fn new(context: &ServerContext) -> Self {
         Self {
@@ -130,7 +127,7 @@ impl LegacyBackups {
         }
     }
 
-    /// Whether this cluster made it, by a leaf of that time.
+    /// Returns true if this cluster's audit log records a backup at the file's timestamp.
     pub async fn belongs_to_cluster(&mut self, name: &str) -> bool {
         let Some(made_at) = older_time(name) else {
             return false;
@@ -146,7 +143,7 @@ impl LegacyBackups {
         };
         let mut found = pin!(self.log.find(asked.into(), false));
         match found.next().await {
-            // Ask again: the index may be in the making.
+            // Do not cache this result: the index may still be building.
             Some(Err(_)) => false,
             found => {
                 self.known.insert(name.to_owned(), found.is_some());

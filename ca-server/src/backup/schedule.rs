@@ -1,9 +1,7 @@
-//! Backups that a server makes by itself.
+//! Scheduled backups, built on `create` and `names`.
 //!
-//! Always: the newest ones stay, and an old one goes only after a new one is whole. Clusters can share a folder: what
-//! another one wrote neither counts nor is removed.
-//!
-//! Not here: making one (`create`), and what the files are called (`names`).
+//! The newest backups are retained, and an old one is deleted only after a new one is complete. Clusters can share a
+//! directory: another cluster's files are neither counted nor deleted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,12 +19,13 @@ use crate::config::BackupConfig;
 use crate::job_failures::ServerJob;
 use crate::server_context::ServerContext;
 
-/// How often it is looked whether one is due.
+/// How often to check whether a backup is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// After a failure.
+/// Delay after a failed backup.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Makes backups until the server ends. The time of the last one is in its name, so a restart changes nothing.
+/// Creates backups until shutdown. The time of the last backup is read from its name, so the schedule survives
+/// restarts.
 pub async fn run_scheduled_backups(context: ServerContext, config: BackupConfig) {
     let disk = Arc::clone(&context.host.disk);
     let mut schedule = PeriodicSchedule::new(
@@ -97,7 +96,7 @@ async fn make(context: &ServerContext, config: &BackupConfig, path: &Path) -> Re
         .map_err(|error| describe_with_causes(&error))
 }
 
-/// Naming of the cluster's backups, the oldest first.
+/// Lists the names of this cluster's backups, oldest first.
 async fn own(
     disk: &dyn Disk,
     folder: &Path,
@@ -114,7 +113,7 @@ async fn own(
     own
 }
 
-/// What this server left when it was killed while it wrote.
+/// Lists the partial files left behind when this server was killed during a backup.
 fn cut_off<'a>(
     disk: &dyn Disk,
     folder: &Path,

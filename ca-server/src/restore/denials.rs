@@ -1,9 +1,7 @@
-//! Finds bans, deletions and revocations that a restore lost, and repeats them.
+//! Classifies and replays the bans, deletions and revocations that a restore lost, as found by `log_copy`.
 //!
-//! Always: repeating a denial only takes away. Where the log does not say enough, the denial is handed back, for a
-//! person to repeat.
-//!
-//! Not here: reading a copy of the log (`log_copy`).
+//! A replay only ever removes access. If the audit event lacks the necessary detail, the denial is reported for an
+//! operator to repeat manually.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,24 +29,24 @@ use thiserror::Error;
 
 use crate::state::{ENTRY_BATCH_MAX, LOCKOUT_DURATION, State, operator_name_vault_record};
 
-/// One denial, as a leaf of the audit log tells it.
+/// A denial, as recorded by an audit event.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct LostDenial {
-    /// As leaves name it, such as `agent.ban`.
+    /// The audit action, such as `agent.ban`.
     pub action: String,
     /// The agent, entry, key or other subject.
     pub subject: String,
     pub at: Timestamp,
-    /// What became of a grant.
+    /// For a grant, its state after the change.
     pub grant: Option<GrantChange>,
-    /// How it stood with another trust domain after a change.
+    /// For a federation, its state after the change.
     pub federation: Option<FederationChange>,
-    /// The selectors of an entry after a change, as far as the log has them.
+    /// For an entry, its selectors after the change, to the extent that the log has them.
     pub selectors: Vec<String>,
 }
 
 impl LostDenial {
-    /// That this API key is revoked: nobody can tell whether it was.
+    /// Creates a precautionary revocation for an API key that may have been revoked.
     #[must_use]
     pub fn api_key_revocation(id: &str) -> Self {
         Self {
@@ -58,7 +56,7 @@ impl LostDenial {
         }
     }
 
-    /// What it takes away.
+    /// Returns the denial's category.
     #[must_use]
     pub fn kind(&self) -> Option<DenialKind> {
         DenialKind::of_action(&self.action)
@@ -91,36 +89,36 @@ impl From<wire::LostDenial> for LostDenial {
     }
 }
 
-/// What a denial takes away. Operators choose by these words what a restore repeats.
+/// A category of denials. Operators use these to select what a restore replays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialKind {
     /// Agents that were banned or evicted.
     AgentBans,
     /// Registration entries that were deleted.
     EntryDeletions,
-    /// Registration entries that were changed: the old version may give more.
+    /// Registration entries that were changed, since the old version may grant more.
     EntryChanges,
     /// Authorities that were tainted or revoked.
     Authorities,
-    /// Grants that were ended or cut short.
+    /// Grants that were ended or shortened.
     Grants,
-    /// Operators who were suspended, or whose name was erased; authenticators that were withdrawn.
+    /// Operators who were suspended or whose name was erased, and authenticators that were withdrawn.
     Operators,
-    /// API keys that were revoked, or got a new secret.
+    /// API keys that were revoked or rotated.
     ApiKeys,
-    /// Issuers of tokens that were removed or changed.
+    /// Token issuers that were removed or changed.
     Issuers,
-    /// Servers that were removed, and the trust-domain key that they may have.
+    /// Servers that were removed, and the trust-domain key that they may still hold.
     Servers,
     /// Settings that may have been made stricter.
     Settings,
-    /// Federations that were ended, or got another endpoint or bundle.
+    /// Federations that were removed, or whose endpoint or bundle changed.
     Federations,
-    /// Secrets that were deleted, withdrawn from an entry, or got another value.
+    /// Secrets that were deleted, rotated or withdrawn from an entry.
     Secrets,
 }
 
-/// No kind is called this.
+/// An error parsing the name of a denial kind.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("the kinds are {}", DenialKind::ALL.map(DenialKind::name).join(", "))]
 pub struct DenialKindError;
@@ -142,7 +140,7 @@ impl DenialKind {
         Self::Secrets,
     ];
 
-    /// The word for it.
+    /// Returns the name used on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -161,13 +159,14 @@ impl DenialKind {
         }
     }
 
-    /// Whether the log never says enough to repeat it.
+    /// Returns true if the log never has enough detail to replay this kind.
     #[must_use]
     pub const fn needs_operator(self) -> bool {
         matches!(self, Self::EntryChanges | Self::Servers | Self::Settings)
     }
 
-    /// What an accepted leaf with this action may take away. A test compares this list with all commands.
+    /// Returns the kind of denial that an accepted event with this action may represent. A test checks this list
+    /// against all commands.
     #[must_use]
     pub fn of_action(action: &str) -> Option<Self> {
         Some(match action {
@@ -208,23 +207,23 @@ impl FromStr for DenialKind {
     }
 }
 
-/// How a denial is repeated.
+/// How to replay a denial.
 #[derive(Debug, Clone, PartialEq)]
 pub enum DenialReplayStep {
-    /// By this command.
+    /// Apply this command.
     Command(Body),
-    /// With others of its kind, or as the new epoch begins.
+    /// The denial is applied later, in a batch or when the new epoch starts.
     Deferred,
-    /// The state has nothing that it could take away.
+    /// The state does not contain the target of the denial.
     NothingToReplay,
-    /// A person has to, after this command if there is one.
+    /// Apply the command, if any; an operator must do the rest.
     NeedsOperator(Option<Body>),
 }
 
-/// Denials that are repeated together, and those with which the new epoch begins.
+/// Deferred denials, which are applied in batches or when the new epoch starts.
 #[derive(Debug, Default)]
 pub struct PendingDenials {
-    /// Agents that the state does not know.
+    /// Agents to deny even though the state does not know them.
     pub agents: Vec<String>,
     /// Authorities that must not be in the bundle.
     pub authorities: Vec<String>,
@@ -232,7 +231,7 @@ pub struct PendingDenials {
 }
 
 impl PendingDenials {
-    /// How to repeat a denial in this state.
+    /// Determines how to replay a denial against this state.
     pub fn replay_step(
         &mut self,
         denial: &LostDenial,
@@ -254,7 +253,7 @@ impl PendingDenials {
                     ..TaintAuthority::default()
                 }))
             }
-            // One that is unknown here must not come back when somebody vouches for it.
+            // An unknown authority must not be readmitted later on the evidence of a statement.
             "authority.taint" | "authority.revoke" => {
                 self.authorities.push(subject.to_owned());
                 DenialReplayStep::Deferred
@@ -281,14 +280,14 @@ impl PendingDenials {
     }
 
     fn agent(&mut self, denial: &LostDenial, state: &State) -> DenialReplayStep {
-        // The log hides the name of an agent that had yet to join; there was no SVID to deny.
+        // The log redacts the ID of an agent that had not joined yet; it had no SVID to deny.
         let Ok(agent) = SpiffeId::parse(&denial.subject) else {
             return DenialReplayStep::NothingToReplay;
         };
         let (agent_id, is_ban) = (denial.subject.clone(), denial.action == "agent.ban");
         let is_known = state.agent_record(&agent).is_some();
         if !is_known || !is_ban {
-            // An evicted agent is no longer known, but somebody may still have its old SVIDs.
+            // The state forgets an evicted agent, but its old SVIDs may still be presented.
             self.agents.push(agent_id.clone());
         }
         match (is_known, is_ban) {
@@ -298,14 +297,14 @@ impl PendingDenials {
         }
     }
 
-    /// Commands for what was put off and does not wait for the epoch.
+    /// Returns the commands for the deferred entry deletions.
     pub fn entry_deletion_commands(&self) -> impl Iterator<Item = Body> {
         let batches = self.entries.chunks(ENTRY_BATCH_MAX);
         batches.map(|ids| Body::DeleteEntries(DeleteEntries { ids: ids.to_vec() }))
     }
 }
 
-/// The part of a subject behind the word for what it is: `key/ID`.
+/// Strips the type prefix from a subject such as `key/ID`.
 fn id_in(subject: &str) -> &str {
     subject.split_once('/').map_or(subject, |(_, id)| id)
 }
@@ -314,8 +313,8 @@ pub(crate) fn has_entry(state: &State, id: &str) -> bool {
     EntryId::parse(id).is_ok_and(|id| state.entry(&id).is_some())
 }
 
-/// The log does not have the whole new version. Until somebody gives it, only those have the identity who had it before
-/// and after the change; and power over the cluster is not given back on the chance that it stayed.
+/// The log does not contain the complete new entry. Until an operator restores it, the entry requires both the old and
+/// the new selectors, and loses `admin` and `downstream` in case the change removed them.
 fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let id = EntryId::parse(&denial.subject).ok();
     let Some(old) = id.and_then(|id| state.entry(&id)) else {
@@ -349,22 +348,22 @@ fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> DenialRe
     let new = change.and_then(|change| after(old, change));
     let is_alike = |new: &Grant| new.role == old.role && old.scope.contains_scope(&new.scope);
     match new.filter(|new| is_alike(new) && new.is_live(now)) {
-        // The change only gave more time, so there is nothing to take away.
+        // The change only extended the grant, so there is nothing to remove.
         Some(new) if new.scope == old.scope && new.outlasts(old) => {
             DenialReplayStep::NothingToReplay
         }
         Some(mut new) if old.outlasts(&new) => {
-            // An earlier review may have come with a later end, which is no denial.
+            // An earlier review date may have come with a later expiry, which must not be replayed.
             new.until = new.until.into_iter().chain(old.until).min();
             let grant = Some((&new).into());
             DenialReplayStep::Command(Body::PutGrant(PutGrant { grant }))
         }
-        // Others have it now, or it gives something else: nobody can tell what is left of the old one.
+        // The holder or the role changed, so it is unknown how much of the old grant remains.
         _ => DenialReplayStep::Command(Body::EndGrant(EndGrant { id: id.to_owned() })),
     }
 }
 
-/// The grant after a change, if nothing else was changed but what its leaf shows.
+/// Reconstructs the changed grant, provided that the audit event shows every field that changed.
 fn after(old: &Grant, change: &GrantChange) -> Option<Grant> {
     let time = |millis: i64| (millis != 0).then(|| Timestamp::from_unix_millis(millis));
     let new = Grant {
@@ -394,12 +393,12 @@ fn operator(denial: &LostDenial, state: &State) -> DenialReplayStep {
             id,
             suspended: true,
         })),
-        // The next sign-in gives this person another id.
+        // The user would get a different ID at the next sign-in.
         None => DenialReplayStep::NeedsOperator(None),
     }
 }
 
-/// A rule keeps an operator out for an hour, which begins again with the restore.
+/// Replays a detection rule's lockout. Its one-hour duration restarts with the restore.
 fn withheld_access(denial: &LostDenial, state: &State, now: Timestamp) -> DenialReplayStep {
     let operator_id = id_in(&denial.subject).to_owned();
     let is_known = operator_id
@@ -425,7 +424,7 @@ fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
     }
 }
 
-/// The log does not have the new version of an issuer. Until somebody gives it, none of its tokens count.
+/// The log does not contain the changed issuer, so it is removed until an operator adds it again.
 fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     if !state.token_issuers().any(|issuer| issuer.name == name) {
@@ -438,7 +437,7 @@ fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     }
 }
 
-/// Also a key that only got a new secret: the old one may have leaked, and nobody has the new one.
+/// Also revokes a key that was only rotated: the old secret may have leaked, and the new one is lost.
 fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
     let id = id_in(subject).to_owned();
     let is_known = id
@@ -450,8 +449,8 @@ fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
     }
 }
 
-/// The log does not have the new value, and the old one may have leaked. Until somebody stores it again, nobody gets the
-/// secret.
+/// The log does not contain a secret's new value and the old one may have leaked, so the secret is deleted until an
+/// operator stores it again.
 fn secret(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     let is_known = SecretName::parse(&name).is_ok_and(|name| state.secret(&name).is_some());
@@ -482,7 +481,7 @@ fn withdrawn_secret(subject: &str, state: &State) -> DenialReplayStep {
     }))
 }
 
-/// Also one that the state does not know: a configuration file must not begin it again.
+/// Removes a federation even if the state does not know it, so that a configuration file cannot recreate it.
 fn ended_federation(subject: &str) -> Body {
     Body::RemoveFederation(RemoveFederation {
         trust_domain: subject.to_owned(),
@@ -491,8 +490,8 @@ fn ended_federation(subject: &str) -> Body {
     })
 }
 
-/// The log does not have the new bundle, and the old one may have a key that was withdrawn: until somebody federates again,
-/// nobody of that trust domain is believed.
+/// The log does not contain the new bundle and the old one may include a revoked key, so a changed federation is
+/// removed until an operator recreates it.
 fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let domain = TrustDomain::parse(&denial.subject).ok();
     let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {

@@ -1,9 +1,7 @@
-//! Reads a copy of the audit log to find changes that a restored state lacks.
+//! Reads a copy of the audit log to find the changes that a restored state lacks. `denials` replays them.
 //!
-//! Always: a copy is read once and in order, so it can come through a pipe; a line that is not a leaf is refused, not
-//! skipped; a leaf that matters and does not say whom it is about is an error, unless its kind is left out.
-//!
-//! Not here: repeating a denial (`denials`).
+//! The copy is read once and sequentially, so it can come from a pipe. An invalid line is an error and is never
+//! skipped. A relevant event without a readable subject is also an error, unless its kind is excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
@@ -18,53 +16,53 @@ use thiserror::Error;
 
 use super::denials::{DenialKind, LostDenial};
 
-/// A copy of the log that cannot be used.
+/// An error reading a copy of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogCopyError {
-    /// Not a leaf.
+    /// A line is not an audit event.
     #[error("line {line} is not a leaf of the audit log: {problem}")]
     InvalidLine {
-        /// Counted from 1.
+        /// The line number, starting at 1.
         line: usize,
         problem: String,
     },
-    /// It ends before the backup does, so it says nothing of the time that is lost.
+    /// The copy ends before the backup does, so it does not cover the lost period.
     #[error(
         "the copy ends with leaf {last_leaf}, and the backup has {known_leaf_count} leaves already"
     )]
     TooOld {
-        /// Its last leaf.
+        /// Index of the copy's last event.
         last_leaf: u64,
-        /// Leaves that are known without it.
+        /// Number of events that are already known.
         known_leaf_count: u64,
     },
-    /// Leaves are missing in it.
+    /// The copy has a gap.
     #[error("leaf {first_missing_leaf} is missing in the copy")]
     Gap {
-        /// The first one.
+        /// Index of the first missing event.
         first_missing_leaf: u64,
     },
-    /// It is of another log.
+    /// The copy is from a different log.
     #[error("leaf {leaf} of the copy is not leaf {leaf} of the backup: they are of two clusters")]
     LogMismatch {
-        /// The first one that differs.
+        /// Index of the first event that differs.
         leaf: u64,
     },
-    /// A leaf that may be a denial has no text any more.
+    /// An event that may be a denial has been erased.
     #[error(
         "leaf {leaf} ({action}) has only its hash left in the copy, so it does not say whom to deny"
     )]
     ErasedLeaf {
-        /// The first one.
+        /// Index of the first such event.
         leaf: u64,
         action: String,
     },
-    /// A denial names nobody.
+    /// The subject of a denial is redacted.
     #[error(
         "leaf {leaf} ({action}) hides its SPIFFE IDs in the copy, so it does not say whom to deny"
     )]
     RedactedLeaf {
-        /// The first one.
+        /// Index of the first such event.
         leaf: u64,
         action: String,
     },
@@ -75,7 +73,7 @@ struct Line {
     index: u64,
     time: String,
     action: String,
-    /// A leaf that a receiver refused has none.
+    /// Missing from an event that a sink's receiver rejected.
     #[serde(default)]
     subject: String,
     decision: String,
@@ -94,7 +92,7 @@ struct Line {
 #[derive(Deserialize)]
 struct EntryPart {
     entry_id: String,
-    /// As many as fit into the leaf. One that was too long is left out, because the leaf has only its hash.
+    /// The selectors that fit into the event. An overlong one appears only as a hash and is ignored.
     #[serde(default)]
     selectors: Vec<String>,
 }
@@ -160,17 +158,16 @@ fn lines(input: impl BufRead) -> impl Iterator<Item = Result<Line, LogCopyError>
     })
 }
 
-/// A leaf as a state or a server has it, to be compared with that of a copy.
+/// The fields of a locally known event that are compared with the copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownLeaf {
     pub time: Timestamp,
     pub action: String,
-    /// The subject of the leaf.
     pub subject: String,
 }
 
 impl KnownLeaf {
-    /// The index of a leaf of the log, and what is compared.
+    /// Decodes an audit leaf into its index and comparable fields.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<(u64, Self)> {
         Leaf::decode(bytes)
@@ -178,12 +175,12 @@ impl KnownLeaf {
             .map(|leaf| (leaf.index, leaf.into()))
     }
 
-    /// Whether the copy has the same leaf; `None` if one side has lost it.
+    /// Returns whether the copy has the same event, or `None` if either side has lost it.
     fn agrees(&self, line: &Line) -> Option<bool> {
         if [&*self.action, &*line.action].contains(&LOST_LEAF_ACTION) {
             return None;
         }
-        // One side may have erased or hidden what the other still has.
+        // One side may have erased or redacted a subject that the other still has.
         let shows = |subject: &str| !subject.is_empty() && !subject.starts_with(HIDDEN_ID_PREFIX);
         let are_shown = shows(&self.subject) && shows(&line.subject);
         let is_same = self.time.to_string() == line.time && self.action == line.action;
@@ -201,32 +198,32 @@ impl From<Leaf> for KnownLeaf {
     }
 }
 
-/// An authority that began to sign in the time that is lost.
+/// An authority that was activated during the lost period.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActivatedAuthority {
     pub id: String,
-    /// When it began.
+    /// The activation time.
     pub at: Timestamp,
 }
 
-/// What a copy tells of the time that is lost.
+/// The contents of the lost period, according to a copy of the log.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LostPeriod {
-    /// Time of its last leaf: what was denied later is lost all the same.
+    /// Time of the copy's last event. Later denials cannot be recovered.
     pub until: Option<Timestamp>,
-    /// Whether it has leaves of the same log that were known before.
+    /// Whether the copy shares at least one event with the known log.
     pub overlaps_known_log: bool,
-    /// The X.509 authority that signed last.
+    /// The last X.509 authority that was activated.
     pub last_activated_authority: Option<ActivatedAuthority>,
-    /// Everything that may be a denial, or undo one, by its place in the log.
+    /// The events that may be denials or undo one, with their log indexes.
     events: Vec<(u64, LostDenial)>,
 }
 
-/// Reads a copy, one JSON document on each line, as `[[audit.file]]` and `mintmark audit tail --from 0 -o json` write it. The
-/// first `known_leaf_count` leaves are in the backup; `last_known_leaves` are some of them.
+/// Reads a copy in the JSON Lines format of `[[audit.file]]` and `mintmark audit tail --from 0 -o json`. The backup
+/// contains the first `known_leaf_count` events, of which `last_known_leaves` is a sample.
 ///
 /// # Errors
-/// [`LogCopyError`].
+/// See [`LogCopyError`].
 pub fn read_log_copy(
     input: impl BufRead,
     known_leaf_count: u64,
@@ -235,7 +232,7 @@ pub fn read_log_copy(
     let (mut copy, mut compared) = (LogCopyReader::default(), BTreeMap::new());
     for line in lines(input) {
         let line = line?;
-        // A file that was copied while it grew, or after a crash, may have a leaf twice.
+        // An event can appear twice in a file that was copied while being written, or after a crash.
         if let Some(is_same) = last_known_leaves
             .get(&line.index)
             .and_then(|leaf| leaf.agrees(&line))
@@ -253,11 +250,11 @@ pub fn read_log_copy(
     copy.finish(known_leaf_count, overlaps_known_log)
 }
 
-/// The same for a cluster that runs, whose leaves `known_leaves` gives. From the first that differs on, the copy tells of a time
-/// that the log has lost.
+/// Like `read_log_copy`, for a running cluster whose events `known_leaves` provides. The lost period starts at the
+/// first event that differs.
 ///
 /// # Errors
-/// When the copy cannot be used, and those of `known_leaves`.
+/// If the copy is unusable, or `known_leaves` fails.
 pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
     input: impl BufRead,
     mut known_leaves: impl AsyncFnMut(u64) -> Result<Option<KnownLeaf>, E>,
@@ -278,10 +275,10 @@ pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
     Ok(copy.finish(known_leaves, shared > 0)?)
 }
 
-/// What was read so far.
+/// The state accumulated while reading a copy.
 #[derive(Default)]
 struct LogCopyReader {
-    /// The lost leaves; most of them are not denials.
+    /// The lost events by index; `None` for the majority that are irrelevant.
     lost: BTreeMap<u64, Option<LostDenial>>,
     last: Option<(u64, String)>,
     last_activated_authority: Option<ActivatedAuthority>,
@@ -340,7 +337,7 @@ impl LogCopyReader {
     }
 }
 
-/// Whether the action creates something, which the restored state then never had.
+/// Returns true if the action creates an object, which the restored state therefore never had.
 fn is_creation(action: &str) -> bool {
     [
         "entry.create",
@@ -352,7 +349,7 @@ fn is_creation(action: &str) -> bool {
     .contains(&action)
 }
 
-/// What a leaf tells, if it may be a denial or bears on one. What ended by itself does so again.
+/// Extracts an event that may be a denial or affect one. Expirations are skipped, because they recur automatically.
 fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
     let matters = DenialKind::of_action(&line.action).is_some()
         || is_creation(&line.action)
@@ -384,10 +381,10 @@ fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
 }
 
 impl LostPeriod {
-    /// The denials that `should_include` names, in their order: of each entry, operator, grant and key what came last.
+    /// Returns the denials selected by `should_include` in log order, keeping only the last change to each object.
     ///
     /// # Errors
-    /// When one of them does not name its subject.
+    /// If a denial's subject is erased or redacted.
     pub fn denials(
         &self,
         should_include: impl Fn(DenialKind, Timestamp) -> bool,
@@ -401,7 +398,7 @@ impl LostPeriod {
                 continue;
             }
             let about = (matter(&event.action), event.subject.as_str());
-            // The restored state never had it, so nothing that happened to it later matters.
+            // The restored state never had this object, so later changes to it are irrelevant.
             if is_creation(&event.action) && !last.contains_key(&about) {
                 new.insert(about);
             }
@@ -413,7 +410,7 @@ impl LostPeriod {
         last.sort_by_key(|(index, _)| *index);
         let denials = last.into_iter().map(|(_, event)| event.clone());
         let denials = denials.map(|event| match event.action.as_str() {
-            // It was deleted and created again since, and the restored state has the old version.
+            // The object was deleted and recreated, and the restored state has the old version.
             "entry.create" => LostDenial {
                 action: "entry.update".to_owned(),
                 ..event
@@ -426,7 +423,7 @@ impl LostPeriod {
                 action: "secret.rotate".to_owned(),
                 ..event
             },
-            // So was the federation.
+            // The same applies to a federation.
             "federation.create" => LostDenial {
                 action: "federation.update".to_owned(),
                 ..event
@@ -437,7 +434,8 @@ impl LostPeriod {
     }
 }
 
-/// Whether an event can be repeated. What can only be pointed out is passed over when it names nobody.
+/// Returns true if the event's subject is readable. Events that could only be reported are skipped if it is not; for
+/// others that is an error.
 fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     let is_erased = event.subject.is_empty();
     if !is_erased && !event.subject.starts_with(HIDDEN_ID_PREFIX) {
@@ -457,7 +455,7 @@ fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     })
 }
 
-/// What an action is about, if a later one replaces it.
+/// Groups the actions that supersede one another for the same subject.
 fn matter(action: &str) -> &str {
     match action {
         "operator.suspend" | "operator.resume" => "operator",

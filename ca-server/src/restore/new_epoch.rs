@@ -1,7 +1,7 @@
-//! Begins a new epoch in the restored state, before any server runs.
+//! Starts a new epoch in the restored state, before any server runs.
 //!
-//! Always: each step is a command that `apply()` decides about and that leaves its leaf, exactly as if it came
-//! out of the log.
+//! Each step is a command that goes through `apply()` and produces its audit event, exactly as if it came from the Raft
+//! log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::authority::log_key::generate_log_key;
 use crate::config::Config;
 use crate::state::{COMMAND_VERSION, FORMAT_NEWEST, State};
 
-/// Pin of the trust-domain key of a state.
+/// Returns the pin of the state's trust-domain key.
 pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, RestoreError> {
     let key = state.trust_domain_key();
     let key =
@@ -46,7 +46,7 @@ pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, RestoreEr
     trust_domain_key_pin(&certificate).map_err(|error| broken(&error))
 }
 
-/// A state that commands are applied to without a log.
+/// A state to which commands are applied directly, without Raft.
 struct OfflineReplay {
     state: State,
     now: Timestamp,
@@ -80,7 +80,7 @@ impl OfflineReplay {
     }
 }
 
-/// A state in which the lost denials were repeated; its epoch begins once the keys are open.
+/// A restored state with the lost denials replayed. Its epoch starts once the data keys are available.
 pub struct NewEpoch {
     replay: OfflineReplay,
     host: Host,
@@ -95,7 +95,7 @@ pub struct NewEpoch {
 }
 
 impl NewEpoch {
-    /// Repeats the denials, and makes the keys of this server where it has none.
+    /// Replays the denials, and generates this server's keys if it has none.
     pub fn begin(
         host: &Host,
         config: &Config,
@@ -106,7 +106,7 @@ impl NewEpoch {
         let known_until = state.last_command_time();
         let mut replay = OfflineReplay {
             state,
-            // Command time never falls, and the state may be from a server whose clock was ahead.
+            // Command timestamps never decrease, and the state may come from a server whose clock was ahead.
             now: host.clock.now().max(known_until),
             leaves: Vec::new(),
         };
@@ -161,12 +161,12 @@ impl NewEpoch {
         })
     }
 
-    /// Id of this server in the new epoch.
+    /// Returns this server's node ID in the new epoch.
     pub fn node_id(&self) -> u64 {
         self.server.node_id
     }
 
-    /// Begins the epoch with data keys that this server's own vault opens.
+    /// Starts the epoch with data keys unwrapped by this server's vault.
     pub fn with_vault_data_keys(self, wrapped: &[WrappedDataKey]) -> Result<Self, RestoreError> {
         let cluster_id = self.replay.state.cluster_id().unwrap_or_default();
         let open = |wrapped: &WrappedDataKey| {
@@ -177,7 +177,7 @@ impl NewEpoch {
         self.begin_epoch(keys?)
     }
 
-    /// Begins the epoch with data keys from a backup.
+    /// Starts the epoch with data keys from a backup.
     pub fn with_backup_data_keys<'a>(
         self,
         keys: impl Iterator<Item = (u32, &'a [u8])>,
@@ -246,7 +246,7 @@ impl NewEpoch {
         Ok(self)
     }
 
-    /// Writes everything, and last of all who this server is.
+    /// Writes the audit events and the state, and finally this server's membership.
     pub async fn write_to_disk(
         self,
         host: &Host,
@@ -292,7 +292,7 @@ impl NewEpoch {
 }
 
 impl OfflineReplay {
-    /// Repeats denials, and tells how many changed anything, or will when the epoch begins.
+    /// Replays the denials. Returns how many took effect or will when the epoch starts.
     fn repeat(
         &mut self,
         lost: &[LostDenial],
@@ -345,7 +345,7 @@ fn trust_domain_key(
     TrustDomainKey::new(&known.certificate, key).map_err(|error| failed(&error))
 }
 
-/// The checkpoint that the new server starts from: the log begins after it.
+/// Writes the checkpoint from which the new server's Raft log continues.
 async fn save(
     host: &Host,
     path: &Path,

@@ -1,4 +1,4 @@
-//! The data of a server that is left.
+//! Recovers the data of a surviving server.
 
 use mintmark_consensus::store::leaves::{LeafStore, ReadLeavesError};
 use mintmark_consensus::{ClusterId, RaftConfig, SalvagedMember, salvage_member};
@@ -8,11 +8,11 @@ use super::RestoreError;
 use crate::app::error::StartError;
 use crate::app::identity_files::IdentityFiles;
 
-/// Bytes of leaves that are copied at once.
+/// Bytes of leaves copied per read.
 const LEAVES_BYTES: usize = 1024 * 1024;
 
-/// Reads everything that this server has: its log to the end, whether or not it was committed. What others had
-/// acknowledged and this one never got is lost.
+/// Reads this server's state and its entire Raft log, including uncommitted entries. Writes that were acknowledged but
+/// never reached this server are lost.
 pub async fn read_survivor(
     host: &Host,
     identity_files: &IdentityFiles,
@@ -34,7 +34,7 @@ pub async fn read_survivor(
     Ok(salvage_member(host, &config).await?)
 }
 
-/// Copies all leaves that are here; the others stay missing.
+/// Copies all audit leaves that this server has, leaving gaps for the rest.
 pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), RestoreError> {
     let (mut next, end) = (0, from.size());
     while next < end {
@@ -46,7 +46,7 @@ pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), Restore
                 next = next.saturating_add(count);
             }
             Err(ReadLeavesError::NotFetchedYet { first_unreadable }) if first_unreadable > next => {
-                // `read` refuses a range that has a gap anywhere. What comes before the gap is good.
+                // `read` rejects a range that contains a gap, but the leaves before the gap are intact.
                 let leaves = from.read_raw(next, first_unreadable, LEAVES_BYTES).await?;
                 let count = leaves.len() as u64;
                 let leaves = leaves.into_iter().map(Into::into).collect();

@@ -1,6 +1,6 @@
 //! Checks whether the cluster that was backed up is still running.
 //!
-//! Always: only a statement that the trust-domain key signed counts as an answer.
+//! Only a statement signed by the trust-domain key is accepted as a response.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use mintmark_runtime::network::Address;
 use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
 use crate::state::State;
 
-/// How long a server may take to answer.
+/// Timeout of each probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running server whose state is at least as new as the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LiveServer {
     pub name: String,
-    /// Where it answers.
+    /// The server's API address.
     pub address: String,
 }
 
-/// Asks all servers that the copy names, but the one with this id.
+/// Probes every server in the restored state except `except_node_id`.
 pub async fn find_live_servers(
     host: &Host,
     state: &State,

@@ -1,7 +1,7 @@
-//! An upstream authority whose certificate and key are files.
+//! An upstream authority whose certificate and key are stored in files.
 //!
-//! Always: the files are read again each time, so that a new certificate counts as soon as it is there; the key's file
-//! is for its owner only, or a credential of the service.
+//! The files are read on every use, so a new certificate takes effect immediately. The key file must be accessible only
+//! to its owner, or be a service credential.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use super::{SignedIntermediate, UPSTREAM_CHAIN_MAX, UpstreamAuthority, UpstreamE
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskAuthorityFiles {
-    /// PEM: the certificate that signs, then those above it, the root last.
+    /// PEM chain that starts with the signing certificate and ends with the root.
     pub certificate: PathBuf,
-    /// PEM: its private key in PKCS#8.
+    /// PEM-encoded PKCS#8 private key of the signing certificate.
     pub key: PathBuf,
 }
 
@@ -36,7 +36,7 @@ pub struct DiskAuthority {
 }
 
 impl DiskAuthority {
-    /// An authority whose files are read when they are needed.
+    /// Creates the authority without reading its files.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, files: DiskAuthorityFiles) -> Self {
         Self { disk, files }
@@ -49,7 +49,7 @@ impl DiskAuthority {
         }
     }
 
-    /// The certificates, each below the next.
+    /// Reads the certificate chain, signing certificate first.
     fn chain(&self) -> Result<Vec<CaCertificate>, UpstreamError> {
         let path = self.files.certificate.display();
         let failed = |error: &dyn std::error::Error| {
@@ -80,7 +80,7 @@ impl DiskAuthority {
         let failed = |problem: String| self.unusable(format!("{path}: {problem}"));
         let mode = self.disk.mode_if_exposed(&self.files.key);
         let mode = mode.map_err(|error| failed(error.to_string()))?;
-        // systemd and Kubernetes let the group of a service read what they put there for it.
+        // systemd and Kubernetes make a service's credentials readable by its group.
         let is_given = self.files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);
         if let Some(mode) = mode.filter(|_| !is_given) {
             return Err(failed(format!("its mode is {mode:o}; it must be 0600")));
@@ -109,7 +109,7 @@ impl DiskAuthority {
 }
 
 impl DiskAuthority {
-    /// The certificates, and the key of the first.
+    /// Reads the chain and the key of its first certificate.
     fn signer(&self) -> Result<(Vec<CaCertificate>, SigningKey), UpstreamError> {
         let (all, key) = (self.chain()?, self.key()?);
         let is_its_key = all

@@ -1,7 +1,7 @@
-//! Taking a new authority as soon as the one above it has another certificate, and saying when that one is of no use.
+//! Prepares a new authority when the upstream's certificate changes, and reports an unusable upstream.
 //!
-//! Always: the usual steps follow, so nothing signs that others cannot verify yet. Every server looks at what its own file
-//! names, because any of them may lead next.
+//! The new authority goes through the normal rotation, so it does not sign before relying parties can verify it. Every
+//! server checks its own configured upstream, because any of them may become the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,19 +22,19 @@ use crate::job_failures::{JobFailures, ServerJob};
 use crate::server_context::ServerContext;
 use crate::state::{FORMAT_EPOCHS, State};
 
-/// How often it is looked.
+/// How often the upstream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// An upstream certificate ends soon when this time is left, or this part of its life if that is less.
+/// Warn when the upstream certificate has this much time left, or this fraction of its lifetime if that is less.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 const EXPIRY_WARNING_DIVISOR: u32 = 8;
 
-/// Why there is no new authority.
+/// The reason why no new authority could be prepared.
 struct RenewalObstacle {
     why: String,
     is_upstream: bool,
 }
 
-/// Looks until the server ends. Only the leader has a new authority made.
+/// Checks the upstream until shutdown. Only the leader prepares new authorities.
 pub async fn watch_upstream(
     context: ServerContext,
     rotation: AuthorityRotation,
@@ -65,7 +65,7 @@ pub async fn watch_upstream(
                 .job_failures
                 .record_failure(ServerJob::Upstream, reason.clone());
         }
-        // Once for each reason, not every few seconds.
+        // Log each reason once, not every few seconds.
         if reason != told {
             tracing::warn!(reason, "no new authority below the upstream one yet");
             told = reason;
@@ -73,7 +73,7 @@ pub async fn watch_upstream(
     }
 }
 
-/// Has an authority made below the present certificate if there is none yet. Returns true if one was made.
+/// Prepares an authority under the upstream's current certificate if there is none yet. Returns true if it did.
 async fn look(
     context: &ServerContext,
     rotation: &AuthorityRotation,
@@ -105,7 +105,7 @@ async fn look(
     })
 }
 
-/// Whether an upstream authority ends so soon that somebody has to see to a new one.
+/// Returns true if the upstream certificate is close enough to expiry to warn.
 #[must_use]
 pub fn expires_soon(validity: Validity, now: Timestamp) -> bool {
     let life = validity.not_after.since(validity.not_before);
@@ -122,7 +122,7 @@ fn note_end(job_failures: &JobFailures, name: &str, present: &CaCertificate, now
     job_failures.record_failure(ServerJob::UpstreamExpiryCheck, what);
 }
 
-/// Whether the newest authority stands below another certificate, or below none.
+/// Returns true if the newest authority was not issued by the `present` certificate.
 fn is_due(state: &State, present: &[u8]) -> bool {
     let newest = state
         .authorities(AuthorityKind::X509)

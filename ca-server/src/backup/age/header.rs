@@ -1,4 +1,4 @@
-//! The head of a file: for each recipient the file's key, and a seal over all of it.
+//! The age header: the file key wrapped for each recipient, followed by a MAC.
 
 use std::io::{BufRead, Read as _};
 
@@ -10,18 +10,18 @@ use zeroize::Zeroizing;
 
 use super::{AgeError, AgeIdentity, FILE_KEY_BYTES, KEY_BYTES, derive};
 
-/// The first line.
+/// The first line of the header.
 const VERSION: &str = "age-encryption.org/v1";
-/// What the part for an X25519 recipient is called.
+/// Stanza type for an X25519 recipient.
 pub(super) const X25519_TYPE: &str = "X25519";
-/// What the part for a passphrase is called.
+/// Stanza type for a passphrase.
 pub(super) const SCRYPT_TYPE: &str = "scrypt";
-/// Characters of a line of a body. A shorter one ends the body.
+/// Line length of a stanza body. A shorter line ends the body.
 const BODY_LINE_LENGTH: usize = 64;
-/// Bytes of a head; ours have some hundred.
+/// Maximum header size. Mintmark's own headers are a few hundred bytes.
 const HEAD_MAX: u64 = 64 * 1024;
 
-/// The part of a head that one recipient can use.
+/// The file key wrapped for one recipient.
 pub(super) struct Stanza {
     pub(super) kind: String,
     pub(super) arguments: Vec<String>,
@@ -72,7 +72,7 @@ pub(super) fn cipher(key: &[u8; KEY_BYTES]) -> Result<LessSafeKey, AgeError> {
     Ok(LessSafeKey::new(key))
 }
 
-/// Each wrapping key serves once, so its nonce is zero.
+/// Returns the all-zero nonce, which is safe because each wrapping key is used once.
 fn only_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
@@ -88,12 +88,12 @@ pub(super) fn seal_file_key(
     Ok(sealed)
 }
 
-/// `None` when it was sealed for somebody else.
+/// Unwraps the file key, or returns `None` if it was wrapped for another recipient.
 pub(super) fn open_file_key(
     key: &[u8; KEY_BYTES],
     sealed: &[u8],
 ) -> Result<Option<Zeroizing<[u8; FILE_KEY_BYTES]>>, AgeError> {
-    // Otherwise one file could be opened by several keys, each to another content.
+    // Otherwise a file could be crafted to decrypt to different contents under different keys.
     if sealed.len() != FILE_KEY_BYTES + CHACHA20_POLY1305.tag_len() {
         return Err(AgeError::InvalidHeader("a sealed key has a wrong length"));
     }
@@ -109,7 +109,7 @@ fn mac_key(file_key: &[u8; FILE_KEY_BYTES]) -> Result<hmac::Key, AgeError> {
     Ok(hmac::Key::new(hmac::HMAC_SHA256, key.as_slice()))
 }
 
-/// The head of a new file with this key.
+/// Serializes the header of a new file.
 pub(super) fn write(
     file_key: &[u8; FILE_KEY_BYTES],
     stanzas: &[Stanza],
@@ -126,12 +126,12 @@ pub(super) fn write(
     Ok(head.into_bytes())
 }
 
-/// Whether a file begins like one of age.
+/// Returns true if `content` starts with the age version line.
 pub(super) fn has_age_header(content: &[u8]) -> bool {
     content.starts_with(VERSION.as_bytes())
 }
 
-/// Reads the head of a file, and the file's key out of the parts for its recipients.
+/// Reads a header, unwraps the file key from its stanzas, and verifies the MAC.
 pub(super) fn read_file_key(
     input: &mut impl BufRead,
     find_file_key: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
@@ -167,7 +167,7 @@ pub(super) fn read_file_key(
     let tag = BASE64
         .decode(tag)
         .map_err(|_| AgeError::InvalidHeader("its seal is malformed"))?;
-    // Everything up to the dashes.
+    // The MAC covers everything up to and including the dashes.
     let sealed = lines
         .text
         .len()
@@ -178,7 +178,7 @@ pub(super) fn read_file_key(
     Ok(file_key)
 }
 
-/// The file's key by the first identity that fits.
+/// Unwraps the file key with the first matching identity.
 pub(super) fn unwrap_file_key(
     stanzas: &[Stanza],
     identities: &[AgeIdentity],
@@ -196,7 +196,7 @@ pub(super) fn unwrap_file_key(
     Err(AgeError::NoMatchingKey)
 }
 
-/// The lines of a head, and all of its bytes so far.
+/// Reads header lines, and keeps the raw bytes for the MAC.
 struct HeaderLines<'a, R> {
     input: &'a mut R,
     text: Vec<u8>,

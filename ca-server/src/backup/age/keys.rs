@@ -1,4 +1,4 @@
-//! Keys as `age-keygen` writes them.
+//! X25519 keys in the format of `age-keygen`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,22 +16,22 @@ const RECIPIENT: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY: Hrp = Hrp::parse_unchecked("age-secret-key-");
 const WRAP_INFO: &[u8] = b"age-encryption.org/v1/X25519";
 
-/// A text that is not a key.
+/// An error parsing an age key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AgeKeyError {
-    /// A secret key stands where a public one belongs.
+    /// Expected a public key, but found a secret key.
     #[error("this is a secret key; name the public key that belongs to it, which begins with age1")]
     UnexpectedSecretKey,
-    /// A public key stands where a secret one belongs.
+    /// Expected a secret key, but found a public key.
     #[error("this is a public key; the secret key begins with AGE-SECRET-KEY-1")]
     UnexpectedPublicKey,
-    /// Of a kind that is not supported.
+    /// The key type is not supported.
     #[error("only keys that begin with age1 and that age-keygen makes by default are supported")]
     UnsupportedKeyType,
     /// The key is malformed.
     #[error("it is not a key of age: characters are missing or changed")]
     Malformed,
-    /// A file without any.
+    /// The file contains no key.
     #[error("the file holds no line that begins with AGE-SECRET-KEY-1")]
     NoKeyInFile,
 }
@@ -44,7 +44,7 @@ fn decode(text: &str) -> Result<(Hrp, [u8; KEY_BYTES]), AgeKeyError> {
         .map_err(|_| AgeKeyError::UnsupportedKeyType)
 }
 
-/// The recipient of a file.
+/// A public key that files can be encrypted to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct AgeRecipient([u8; KEY_BYTES]);
 
@@ -72,7 +72,7 @@ impl fmt::Debug for AgeRecipient {
 }
 
 impl AgeRecipient {
-    /// The part of a header from which this recipient gets the file's key.
+    /// Wraps the file key for this recipient.
     pub(super) fn wrap(
         &self,
         file_key: &[u8; FILE_KEY_BYTES],
@@ -87,7 +87,7 @@ impl AgeRecipient {
     }
 }
 
-/// What decrypts a file.
+/// A secret key that decrypts files.
 pub struct AgeIdentity {
     secret: Zeroizing<[u8; KEY_BYTES]>,
     key: PrivateKey,
@@ -95,10 +95,10 @@ pub struct AgeIdentity {
 }
 
 impl AgeIdentity {
-    /// Makes a new one.
+    /// Generates an identity.
     ///
     /// # Errors
-    /// When the cryptographic library refuses.
+    /// If the cryptographic library fails.
     pub fn generate(entropy: &dyn Entropy) -> Result<Self, AgeError> {
         Self::new(draw_bytes(entropy))
     }
@@ -115,10 +115,10 @@ impl AgeIdentity {
         })
     }
 
-    /// The keys of a file as `age-keygen` writes it: one on each line, and comments.
+    /// Parses an identity file, which has one key per line and may contain comments.
     ///
     /// # Errors
-    /// When a line is not a secret key, or the file has no key.
+    /// If a line is not a secret key, or the file has no key.
     pub fn parse_file(text: &str) -> Result<Vec<Self>, AgeKeyError> {
         let lines = text.lines().map(str::trim);
         let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -129,21 +129,21 @@ impl AgeIdentity {
         Ok(found)
     }
 
-    /// The public half.
+    /// Returns the public key.
     #[must_use]
     pub fn recipient(&self) -> AgeRecipient {
         self.recipient
     }
 
-    /// The secret as text, to be kept.
+    /// Encodes the secret key as text.
     #[must_use]
     pub fn to_secret_text(&self) -> Zeroizing<String> {
         let text = bech32::encode_upper::<Bech32>(IDENTITY, self.secret.as_slice());
-        // 32 bytes always fit.
+        // Encoding 32 bytes cannot fail.
         Zeroizing::new(text.unwrap_or_default())
     }
 
-    /// The file's key, if this part of the header is for this identity.
+    /// Unwraps the file key if the stanza is for this identity.
     pub(super) fn unwrap(
         &self,
         stanza: &Stanza,
@@ -152,7 +152,7 @@ impl AgeIdentity {
             return Ok(None);
         }
         let share = stanza.ephemeral_share()?;
-        // A share of low order gives no secret, and opens nothing.
+        // A low-order share does not produce a shared secret.
         let Ok(key) = wrap_key(&self.key, &share, &share, &self.recipient.0) else {
             return Err(AgeError::InvalidHeader("a key share cannot be used"));
         };

@@ -1,6 +1,6 @@
-//! Files that a passphrase protects, as `age -p` writes them.
+//! Passphrase-encrypted files, compatible with `age -p`.
 //!
-//! Always: how much work a file demands is checked before any of it is done.
+//! A file's work factor is checked before any key derivation.
 
 use std::io::Read as _;
 
@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 use super::header::{self, SCRYPT_TYPE, Stanza, open_file_key, seal_file_key};
 use super::{AgeError, Decryptor, Encryptor, FILE_KEY_BYTES, KEY_BYTES};
 
-/// Binary logarithm of the work that `age` demands: 256 MiB of memory, and about a second.
+/// The scrypt work factor (log2) that `age` uses: 256 MiB of memory and about a second.
 const SCRYPT_WORK_FACTOR: u32 = 18;
-/// The most that is done to open a file: 1 GiB.
+/// Maximum work factor accepted for decryption: 1 GiB of memory.
 pub const SCRYPT_WORK_FACTOR_MAX: u32 = 20;
 const SALT_BYTES: usize = 16;
 const WRAP_INFO: &[u8] = b"age-encryption.org/v1/scrypt";
@@ -24,7 +24,7 @@ const LABEL: &str = "AGE ENCRYPTED FILE";
 const BEGIN: &str = "-----BEGIN AGE ENCRYPTED FILE-----";
 const END: &str = "-----END AGE ENCRYPTED FILE-----";
 
-/// Whether this is a file of age, binary or as text.
+/// Returns true if `content` is an age file, binary or armored.
 #[must_use]
 pub fn is_encrypted(content: &[u8]) -> bool {
     header::has_age_header(content)
@@ -35,10 +35,10 @@ fn is_armored(text: &str) -> bool {
     text.trim_start().starts_with(BEGIN)
 }
 
-/// Encrypts a short text so that a passphrase opens it, as text that can be printed.
+/// Encrypts a short message with a passphrase, and returns it ASCII-armored.
 ///
 /// # Errors
-/// When the cryptographic library refuses.
+/// If the cryptographic library fails.
 pub fn encrypt(
     content: &[u8],
     passphrase: &str,
@@ -66,10 +66,10 @@ fn encrypt_with(
     Ok(pem::encode(LABEL, &encryptor.finish()?))
 }
 
-/// The content of a file, binary or as text.
+/// Decrypts a binary or armored file.
 ///
 /// # Errors
-/// When the file is damaged or for a key, or the passphrase is another one.
+/// If the file is corrupt or encrypted to a key, or the passphrase is wrong.
 pub fn decrypt(content: &[u8], passphrase: &str) -> Result<Zeroizing<Vec<u8>>, AgeError> {
     let binary = match text::decode_text(content) {
         Ok(text) if is_armored(&text) => Some(bare(&text)?),
@@ -86,7 +86,7 @@ fn file_key(
     stanzas: &[Stanza],
     passphrase: &str,
 ) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError> {
-    // With others beside it, somebody who has only a key could have made the file.
+    // The scrypt stanza must be the only one, or another recipient could have forged the file without the passphrase.
     let [stanza] = stanzas else {
         return Err(AgeError::NeedsKey);
     };
@@ -152,7 +152,7 @@ mod tests {
     use super::super::AgeIdentity;
     use super::*;
 
-    /// What `age-keygen | age -p -a` wrote.
+    /// Output of `age-keygen | age -p -a`.
     const OF_AGE: &str = "\
 -----BEGIN AGE ENCRYPTED FILE-----
 YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IHNjcnlwdCA4WVdtRWx4c2V2bkJtMkYv
@@ -166,7 +166,7 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
 -----END AGE ENCRYPTED FILE-----";
     const ITS_RECIPIENT: &str = "age1xn0x9wshgn94jlzzjylcahjsu7t4geqtnzs7nz4j937mcgqvhd9sq8fqmm";
 
-    /// So little work that a test takes no time.
+    /// A low work factor that keeps the tests fast.
     const LIGHT: u32 = 4;
 
     fn file(work: u32) -> String {

@@ -1,4 +1,4 @@
-//! The content of a file: pieces of 64 KiB, each sealed with its number, the last one marked.
+//! The age payload: 64 KiB chunks, each encrypted with a nonce that holds its index and a last-chunk flag.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -9,12 +9,12 @@ use zeroize::Zeroizing;
 use super::header::Stanza;
 use super::{AgeError, AgeIdentity, AgeRecipient, FILE_KEY_BYTES, derive, header};
 
-/// Bytes of a piece of the content.
+/// Plaintext size of a chunk.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Bytes from which the content's key is derived.
+/// Length of the salt from which the payload key is derived.
 const SALT_BYTES: usize = 16;
 
-/// Seals pieces in order.
+/// The payload key and the chunk counter.
 struct ChunkCipher {
     key: LessSafeKey,
     next: u64,
@@ -37,20 +37,20 @@ impl ChunkCipher {
     }
 }
 
-/// Encrypts what it is given, piece by piece.
+/// A streaming encryptor.
 pub struct Encryptor {
     pieces: ChunkCipher,
-    /// Ready for the caller.
+    /// Ciphertext that the caller has not taken yet.
     out: Vec<u8>,
-    /// Not sealed yet: whether a piece is the last is known only when more comes.
+    /// Buffered plaintext. A chunk is only known not to be the last once more input arrives.
     waiting: Vec<u8>,
 }
 
 impl Encryptor {
-    /// Begins a file for these recipients.
+    /// Starts a file for these recipients.
     ///
     /// # Errors
-    /// When the cryptographic library refuses.
+    /// If the cryptographic library fails.
     pub fn new(recipients: &[AgeRecipient], entropy: &dyn Entropy) -> Result<Self, AgeError> {
         let file_key = Zeroizing::new(draw_bytes::<FILE_KEY_BYTES>(entropy));
         let stanzas = recipients.iter().map(|one| one.wrap(&file_key, entropy));
@@ -58,7 +58,7 @@ impl Encryptor {
         Self::with_file_key(&file_key, &stanzas, entropy)
     }
 
-    /// Begins a file with this key.
+    /// Starts a file with the given file key and stanzas.
     pub(super) fn with_file_key(
         file_key: &[u8; FILE_KEY_BYTES],
         stanzas: &[Stanza],
@@ -74,10 +74,10 @@ impl Encryptor {
         })
     }
 
-    /// Takes more content.
+    /// Appends plaintext.
     ///
     /// # Errors
-    /// When the cryptographic library refuses.
+    /// If the cryptographic library fails.
     pub fn push(&mut self, mut content: &[u8]) -> Result<(), AgeError> {
         while !content.is_empty() {
             if self.waiting.len() == PIECE_BYTES {
@@ -93,15 +93,15 @@ impl Encryptor {
         Ok(())
     }
 
-    /// What is ready of the file.
+    /// Takes the ciphertext produced so far.
     pub fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out)
     }
 
-    /// The rest of the file.
+    /// Encrypts the last chunk and returns the remaining ciphertext.
     ///
     /// # Errors
-    /// When the cryptographic library refuses.
+    /// If the cryptographic library fails.
     pub fn finish(mut self) -> Result<Vec<u8>, AgeError> {
         self.seal(true)?;
         Ok(self.out)
@@ -119,7 +119,7 @@ impl Encryptor {
     }
 }
 
-/// Reads the content of a file.
+/// A streaming decryptor.
 pub struct Decryptor<R> {
     input: BufReader<R>,
     pieces: ChunkCipher,
@@ -129,17 +129,17 @@ pub struct Decryptor<R> {
 }
 
 impl<R: Read> Decryptor<R> {
-    /// Reads the head, and finds the key that fits.
+    /// Reads the header and unwraps the file key with a matching identity.
     ///
     /// # Errors
-    /// When it is no such file, or for others.
+    /// If the input is not a valid age file, or no identity matches.
     pub fn new(input: R, identities: &[AgeIdentity]) -> Result<Self, AgeError> {
         Self::with_key_finder(input, |stanzas| {
             header::unwrap_file_key(stanzas, identities)
         })
     }
 
-    /// The same with another way to the file's key.
+    /// Like `new`, but obtains the file key from `find_file_key`.
     pub(super) fn with_key_finder(
         input: R,
         find_file_key: impl FnOnce(&[Stanza]) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError>,
@@ -172,7 +172,7 @@ impl<R: Read> Decryptor<R> {
         let length = opened
             .map_err(|_| AgeError::DamagedAfterBytes(self.given))?
             .len();
-        // An empty piece is only ever the whole content.
+        // An empty chunk is only valid if the whole payload is empty.
         if length == 0 && !is_first {
             return Err(AgeError::DamagedAfterBytes(self.given));
         }
