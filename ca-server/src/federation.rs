@@ -1,10 +1,8 @@
-//! Federation: workloads here and those of another trust domain can trust each other.
+//! Federation, which lets workloads of different trust domains authenticate each other.
 //!
-//! Always: a trust domain offers its bundle at an endpoint, and the leader fetches those of others; what comes of it goes
-//! through the log. No bundle of another trust domain lets anybody in here.
-//!
-//! Not here: the rules (`mintmark_identity::federation`), what is known of others (`state::federation`), who gets it
-//! (`fanout`).
+//! Each trust domain serves its bundle at an endpoint. The leader fetches foreign bundles and proposes them to the log
+//! (`state::federation`), from where `fanout` distributes them. A foreign bundle never grants access to this server's
+//! API. The protocol rules are in `mintmark_identity::federation`.
 
 pub mod configured;
 pub mod endpoint;

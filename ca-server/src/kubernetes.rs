@@ -1,9 +1,7 @@
-//! What the leader does in the Kubernetes cluster that the servers run in, or that a file leads to.
+//! Controllers for the Kubernetes cluster that the servers run in, or that a kubeconfig points to.
 //!
-//! Always: only the leader acts, and each job looks at everything again when a server becomes the leader. What Kubernetes
-//! says decides, never what a pod says about itself.
-//!
-//! Not here: how nodes attest (`mintmark_attestation`), and the trust bundle in a ConfigMap (`publication`).
+//! They run only on the leader, and resynchronize fully after a leader change. They trust the API server, never a pod's
+//! own claims. Node attestation is in `mintmark_attestation`, and the bundle ConfigMap in `publication`.
 
 pub mod entries;
 mod events;
@@ -31,7 +29,7 @@ use self::trust_bundles::TrustBundlePublisher;
 use crate::server_context::ServerContext;
 
 impl KubernetesSettings {
-    /// Starts the jobs that were asked for.
+    /// Starts the controllers that are enabled.
     pub fn start(&self, context: &ServerContext, tasks: &Tasks) {
         let api = KubernetesClient::new(context.host.clone(), self.access.clone());
         if let Some(servers) = self.servers.clone() {

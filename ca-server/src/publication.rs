@@ -1,7 +1,7 @@
-//! Putting the trust bundle where others look for it.
+//! Publishes the trust bundle to external destinations, on the schedule in `job`.
 //!
-//! Not here: when it is done (`job`), and each kind of place (`config_map`). To add one, implement [`BundlePublisher`] in a file of its own, and name it
-//! in [`RawPublication`].
+//! To add a destination, implement [`BundlePublisher`] in its own file (see `config_map`) and add it to
+//! [`RawPublication`].
 
 pub mod config_map;
 pub mod job;
@@ -16,22 +16,22 @@ use thiserror::Error;
 
 use self::config_map::{ConfigMapTarget, RawConfigMap};
 
-/// Why a bundle was not published.
+/// An error publishing the bundle.
 #[derive(Debug, Error)]
 #[error("{publisher} cannot be written")]
 pub struct PublishError {
-    /// Where it should have gone.
+    /// The destination.
     pub publisher: String,
     pub source: Box<dyn Error + Send + Sync>,
 }
 
-/// A place for the trust bundle.
+/// A destination for the trust bundle.
 #[async_trait]
 pub trait BundlePublisher: Send + Sync + Debug {
-    /// A short name, for logs and metrics.
+    /// Returns a short name for logs and metrics.
     fn name(&self) -> &'static str;
 
-    /// Puts the bundle there, whether it is there already or not.
+    /// Writes the bundle unconditionally.
     async fn publish(&self, bundle: &Bundle) -> Result<(), PublishError>;
 }
 
@@ -39,19 +39,19 @@ pub trait BundlePublisher: Send + Sync + Debug {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawPublication {
-    /// A ConfigMap of Kubernetes.
+    /// A Kubernetes ConfigMap.
     pub config_map: Option<RawConfigMap>,
 }
 
-/// Where this server publishes the trust bundle.
+/// The validated destinations of the trust bundle.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BundlePublication {
-    /// A ConfigMap of Kubernetes.
+    /// A Kubernetes ConfigMap.
     pub config_map: Option<ConfigMapTarget>,
 }
 
 impl RawPublication {
-    /// Checks every value, and tells `report_problem` the key and the problem of each that cannot be used.
+    /// Validates the section, calling `report_problem` with the key and the problem of each invalid value.
     pub fn check(&self, report_problem: &mut dyn FnMut(&'static str, String)) -> BundlePublication {
         let config_map = self.config_map.as_ref();
         BundlePublication {

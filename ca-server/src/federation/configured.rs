@@ -1,8 +1,6 @@
-//! Trust domains that the configuration names.
+//! Creates the federation relationships listed in the configuration file, as validated by `settings`.
 //!
-//! Always: the file begins a federation once. What operators changed or ended since stays so, whatever files say.
-//!
-//! Not here: checking the file (`settings`).
+//! The file creates each relationship only once. Later changes or removals by operators take precedence over it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,10 +18,10 @@ use super::settings::ConfiguredDomain;
 use crate::server_context::ServerContext;
 use crate::state::{FORMAT_WITHDRAWALS, State};
 
-/// How often it is tried until it has succeeded.
+/// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Begins the federations of the configuration that the cluster has never had.
+/// Creates the configured relationships that the cluster has never had.
 pub async fn begin_configured_federations(
     context: ServerContext,
     mut domains: Vec<ConfiguredDomain>,
@@ -32,7 +30,7 @@ pub async fn begin_configured_federations(
     let mut schedule = PeriodicSchedule::new(RETRY_INTERVAL, LoopWaker::new(), token);
     while !domains.is_empty() && schedule.next().await {
         let knows_commands = |state: &State| state.format_version() >= FORMAT_WITHDRAWALS;
-        // Only then is it certain that a federation is new.
+        // Only an up-to-date state can show that a relationship is new.
         let is_fresh = context.consensus.read_index().await.is_ok();
         if !is_fresh || !context.consensus.read(knows_commands) {
             continue;
@@ -47,7 +45,7 @@ pub async fn begin_configured_federations(
     }
 }
 
-/// Whether nothing is left to be done for this one.
+/// Creates one relationship. Returns false if it should be retried.
 async fn begin(context: &ServerContext, domain: &ConfiguredDomain) -> bool {
     let trust_domain = &domain.trust_domain;
     let known = |state: &State| state.federated_domain(trust_domain).cloned();
@@ -100,10 +98,10 @@ async fn begin(context: &ServerContext, domain: &ConfiguredDomain) -> bool {
     }
 }
 
-/// Reads a bundle as people save it: PEM certificates, or a SPIFFE bundle document.
+/// Reads a bundle file with PEM certificates or a SPIFFE bundle document.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// If the file cannot be read or parsed.
 fn read_bundle(
     disk: &dyn Disk,
     path: &Path,
@@ -116,10 +114,10 @@ fn read_bundle(
     Ok(Arc::new(bundle))
 }
 
-/// The bundle in a text: PEM certificates, or a SPIFFE bundle document.
+/// Parses PEM certificates or a SPIFFE bundle document.
 ///
 /// # Errors
-/// Why it is neither.
+/// If the text is in neither format, or has no usable keys.
 pub fn parse_bundle(trust_domain: &TrustDomain, text: &str) -> Result<Bundle, String> {
     if text.trim_start().starts_with('{') {
         let read = Bundle::from_document(trust_domain, text.as_bytes());

@@ -1,9 +1,7 @@
-//! The bundle endpoint: where other trust domains fetch the trust bundle.
+//! The bundle endpoint, from which other trust domains fetch this cluster's bundle.
 //!
-//! Always: everybody gets the newest bundle, and nobody is asked for a certificate; a server that may be out of date
-//! answers that it is, and not with an old bundle.
-//!
-//! Not here: fetching the bundles of others (`fetch`).
+//! It serves the latest bundle and does not request a client certificate. A server that may be stale responds with 503
+//! instead of an old bundle.
 
 use std::sync::Arc;
 
@@ -25,10 +23,10 @@ use crate::request::RequestGuard;
 use crate::server_context::ServerContext;
 use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 
-/// Serves the bundle of this server's cluster.
+/// Builds the HTTPS server for the bundle endpoint.
 ///
 /// # Errors
-/// Never in practice.
+/// If the TLS configuration cannot be built, which does not happen in practice.
 pub fn start_bundle_endpoint(
     context: &ServerContext,
     bundle_endpoint: &BundleEndpointConfig,
@@ -55,7 +53,7 @@ pub fn start_bundle_endpoint(
     })
 }
 
-/// The endpoint of this server as other trust domains know it; `address` is where it listens.
+/// Describes this server's endpoint as other trust domains see it. `address` is the listen address.
 #[must_use]
 pub fn describe_endpoint(config: &Config, address: Option<&str>) -> Option<BundleEndpoint> {
     let offered = config.federation.bundle_endpoint.as_ref()?;
@@ -70,7 +68,7 @@ pub fn describe_endpoint(config: &Config, address: Option<&str>) -> Option<Bundl
     })
 }
 
-/// At `/`, and at the path of the URL: a proxy in front may pass it on or leave it out.
+/// Serves the bundle at both `/` and the URL's path, since a reverse proxy may or may not strip the path.
 fn router(guard: RequestGuard, url: &EndpointUrl) -> Router {
     let path = url.as_str().parse::<WebAddress>();
     let path = path.map(|address| address.path().split('?').next().unwrap_or("/").to_owned());
@@ -113,7 +111,7 @@ mod tests {
     use super::*;
     use crate::own_svid::OwnSvid;
 
-    /// TLS 1.3, with what Mozilla lists for it in its intermediate configuration.
+    /// The TLS 1.3 suites of Mozilla's intermediate configuration.
     const CIPHER_SUITES: [&str; 3] = [
         "TLS13_AES_128_GCM_SHA256",
         "TLS13_AES_256_GCM_SHA384",
@@ -126,7 +124,7 @@ mod tests {
         let shown = server_certificate_resolver(Arc::new(OwnSvid::default()));
         let config = public_server_config(clock, shown).unwrap();
         let suites = config.crypto_provider().cipher_suites.iter();
-        // Older versions are switched off, so the others are never offered.
+        // Older TLS versions are disabled, so the other suites are never offered.
         let suites = suites.filter(|one| one.tls13().is_some());
         let suites: Vec<_> = suites.map(|one| format!("{:?}", one.suite())).collect();
         assert!(!suites.is_empty());

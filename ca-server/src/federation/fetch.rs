@@ -1,10 +1,8 @@
-//! Fetches the bundle of another trust domain.
+//! Fetches the bundle of another trust domain. `refresh` schedules fetches and stores the results.
 //!
-//! Always: the server shows who it is before it is asked, in the profile that was configured and no other, and so does every
-//! server that it leads to; each fetch begins at the configured URL; answers are limited in time and size. No server leads
-//! into a private network.
-//!
-//! Not here: when to fetch, and whether a bundle replaces the known one (`refresh`).
+//! The endpoint and every redirect target are authenticated before the request is sent, using only the configured
+//! profile. Each fetch starts at the configured URL. Responses are limited in time and size, and a redirect to another
+//! host can never reach a private network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,51 +31,50 @@ use thiserror::Error;
 use super::settings::FetchSettings;
 use crate::state::FEDERATED_BUNDLE_BYTES_MAX;
 
-/// For each server, from connecting to the last byte of its answer.
+/// Timeout per server, from connecting to the last byte of the response.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Redirects of one fetch.
+/// Maximum number of redirects per fetch.
 const REDIRECTS_MAX: usize = 5;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why there is no bundle.
+/// An error fetching a bundle.
 #[derive(Debug, Error)]
 pub enum FetchError {
-    /// This machine cannot ask.
+    /// The HTTPS client could not be set up.
     #[error("{url} cannot be asked")]
     ClientSetup {
         url: EndpointUrl,
-        /// Why not.
         source: BoxError,
     },
-    /// Who answers there could not be recognised.
+    /// There is no bundle with which to authenticate the endpoint.
     #[error(
         "there is no bundle of {0} yet, by which its endpoint shows who it is: paste a new line of `mintmark federation \
          invite`, or name a file with `mintmark federation accept --bundle FILE`"
     )]
     NoBundle(TrustDomain),
-    /// No answer, or nobody who could show who it is.
+    /// The request failed, or the server could not be authenticated.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// It says something else.
+    /// The endpoint returned an unexpected HTTP status.
     #[error("{url} answers {status}, not with a bundle")]
     Status {
         url: EndpointUrl,
         status: http::StatusCode,
     },
-    /// It leads to somewhere that is no bundle endpoint.
+    /// The redirect target is not a valid endpoint URL.
     #[error("{url} leads to a URL that {source}")]
     Redirect {
         url: EndpointUrl,
         source: EndpointUrlError,
     },
-    /// It leads elsewhere, and this server does not follow.
+    /// The endpoint redirected, but redirects are disabled.
     #[error("{0} leads to another URL, and `federation.redirects` forbids to follow")]
     RedirectForbidden(EndpointUrl),
-    /// It leads in circles.
+    /// The redirect limit was exceeded.
     #[error("{0} leads to more than {REDIRECTS_MAX} others")]
     TooManyRedirects(EndpointUrl),
-    /// What it sends is something else.
+    /// The response is not a SPIFFE bundle.
     #[error("{url} sends something that is not a SPIFFE bundle")]
     Document {
         url: EndpointUrl,
@@ -85,15 +82,15 @@ pub enum FetchError {
     },
 }
 
-/// A bundle, and how it was found.
+/// A bundle and the redirects that led to it.
 #[derive(Debug)]
 pub struct FetchedBundle {
     pub bundle: Bundle,
-    /// The URLs that the configured one led to.
+    /// The redirect targets, in order.
     pub redirects: Vec<EndpointUrl>,
 }
 
-/// Fetches bundles.
+/// A client for bundle endpoints.
 #[derive(Debug, Clone)]
 pub struct BundleFetcher {
     pub host: Host,
@@ -101,11 +98,11 @@ pub struct BundleFetcher {
 }
 
 impl BundleFetcher {
-    /// Fetches the bundle of `trust_domain`. In profile `https_spiffe`, `vouching` is the bundle of the trust domain that the
-    /// endpoint belongs to.
+    /// Fetches the bundle of `trust_domain`. With the `https_spiffe` profile, `endpoint_trust_bundle` is the bundle of
+    /// the endpoint's own trust domain.
     ///
     /// # Errors
-    /// [`FetchError`].
+    /// See [`FetchError`].
     pub async fn fetch(
         &self,
         trust_domain: &TrustDomain,
@@ -133,7 +130,7 @@ impl BundleFetcher {
         }
     }
 
-    /// How every server on the way has to show who it is.
+    /// Builds the TLS configuration that authenticates the endpoint and all redirect targets.
     fn tls(
         &self,
         endpoint: &BundleEndpoint,
@@ -189,7 +186,7 @@ impl BundleFetcher {
             .parse()
             .map_err(|e| unable(BoxError::from(e)))?;
         let tls = Arc::clone(tls);
-        // Only an operator says that an endpoint is in a private network, never another server.
+        // Only an operator can direct a fetch into a private network; a remote server cannot.
         let is_chosen_here = url.authority() == endpoint.url.authority();
         let network: Arc<dyn Network> =
             match is_chosen_here && self.settings.allows_private_addresses {
@@ -214,12 +211,12 @@ impl BundleFetcher {
     }
 }
 
-/// Where an answer leads, if it is a redirect.
+/// Returns the target if the response is a redirect.
 fn location(answer: &Response<Bytes>) -> Option<&str> {
     if ![301, 302, 303, 307, 308].contains(&answer.status().as_u16()) {
         return None;
     }
-    // Without one, the answer is no bundle.
+    // A redirect without a location is reported as an unexpected status.
     answer.headers().get(header::LOCATION)?.to_str().ok()
 }
 

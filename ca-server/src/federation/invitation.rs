@@ -1,8 +1,7 @@
-//! What another trust domain needs to federate with this one.
+//! Builds the invitation that another trust domain needs to federate with this one. `mintmark federation invite`
+//! encodes it as text.
 //!
-//! Always: whoever uses it recognises the endpoint at once, and until the last authority in it has ended.
-//!
-//! Not here: the line that people paste (`mintmark federation invite`).
+//! An invitation is sufficient to authenticate the endpoint until the last authority in it expires.
 
 use mintmark_identity::bundle::BundleCertificate;
 use mintmark_identity::clock::Timestamp;
@@ -12,7 +11,7 @@ use mintmark_proto::mintmark::federation::v1::Invitation;
 
 use crate::state::State;
 
-/// The invitation to this endpoint; `None` before there is an authority.
+/// Returns the invitation for this endpoint, or `None` if there is no authority yet.
 #[must_use]
 pub fn build_invitation(state: &State, endpoint: &BundleEndpoint) -> Option<Invitation> {
     let bundle = state

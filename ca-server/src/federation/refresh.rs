@@ -1,9 +1,7 @@
-//! Keeps the bundles of other trust domains fresh.
+//! Periodically refreshes the bundles of federated trust domains, using `fetch` and `state::federation`.
 //!
-//! Always: the leader asks each endpoint as often as its bundle wants, and after a failure not sooner; an older bundle
-//! never replaces a newer one; what an operator changed in the meantime counts more than an answer.
-//!
-//! Not here: one fetch (`fetch`), and keeping what comes of it (`state::federation`).
+//! The leader polls each endpoint at its bundle's refresh hint, and no faster after a failure. An older bundle never
+//! replaces a newer one, and an operator's concurrent change takes precedence over a fetched bundle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,25 +25,25 @@ use tokio_util::sync::CancellationToken;
 use super::fetch::{BundleFetcher, FetchError, FetchedBundle};
 use crate::state::State;
 
-/// How often it is looked whether a fetch is due.
+/// How often to check whether a fetch is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Endpoints that are asked at the same time.
+/// Maximum number of concurrent fetches.
 const CONCURRENT_MAX: usize = 8;
-/// A new leader asks all of them within this time.
+/// A new leader spreads its first fetches over this interval.
 const FIRST_FETCH_JITTER_MAX: Duration = Duration::from_secs(3);
-/// That an endpoint has answered is written down this often, if it has nothing new.
+/// How often a successful fetch is recorded if the bundle is unchanged.
 const RECORD_PERIOD: Duration = Duration::from_secs(60);
 
-/// Why a bundle was not refreshed.
+/// An error refreshing a bundle.
 #[derive(Debug, Error)]
 pub enum RefreshError {
-    /// Nobody has said where its bundle is.
+    /// The trust domain has no bundle endpoint.
     #[error("no bundle endpoint of {0} is known")]
     NoEndpoint(TrustDomain),
-    /// The endpoint gave none.
+    /// The fetch failed.
     #[error("the bundle could not be fetched")]
     Fetch(#[from] FetchError),
-    /// It is a step back.
+    /// The fetched bundle is older than the stored one.
     #[error(
         "the endpoint offers an older bundle than there was before: number {fetched_sequence} after {stored_sequence}. If {trust_domain} \
          began again with a new cluster, federate with it again: `mintmark federation accept`"
@@ -55,12 +53,12 @@ pub enum RefreshError {
         stored_sequence: u64,
         fetched_sequence: u64,
     },
-    /// It could not be kept.
+    /// The bundle could not be stored.
     #[error("the bundle was fetched, and not accepted: {0}")]
     NotRecorded(String),
 }
 
-/// What a fetch needs to know.
+/// The inputs of one fetch, copied out of the state.
 #[derive(Debug, Clone)]
 struct FetchTarget {
     trust_domain: TrustDomain,
@@ -95,7 +93,7 @@ impl FetchTarget {
     }
 }
 
-/// Fetches bundles, and keeps them in the cluster's state.
+/// Fetches foreign bundles and stores them in the replicated state.
 #[derive(Debug, Clone)]
 pub struct BundleRefresher {
     pub consensus: Consensus,
@@ -103,10 +101,10 @@ pub struct BundleRefresher {
 }
 
 impl BundleRefresher {
-    /// Fetches the bundle of a trust domain now.
+    /// Fetches the bundle of a trust domain immediately.
     ///
     /// # Errors
-    /// [`RefreshError`]; the cluster remembers the reason until a fetch succeeds.
+    /// See [`RefreshError`]. The cluster records the error until a fetch succeeds.
     pub async fn refresh(&self, trust_domain: &TrustDomain) -> Result<(), RefreshError> {
         let target = |state: &State| FetchTarget::from_state(state, trust_domain);
         let target = self.consensus.read(target);
@@ -178,7 +176,7 @@ impl BundleRefresher {
         Ok(())
     }
 
-    /// What an operator should hear of, although it is allowed.
+    /// Warns about a bundle that is valid but suspicious.
     fn warn_about(&self, bundle: &Bundle) {
         let trust_domain = &bundle.trust_domain;
         if bundle.is_empty() {
@@ -220,7 +218,7 @@ impl BundleRefresher {
         let body = command::Body::RecordBundleFetch(body);
         match self.consensus.propose(body, actor, None).await {
             Ok(proposed) => match proposed.result.refusal() {
-                // An operator has changed it since, or another server was faster.
+                // `Stale` means that an operator changed the relationship, or another server recorded a fetch first.
                 Refusal::Unspecified | Refusal::Stale => Ok(()),
                 _ => Err(proposed.result.detail),
             },
@@ -228,7 +226,7 @@ impl BundleRefresher {
         }
     }
 
-    /// Asks every endpoint when it is due, while this server leads.
+    /// Polls each endpoint on schedule while this server is the leader.
     pub async fn run(self, cancellation: CancellationToken) {
         let mut schedule =
             PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), cancellation.clone());
@@ -263,7 +261,7 @@ impl BundleRefresher {
         }
     }
 
-    /// The trust domains whose endpoints are to be asked now.
+    /// Returns the trust domains that are due for a fetch.
     fn due(&self, plans: &mut BTreeMap<TrustDomain, FetchPlan>) -> Vec<TrustDomain> {
         let known: BTreeMap<TrustDomain, u64> = self.consensus.read(|state| {
             let known = state
@@ -292,10 +290,10 @@ impl BundleRefresher {
     }
 }
 
-/// When an endpoint is asked next.
+/// The polling schedule of one endpoint.
 #[derive(Debug)]
 struct FetchPlan {
-    /// What operators said of it when the plan was made.
+    /// The revision of the relationship when this plan was created.
     revision: u64,
     failures: u32,
     next: Option<Instant>,

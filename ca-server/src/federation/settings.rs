@@ -1,8 +1,7 @@
-//! `[federation]` in the server's configuration.
+//! The `[federation]` section of the server's configuration.
 //!
-//! Always: nothing is concluded from anything else: a trust domain, its URL and its profile are each named.
-//!
-//! Not here: federations that operators make, which are the cluster's.
+//! Nothing is inferred: a trust domain's name, URL and profile must each be given explicitly. Relationships that
+//! operators create are stored in the cluster instead.
 
 use std::path::PathBuf;
 
@@ -17,21 +16,21 @@ use crate::config::web_certificate_files::WebCertificateFiles;
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawFederation {
-    /// Where others fetch the trust bundle, `host:port`; default: off.
+    /// Listen address of the bundle endpoint, as `host:port`. Disabled by default.
     pub listen: Option<String>,
-    /// The URL of that, as others reach it; default: `https://` and the address of `listen`.
+    /// Public URL of the bundle endpoint. Defaults to `https://` followed by the `listen` address.
     pub url: Option<String>,
-    /// PEM: the certificate for the host of `url`, then those above it. Without it, the endpoint shows the server's SVID.
+    /// PEM certificate chain for the host in `url`, leaf first. If unset, the endpoint presents the server's SVID.
     pub certificate: Option<PathBuf>,
-    /// PEM: its private key.
+    /// PEM private key for `certificate`.
     pub key: Option<PathBuf>,
-    /// PEM: authorities that may vouch for endpoints of others, besides those that the machine trusts.
+    /// PEM file with CAs to trust for foreign endpoints, in addition to the system roots.
     pub ca: Option<PathBuf>,
-    /// Whether endpoints of others may be in private networks; default `false`.
+    /// Whether foreign endpoints may have private addresses. Defaults to `false`.
     pub private_addresses: bool,
-    /// Whether they may lead to another URL; default `true`.
+    /// Whether to follow redirects. Defaults to `true`.
     pub redirects: Option<bool>,
-    /// Trust domains to federate with, unless an operator has ended that.
+    /// Trust domains to federate with, unless an operator has removed the relationship.
     pub domain: Vec<RawDomain>,
 }
 
@@ -40,44 +39,44 @@ pub struct RawFederation {
 #[serde(deny_unknown_fields, default)]
 pub struct RawDomain {
     pub trust_domain: String,
-    /// Where its bundle is.
+    /// URL of the bundle endpoint.
     pub url: String,
     /// `https_web` or `https_spiffe`.
     pub profile: String,
     /// For `https_spiffe`: the SPIFFE ID of the server at `url`.
     pub endpoint_id: Option<String>,
-    /// For `https_spiffe`: its first bundle, PEM or a SPIFFE bundle document.
+    /// For `https_spiffe`: the initial bundle, as PEM or a SPIFFE bundle document.
     pub bundle: Option<PathBuf>,
 }
 
-/// What the configuration says of federation.
+/// The validated federation settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FederationSettings {
-    /// Where others fetch our bundle.
+    /// This server's bundle endpoint, if enabled.
     pub bundle_endpoint: Option<BundleEndpointConfig>,
-    /// How theirs are fetched.
+    /// Options for fetching foreign bundles.
     pub fetch_settings: FetchSettings,
     pub domains: Vec<ConfiguredDomain>,
 }
 
-/// The bundle endpoint of this server.
+/// The configuration of this server's bundle endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BundleEndpointConfig {
     pub listen: Address,
-    /// `None`: as it is bound.
+    /// If `None`, the URL is derived from the bound address.
     pub url: Option<EndpointUrl>,
-    /// For profile `https_web`.
+    /// The certificate for the `https_web` profile.
     pub certificate: Option<WebCertificateFiles>,
 }
 
-/// How bundles of others are fetched.
+/// Options for fetching foreign bundles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchSettings {
-    /// PEM: authorities besides those that the machine trusts.
+    /// PEM file with CAs to trust in addition to the system roots.
     pub ca: Option<PathBuf>,
-    /// Whether an endpoint may be in a private network.
+    /// Whether an endpoint may have a private address.
     pub allows_private_addresses: bool,
-    /// Whether an endpoint may lead to another URL.
+    /// Whether redirects are followed.
     pub allows_redirects: bool,
 }
 
@@ -91,17 +90,17 @@ impl Default for FetchSettings {
     }
 }
 
-/// A trust domain that a file names.
+/// A federated trust domain from the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfiguredDomain {
     pub trust_domain: TrustDomain,
     pub endpoint: BundleEndpoint,
-    /// File of its first bundle.
+    /// Path of the initial bundle.
     pub bundle: Option<PathBuf>,
 }
 
 impl RawFederation {
-    /// Checks every value, and tells `report_fault` the key and the problem of each that cannot be used.
+    /// Validates the section, calling `report_fault` with the key and the problem of each invalid value.
     pub fn check(&self, report_fault: &mut dyn FnMut(&'static str, String)) -> FederationSettings {
         let domains = self.domain.iter();
         FederationSettings {
@@ -207,7 +206,7 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with a configuration, by its keys.
+    /// Validates a configuration and returns the keys with errors.
     fn faults(text: &str) -> (FederationSettings, Vec<&'static str>) {
         let raw: RawFederation = toml_of(text);
         let mut faults = Vec::new();

@@ -1,10 +1,9 @@
-//! Entries from the custom resources of SPIRE's controller manager, for the pods of one cluster.
+//! Reconciles registration entries with the custom resources of SPIRE's controller manager, for one Kubernetes cluster.
 //!
-//! Always: only entries are changed whose ids say that they were made here. Work follows from what changes: a new pod costs one
-//! look at that pod, however many there are. Everything is looked at again now and then, in case somebody has changed an
-//! entry.
+//! Only entries whose IDs mark them as managed by this controller are changed. Reconciliation is incremental: a new pod
+//! costs the same regardless of the number of pods. A periodic full resync reverts manual changes.
 //!
-//! Not here: which entries there should be (`view`), what resources mean (`resources`), what they are told (`statuses`).
+//! `resources` parses the custom resources, `view` derives the desired entries, and `statuses` reports the results.
 
 mod label_selector;
 mod object_map;
@@ -42,20 +41,20 @@ use super::settings::ClusterName;
 use crate::server_context::ServerContext;
 use crate::state::{ENTRY_BATCH_MAX, State};
 
-/// Where the resources are.
+/// API path of the custom resources.
 const GROUP: &str = "/apis/spire.spiffe.io/v1alpha1";
-/// Owners whose entries are compared and written together.
+/// Number of owners whose entries are reconciled in one batch.
 const OWNERS_PER_BATCH: usize = 200;
-/// Changes that are taken over together, if they are there already.
+/// Maximum number of already queued changes that are applied together.
 const CHANGES_PER_BATCH: usize = 1_000;
-/// How often resources are told what became of them.
+/// How often resource statuses are updated.
 const STATUS_PERIOD: Duration = Duration::from_secs(2);
-/// How often everything is looked at again.
+/// Interval between full resyncs.
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
-/// Before another try when the cluster did not take a change.
+/// Delay before retrying a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Keeps the entries of one cluster in line with its resources.
+/// The entry controller of one Kubernetes cluster.
 #[derive(Debug)]
 pub struct EntryReconciler {
     context: ServerContext,
@@ -64,10 +63,10 @@ pub struct EntryReconciler {
     settings: EntrySettings,
 }
 
-/// What became of the resources, by owner.
+/// Outcomes by owner UID, then by resource UID.
 type OutcomesByOwner = BTreeMap<String, BTreeMap<String, EntryOutcome>>;
 
-/// What has to change in the cluster.
+/// The entries to create, update and delete.
 #[derive(Debug, Default)]
 struct EntryChanges {
     create: Vec<Entry>,
@@ -91,12 +90,12 @@ impl EntryReconciler {
         }
     }
 
-    /// Keeps them in line for ever.
+    /// Runs the controller. Never returns.
     pub async fn run(&self) {
         let mut with_services = false;
         loop {
             self.follow_objects(with_services).await;
-            // It ends when a resource needs the names of services, or none does any more.
+            // The call returns when the need to watch services has changed.
             with_services = !with_services;
         }
     }
@@ -157,7 +156,7 @@ impl EntryReconciler {
         let entries = stream_objects(host, api, &entries, "", "ClusterStaticEntries");
         let namespaces = stream_objects(host, api, "/api/v1/namespaces", "", "namespaces");
         let nodes = stream_objects(host, api, "/api/v1/nodes", "", "nodes");
-        // Those that have no node yet get no entry.
+        // Unscheduled pods get no entry.
         let placed = "fieldSelector=spec.nodeName%21%3D";
         let pods = stream_objects(host, api, "/api/v1/pods", placed, "pods");
         let mut all = vec![
@@ -183,7 +182,7 @@ impl EntryReconciler {
         view.mark_all_dirty(owners);
     }
 
-    /// Looks at some owners, and changes what is not as it should be.
+    /// Reconciles one batch of dirty owners.
     async fn bring_in_line(&self, view: &mut KubernetesView, outcomes: &mut OutcomesByOwner) {
         let mut plans = BTreeMap::new();
         while plans.len() < OWNERS_PER_BATCH
@@ -229,7 +228,7 @@ impl EntryReconciler {
         }
     }
 
-    /// Writes changes to the log. Returns why entries were refused, by their ids.
+    /// Proposes the changes. Returns the rejection reasons by entry ID.
     async fn write(&self, changes: EntryChanges) -> Result<BTreeMap<String, String>, ProposeError> {
         let mut refused = BTreeMap::new();
         for ids in changes.delete.chunks(ENTRY_BATCH_MAX) {
@@ -265,7 +264,7 @@ impl EntryReconciler {
 
 fn refusals(ids: Vec<String>, items: Vec<ItemResult>) -> impl Iterator<Item = (String, String)> {
     let pairs = ids.into_iter().zip(items);
-    // A server that led before has made it a moment ago.
+    // If the entry already exists, the previous leader has just created it.
     let is_refused = |(id, item): &(String, ItemResult)| {
         let is_there = item.entry.as_ref().is_some_and(|entry| entry.id == *id);
         item.refusal() != Refusal::Unspecified && !is_there
@@ -274,7 +273,8 @@ fn refusals(ids: Vec<String>, items: Vec<ItemResult>) -> impl Iterator<Item = (S
 }
 
 impl EntryChanges {
-    /// Compares what an owner has with what it should have. It gets no identity anew that is one of `powers`.
+    /// Adds the difference between an owner's current and desired entries. Refuses to newly assign one of the
+    /// privileged IDs in `powers`.
     fn add(
         &mut self,
         state: &State,

@@ -1,4 +1,4 @@
-//! Events: what `kubectl describe` shows below an object.
+//! Records Kubernetes events, which `kubectl describe` shows for an object.
 
 use mintmark_identity::entropy::draw_u64;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::objects::ObjectMetadata;
 
-/// Kubernetes cuts off nothing: it refuses longer messages.
+/// Maximum message length. Kubernetes rejects longer messages instead of truncating them.
 const MESSAGE_MAX: usize = 1_000;
 
-/// Which object an event is about.
+/// The object that an event refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventSubject<'a> {
     pub api_version: &'a str,
@@ -20,8 +20,8 @@ pub struct EventSubject<'a> {
     pub metadata: &'a ObjectMetadata,
 }
 
-/// Puts a warning below an object. `reason` is one word, such as `NoEntry`. If Kubernetes does not take it, only the log says
-/// so: nothing depends on an event.
+/// Records a warning event. `reason` is a single word, such as `NoEntry`. Failures are only logged, since nothing
+/// depends on events.
 pub async fn record_warning(
     api: &KubernetesClient,
     subject: &EventSubject<'_>,
@@ -35,7 +35,7 @@ pub async fn record_warning(
         uid,
         ..
     } = subject.metadata;
-    // Events of objects that are in no namespace are in this one.
+    // Events for cluster-scoped objects go in the default namespace.
     let place = match namespace.as_str() {
         "" => "default",
         namespace => namespace,

@@ -1,8 +1,7 @@
-//! Federations from `ClusterFederatedTrustDomain` resources.
+//! Reconciles federation relationships with `ClusterFederatedTrustDomain` resources.
 //!
-//! Always: what an operator has made, changed or ended stays as it is; an event on the resource says so.
-//!
-//! Not here: fetching bundles (`federation`).
+//! A relationship that an operator has created, changed or removed is left alone, and an event on the resource reports
+//! the conflict. `federation` fetches the bundles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,15 +26,15 @@ use crate::server_context::ServerContext;
 use crate::state::{FederatedTrustDomain, State};
 
 const PATH: &str = "/apis/spire.spiffe.io/v1alpha1/clusterfederatedtrustdomains";
-/// How often everything is looked at again.
+/// Interval between full resyncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Federates as the resources of one cluster say.
+/// The federation controller of one Kubernetes cluster.
 #[derive(Debug)]
 pub struct FederationReconciler {
     context: ServerContext,
     api: KubernetesClient,
-    /// What the federations are marked with.
+    /// The `managed_by` value of the relationships that this controller owns.
     manager: String,
     settings: EntrySettings,
 }
@@ -67,11 +66,11 @@ struct ProfileSpec {
     endpoint_spiffe_id: String,
 }
 
-/// What a resource means.
+/// The relationship that a resource describes.
 struct WantedFederation {
     trust_domain: TrustDomain,
     endpoint: BundleEndpoint,
-    /// A SPIFFE bundle document, or nothing.
+    /// A SPIFFE bundle document; may be empty.
     bundle: Vec<u8>,
 }
 
@@ -125,7 +124,7 @@ impl FederationReconciler {
         }
     }
 
-    /// Keeps the federations in line for ever.
+    /// Runs the controller. Never returns.
     pub async fn run(&self) {
         let host = &self.context.host;
         let what = "ClusterFederatedTrustDomains";
@@ -139,7 +138,7 @@ impl FederationReconciler {
                 Some(change) = changes.next() => update(&mut known, change),
                 _ = look.tick() => {}
             }
-            // Without a list, federations would seem to be gone.
+            // Before the initial list, every relationship would appear to have been deleted.
             if let Some(known) = &known
                 && self.context.consensus.read_index().await.is_ok()
             {
@@ -203,7 +202,7 @@ impl FederationReconciler {
     async fn put(&self, wanted: WantedFederation) -> Result<(), String> {
         let is_there = |state: &State| {
             let known = state.federated_domain(&wanted.trust_domain);
-            // Its bundle is fetched since, so the one of the resource is only the first.
+            // Bundles are not compared: the resource only provides the initial one.
             known.is_some_and(|known| {
                 known.record().managed_by == self.manager
                     && known.endpoint() == Some(&wanted.endpoint)
@@ -222,7 +221,8 @@ impl FederationReconciler {
         self.propose(command::Body::PutFederation(put)).await
     }
 
-    /// Why a change was refused. One that the log did not take is tried again.
+    /// Proposes a change, and returns the reason if the state rejects it. A failed proposal is retried on the next
+    /// pass.
     async fn propose(&self, body: command::Body) -> Result<(), String> {
         let actor = Actor::server(self.context.keyring.node_id());
         match self.context.consensus.propose(body, actor, None).await {

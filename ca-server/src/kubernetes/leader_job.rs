@@ -1,10 +1,11 @@
-//! Jobs that only the leader does.
+//! Runs jobs only on the leader.
 
 use mintmark_consensus::{RaftRole, RaftStatus};
 
 use crate::server_context::ServerContext;
 
-/// Does a job whenever this server becomes the leader, and ends it when another server leads. The job itself never ends.
+/// Starts `work` whenever this server becomes the leader, and cancels it when leadership is lost. `work` is not
+/// expected to return.
 pub async fn run_while_leading(context: ServerContext, mut work: impl AsyncFnMut()) {
     let token = context.tasks.cancellation_token();
     let mut status = context.consensus.watch_status();

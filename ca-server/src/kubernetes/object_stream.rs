@@ -1,4 +1,4 @@
-//! Following objects for as long as it takes.
+//! A Kubernetes watch that reconnects indefinitely.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use mintmark_runtime::host::Host;
 use mintmark_runtime::kubernetes::{KubernetesClient, ObjectChange};
 use serde::de::DeserializeOwned;
 
-/// Pauses after an error.
+/// Initial and maximum backoff after an error.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// All objects at `path` that `query` chooses, then each change. While Kubernetes does not answer, there is none, and the log
-/// says once what cannot be read: `resource_name`.
+/// Streams a snapshot of the objects at `path` that match `query`, followed by their changes. While the API server is
+/// unavailable, the stream is idle and each distinct error is logged once with `resource_name`.
 pub fn stream_objects<T: DeserializeOwned + Send + 'static>(
     host: &Host,
     api: &KubernetesClient,

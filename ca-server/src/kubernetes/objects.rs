@@ -1,4 +1,4 @@
-//! Objects of a Kubernetes API, as far as the servers read them.
+//! The parts of Kubernetes API objects that the server reads.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +9,20 @@ use serde::Deserialize;
 use super::settings::ClusterName;
 use crate::state::ScheduledPod;
 
-/// What all objects have.
+/// The metadata common to all objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ObjectMetadata {
     pub name: String,
-    /// Empty for objects that are in no namespace.
+    /// Empty for cluster-scoped objects.
     pub namespace: String,
-    /// Tells an object from a later one of the same name.
+    /// Distinguishes an object from a later one with the same name.
     pub uid: String,
     pub resource_version: String,
     pub labels: BTreeMap<String, String>,
     pub owner_references: Vec<OwnerReference>,
     pub creation_timestamp: String,
-    /// Since when it is being deleted.
+    /// Set once the object is being deleted.
     pub deletion_timestamp: Option<String>,
 }
 
@@ -42,11 +42,10 @@ pub struct Pod {
     pub status: PodStatus,
 }
 
-/// How a pod is meant to be.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
-    /// Empty until it was given to a node.
+    /// Empty until the pod is scheduled.
     pub node_name: String,
     pub service_account_name: String,
     pub containers: Vec<Container>,
@@ -59,7 +58,6 @@ pub struct Container {
     pub image: String,
 }
 
-/// How a pod is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct PodStatus {
@@ -67,14 +65,15 @@ pub struct PodStatus {
 }
 
 impl Pod {
-    /// Whether it still runs, or is about to.
+    /// Returns true if the pod is pending or running, and not being deleted.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         let is_running = matches!(self.status.phase.as_str(), "Pending" | "Running");
         is_running && self.metadata.deletion_timestamp.is_none()
     }
 
-    /// What entries go by, for a pod on the node with this UID; `None` if the node could have no agent.
+    /// Returns the selectors and agent ID that entries are matched against, or `None` if the node UID does not form a
+    /// valid agent ID.
     #[must_use]
     pub fn to_pod_on_node(
         &self,
@@ -95,8 +94,8 @@ impl Pod {
         })
     }
 
-    /// The selectors that an agent finds for all containers of the pod, with the images that were asked for: those that run
-    /// are not known yet.
+    /// Returns the pod-level selectors that an agent would report. Images come from the spec, because the containers
+    /// are not running yet.
     fn facts(&self) -> Vec<(&'static str, String)> {
         let Self { metadata, spec, .. } = self;
         let mut facts = vec![
@@ -127,7 +126,7 @@ impl Pod {
     }
 }
 
-/// What cannot be a selector is in no entry either.
+/// Builds selectors, skipping invalid values, which no entry can contain anyway.
 fn selectors<'a>(kind: &str, facts: impl IntoIterator<Item = (&'a str, String)>) -> Selectors {
     let facts = facts.into_iter().filter(|(_, value)| !value.is_empty());
     let selectors = facts.map(|(name, value)| Selector::new(kind, format!("{name}:{value}")));

@@ -1,6 +1,4 @@
-//! `[kubernetes]`: what the servers do in a Kubernetes cluster.
-//!
-//! Always: without the section they do nothing there.
+//! The `[kubernetes]` section, without which no Kubernetes controllers run.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,11 +14,11 @@ use serde::Deserialize;
 
 use super::entries::settings::{EntrySettings, RawEntrySettings};
 
-/// How agents know the cluster when nobody says.
+/// The default cluster name.
 const CLUSTER: &str = "kubernetes";
-/// Kind of the agents' attestation, which is a part of their IDs.
+/// The agents' attestation method, which is part of their IDs.
 const METHOD: &str = "k8s_psat";
-/// Key of the ConfigMap: the hash of the trust-domain key, by which a new server recognises the cluster.
+/// The ConfigMap key that holds the hash of the trust-domain key, with which a new server authenticates the cluster.
 pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 
 /// `[kubernetes]`
@@ -29,13 +27,13 @@ pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 pub struct RawKubernetes {
     /// Name of the cluster, as in `attestation.k8s_psat.clusters`; default `kubernetes`.
     pub cluster: Option<String>,
-    /// File that leads to the cluster; default: the service account of the server's pod.
+    /// Path of a kubeconfig; default: use the service account of the server's pod.
     pub kubeconfig: Option<PathBuf>,
-    /// Whose Pod Certificates the servers sign, such as `example.org/spiffe`; default: nobody's.
+    /// Signer name for Pod Certificates, such as `example.org/spiffe`; default: signing is disabled.
     pub signer_name: Option<String>,
-    /// The servers are the pods of a StatefulSet, and join each other by themselves.
+    /// Set if the servers are the pods of a StatefulSet and join the cluster automatically.
     pub servers: Option<RawServerPods>,
-    /// Pods get the entries that custom resources say.
+    /// Set to create entries from custom resources.
     pub entries: Option<RawEntrySettings>,
 }
 
@@ -45,15 +43,15 @@ pub struct RawKubernetes {
 pub struct RawServerPods {
     /// Name of the StatefulSet, in the namespace of the server's pod.
     pub stateful_set: String,
-    /// Where servers answer that run already, `host:port`.
+    /// Address of the servers that are already running, as `host:port`.
     pub address: String,
-    /// ConfigMap in which they say which cluster it is.
+    /// The ConfigMap in which the servers publish the cluster's pin.
     pub config_map: String,
     /// File with the pod's token for the audience `mintmark-server`.
     pub token_file: PathBuf,
 }
 
-/// The same, checked.
+/// The validated `[kubernetes.servers]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerPodSettings {
     pub stateful_set: String,
@@ -62,7 +60,7 @@ pub struct ServerPodSettings {
     pub token_file: PathBuf,
 }
 
-/// `[kubernetes]`, checked.
+/// The validated `[kubernetes]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesSettings {
     pub cluster: ClusterName,
@@ -72,11 +70,11 @@ pub struct KubernetesSettings {
     pub entries: Option<EntrySettings>,
 }
 
-/// The name of a cluster, as it stands in the IDs of its agents.
+/// A cluster name, as it appears in agent IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterName(String);
 
-/// The name of a signer: a domain with a dot, and a path.
+/// A Kubernetes signer name: a domain that contains a dot, and a path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SignerName {
     domain: String,
@@ -90,7 +88,7 @@ impl RawKubernetes {
     ) -> KubernetesSettings {
         let cluster = self.cluster.clone().unwrap_or_else(|| CLUSTER.to_owned());
         let cluster = ClusterName(cluster);
-        // Any trust domain will do: only the name is tried.
+        // Only the cluster name is being validated, so any trust domain will do.
         let sample = TrustDomain::parse("example.org").ok();
         if sample.is_some_and(|domain| cluster.agent_id(&domain, "uid").is_none()) {
             let problem = "cannot stand in a SPIFFE ID: use letters, digits and -._ only";
@@ -150,7 +148,7 @@ impl RawServerPods {
 }
 
 impl KubernetesSettings {
-    /// Verifies the pods that want to become servers, if any may.
+    /// Returns the verifier for pods that ask to join as servers, if that is enabled.
     #[must_use]
     pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {
         let set = self.servers.as_ref()?.stateful_set.clone();
@@ -164,7 +162,7 @@ impl ClusterName {
         &self.0
     }
 
-    /// The ID that the agent of a node has, or would have.
+    /// Returns the agent ID for a node, whether or not the agent exists.
     #[must_use]
     pub fn agent_id(&self, trust_domain: &TrustDomain, node_uid: &str) -> Option<SpiffeId> {
         if self.0.contains('/') || node_uid.contains('/') {
@@ -202,13 +200,14 @@ impl fmt::Display for SignerName {
 }
 
 impl SignerName {
-    /// The signer whose trust bundle is that of another trust domain; `None` if Kubernetes could not name it.
+    /// Returns the signer name for a federated trust domain's bundle, or `None` if that name would be invalid in
+    /// Kubernetes.
     #[must_use]
     pub fn for_federated_domain(&self, trust_domain: &TrustDomain) -> Option<Self> {
         format!("{self}.{trust_domain}").parse().ok()
     }
 
-    /// What the names of its ClusterTrustBundles have to begin with.
+    /// Returns the required name prefix of this signer's ClusterTrustBundles.
     #[must_use]
     pub fn trust_bundle_name_prefix(&self) -> String {
         format!("{}:{}:", self.domain, self.path)

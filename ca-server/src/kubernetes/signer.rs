@@ -1,10 +1,8 @@
-//! The signer of Pod Certificates: it answers the requests that kubelets make for their pods.
+//! The Pod Certificate signer, which handles the requests that kubelets make for their pods.
 //!
-//! Always: what the API server says about a pod decides which entry counts, and the log comes first, as for agents. A request
-//! stays open until it can be granted: `Denied` is final for the pod, so it is only said of what can never pass. Meanwhile
-//! an event on the pod says why it has to wait.
-//!
-//! Not here: which requests wait (`open_requests`), what they say (`request`), and which entry counts (`state::pods`).
+//! The entry is selected (`state::pods`) from the API server's record of the pod, and issuance is logged first, as it
+//! is for agents. `Denied` is final for a pod, so it is used only for requests that can never succeed. Any other
+//! request stays pending (`open_requests`), and an event on the pod explains why.
 
 mod open_requests;
 mod request;
@@ -35,19 +33,19 @@ use crate::issuance::IssueError;
 use crate::server_context::ServerContext;
 use crate::state::{NearMatch, ScheduledPod, State};
 
-/// Requests that are answered at the same time. All pods of a node may ask at once.
+/// Maximum number of requests handled concurrently. All pods of a node may send theirs at once.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
-/// How often entries are looked for that are for pods that wait.
+/// How often waiting pods are checked for a matching entry.
 const ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The kubelet may ask before the pod's entry has been created from a custom resource. During this period, the signer looks for
 /// the entry whenever the state changes, and does not yet warn that it is missing.
 const ENTRY_GRACE: Duration = Duration::from_secs(1);
 /// Minimum time between those checks. Every SVID changes the state too, and each check goes through all waiting pods.
 const GRACE_CHECK_PAUSE: Duration = Duration::from_millis(10);
-/// Selectors that the nearest entry may need besides those of a pod.
+/// How many selectors a pod may lack for an entry to be suggested as the nearest match.
 const MISSING_SELECTORS_MAX: usize = 3;
 
-/// Why a request is not answered, or not yet.
+/// The reason why a request cannot be completed, at least for now.
 #[derive(Debug, Error)]
 pub enum PodCertificateError {
     /// Kubernetes deletes the request together with its pod.
@@ -58,10 +56,10 @@ pub enum PodCertificateError {
         pod: Box<ScheduledPod>,
         advice: String,
     },
-    /// With the SPIFFE ID of the agent.
+    /// The node's agent, whose SPIFFE ID is given, is banned.
     #[error("the agent of the pod's node is banned, so no pod there gets a certificate: {0}")]
     AgentBanned(String),
-    /// A kubelet from before Kubernetes 1.36.
+    /// The kubelet predates Kubernetes 1.36.
     #[error(
         "the kubelet's request has no signing request: upgrade the node to Kubernetes 1.37, or let the pod use the Workload API"
     )]
@@ -73,7 +71,7 @@ pub enum PodCertificateError {
 }
 
 impl PodCertificateError {
-    /// The word that Kubernetes shows beside the message.
+    /// Returns the `reason` field of the event.
     fn event_reason(&self) -> &'static str {
         match self {
             Self::NoEntry { .. } => "NoRegistrationEntry",
@@ -81,7 +79,7 @@ impl PodCertificateError {
         }
     }
 
-    /// Whether it may well be over before anybody reads of it.
+    /// Returns true if the error is likely to be transient.
     fn may_pass(&self) -> bool {
         match self {
             Self::PodGone | Self::Api(_) => true,
@@ -91,7 +89,7 @@ impl PodCertificateError {
     }
 }
 
-/// Signs for the pods of one cluster.
+/// The Pod Certificate signer of one Kubernetes cluster.
 #[derive(Debug)]
 pub struct PodCertificateSigner {
     context: ServerContext,
@@ -116,7 +114,7 @@ impl PodCertificateSigner {
         }
     }
 
-    /// Answers requests for ever.
+    /// Handles requests. Never returns.
     pub async fn run(&self) {
         let name = self.name.to_string().replace('/', "%2F");
         let query = format!("fieldSelector=spec.signerName%3D{name}");
@@ -153,7 +151,7 @@ impl PodCertificateSigner {
                     Ok(()) => open.close(&request),
                     Err(problem) => if open.postpone(&request, &problem, Instant::now()) {
                         grace_end = Instant::now() + ENTRY_GRACE;
-                        // Otherwise an entry that came during the attempt would wait for the next look.
+                        // Otherwise an entry created during the attempt would only be noticed at the next tick.
                         position.mark_changed();
                         events.push(self.explain(request, problem));
                     },
@@ -206,7 +204,7 @@ impl PodCertificateSigner {
         let metrics = &self.context.metrics;
         let signed = match issued {
             Ok(signed) => signed,
-            // No entry would help.
+            // Creating an entry would not help.
             Err(IssueError::NoPodEntry) if self.is_agent_banned(&pod) => {
                 return Err(PodCertificateError::AgentBanned(pod.agent_id.to_string()));
             }
@@ -237,13 +235,13 @@ impl PodCertificateSigner {
         let path = request.status_path();
         let object = request.with_status(answer);
         match self.api.replace::<IgnoredAny>(&path, &object).await {
-            // It is gone with its pod.
+            // The request was deleted along with its pod.
             Err(error) if error.is_not_found() => Ok(()),
             sent => sent.map(|IgnoredAny| ()).map_err(Into::into),
         }
     }
 
-    /// The pod that a request is for, if it is as the request says.
+    /// Fetches the request's pod, and checks that it matches the request.
     async fn find_pod(
         &self,
         request: &CertificateRequest,
@@ -272,7 +270,7 @@ impl PodCertificateSigner {
         pod.ok_or(PodCertificateError::PodGone)
     }
 
-    /// Tells whoever looks at the pod why it has to wait.
+    /// Records an event on the pod that explains why it is waiting.
     async fn explain(&self, request: Arc<CertificateRequest>, problem: PodCertificateError) {
         if let PodCertificateError::NoEntry { pod, .. } = &problem {
             tokio::time::sleep(ENTRY_GRACE).await;
@@ -301,7 +299,7 @@ impl PodCertificateSigner {
     }
 }
 
-/// Why no entry is for a pod, and what would help.
+/// Explains why no entry matches a pod, and how to fix that.
 fn explain_entries(state: &State, pod: &ScheduledPod) -> String {
     let near = state.explain_selectors(&pod.selectors, |_| true, MISSING_SELECTORS_MAX, 1);
     let is_telling = |text: &String| text.starts_with("k8s:ns:") || text.starts_with("k8s:sa:");

@@ -1,8 +1,8 @@
-//! The leader's part in a cluster whose servers are the pods of a StatefulSet.
+//! Reconciles cluster membership with the StatefulSet that runs the servers.
 //!
-//! Always: new pods learn from a ConfigMap which cluster it is. Servers whose pods the StatefulSet gives up leave the
-//! cluster, one after the other; so does one whose volume was lost, once its pod has joined as a new server. Nobody is
-//! removed whose vote is needed.
+//! The leader publishes the cluster's pin in a ConfigMap for new pods. Servers whose pods are scaled away are removed
+//! one at a time, as is a server that lost its volume, once its pod has rejoined as a new server. A server whose vote
+//! is needed for quorum is never removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use crate::cluster::removal::remove_server;
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// How often it is looked how many servers there should be. Their pods wait for it when they end.
+/// How often the replica count is checked. Terminating pods wait for their removal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The ConfigMap is written again after this time: somebody may have changed it.
+/// How often the ConfigMap is rewritten, in case it was modified.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the cluster in line with a StatefulSet.
+/// The controller for the servers' StatefulSet.
 #[derive(Debug)]
 pub struct ServerPodReconciler {
     context: ServerContext,
@@ -46,7 +46,7 @@ impl ServerPodReconciler {
         }
     }
 
-    /// Looks for ever.
+    /// Runs the controller. Never returns.
     pub async fn run(&self) {
         let mut written: Option<(Vec<u8>, Instant)> = None;
         let mut told = String::new();
@@ -91,7 +91,7 @@ impl ServerPodReconciler {
         self.api.apply(&path, &object).await.map(|IgnoredAny| ())
     }
 
-    /// Removes the next server that has to go.
+    /// Removes the next surplus server, if any.
     async fn remove_one(&self) -> Result<(), String> {
         let set = &self.settings.stateful_set;
         let replicas = count_replicas(&self.api, set).await;
@@ -127,15 +127,15 @@ impl ServerPodReconciler {
     }
 }
 
-/// The server that has to leave next, with its name: the last pod that is too many, or one that another pod of the same name
-/// has replaced.
+/// Returns the node ID and name of the next server to remove: the highest ordinal that exceeds the replica count or was
+/// replaced by a newer server with the same name.
 fn next_to_remove(
     servers: &[&Server],
     stateful_set: &str,
     replicas: u32,
     reachable: &BTreeSet<u64>,
 ) -> Option<(u64, String)> {
-    // All pods stop for a while, and come back with their volumes.
+    // Scaling to zero only stops the cluster; the pods come back with their volumes.
     if replicas == 0 {
         return None;
     }

@@ -1,10 +1,8 @@
-//! The trust bundle, and those of federated trust domains, as ClusterTrustBundles: pods can mount them as files.
+//! Publishes the trust bundle and the federated bundles as ClusterTrustBundles, which pods can mount as files. See
+//! `publication` for the ConfigMap.
 //!
-//! Always: each trust domain has a signer name of its own, because Kubernetes makes one file of all bundles of a signer. A
-//! bundle without authorities is never written. The bundle of a trust domain that the cluster no longer federates with is
-//! deleted; objects of others stay as they are.
-//!
-//! Not here: the trust bundle in a ConfigMap (`publication`).
+//! Each trust domain has its own signer name, because Kubernetes merges all bundles of a signer into one file. An empty
+//! bundle is never written. A bundle is deleted when its federation ends, and objects of other owners are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,20 +24,20 @@ use super::settings::SignerName;
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// Where all of them are.
+/// API path of the ClusterTrustBundles.
 const PATH: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
-/// How often it is looked whether a bundle has changed.
+/// How often the bundles are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Bundles are written again after this time: somebody may have changed or deleted them.
+/// How often the objects are rewritten, in case they were modified or deleted.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
-/// Longest pause after a failure.
+/// Maximum backoff after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Name in the metrics.
+/// The publisher's label in metrics.
 const PUBLISHER: &str = "cluster_trust_bundles";
-/// Marks objects that are ours.
+/// The label on objects that Mintmark manages.
 const LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "mintmark");
 
-/// Writes the bundles for one signer.
+/// Publishes the ClusterTrustBundles of one signer.
 #[derive(Debug)]
 pub struct TrustBundlePublisher {
     context: ServerContext,
@@ -47,7 +45,7 @@ pub struct TrustBundlePublisher {
     signer: SignerName,
 }
 
-/// Bundles by the signers that stand for their trust domains.
+/// Bundles, keyed by the signer name of their trust domain.
 type WantedBundles = BTreeMap<SignerName, Arc<Bundle>>;
 
 #[derive(Deserialize)]
@@ -71,7 +69,7 @@ impl TrustBundlePublisher {
         }
     }
 
-    /// Writes bundles for ever.
+    /// Runs the publisher. Never returns.
     pub async fn run(&self) {
         let mut published: Option<(WantedBundles, Instant)> = None;
         let mut backoff = Backoff::new(CHECK_INTERVAL, PAUSE_MAX);
@@ -81,7 +79,7 @@ impl TrustBundlePublisher {
             let is_done = |(last, at): &(WantedBundles, Instant)| {
                 *last == wanted && at.elapsed() < REPUBLISH_INTERVAL
             };
-            // After an election this server may know old ones for a moment.
+            // Catch up before writing: a new leader may briefly have stale bundles.
             let is_idle = wanted.is_empty() || published.as_ref().is_some_and(is_done);
             if is_idle || self.context.consensus.read_index().await.is_err() {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -127,7 +125,7 @@ impl TrustBundlePublisher {
         let mut names = BTreeSet::new();
         for (signer, bundle) in wanted {
             let name = format!("{}bundle", signer.trust_bundle_name_prefix());
-            // Kubernetes takes no certificate twice.
+            // Kubernetes rejects duplicate certificates.
             let certificates: BTreeSet<_> =
                 bundle.x509.iter().map(|one| &one.certificate).collect();
             let object = json!({
@@ -146,7 +144,7 @@ impl TrustBundlePublisher {
         self.delete_others(&names).await
     }
 
-    /// Deletes bundles that this cluster wrote, and that it no longer has.
+    /// Deletes the objects that this cluster wrote and no longer needs.
     async fn delete_others(&self, wanted: &BTreeSet<String>) -> Result<(), KubernetesError> {
         let path = format!(
             "{PATH}?labelSelector={}%3D{}",
@@ -154,7 +152,7 @@ impl TrustBundlePublisher {
             LABEL.1
         );
         let present: ClusterTrustBundles = self.api.get(&path).await?;
-        // Those of other clusters that run here have another prefix.
+        // Other Mintmark clusters in the same Kubernetes cluster use a different prefix.
         let own = self.signer.trust_bundle_name_prefix();
         let own = own.trim_end_matches(':');
         for ClusterTrustBundle { metadata } in present.items.into_iter().flatten() {

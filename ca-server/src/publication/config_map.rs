@@ -1,8 +1,6 @@
-//! The trust bundle in a ConfigMap of Kubernetes, which pods can mount.
+//! Publishes the trust bundle in a Kubernetes ConfigMap, which pods can mount.
 //!
-//! Always: only the two keys of the bundle are this server's; whatever else is in the ConfigMap stays.
-//!
-//! Not here: when it is written (`publication`).
+//! The server owns only the bundle's two keys, and leaves the rest of the ConfigMap unchanged.
 
 use std::path::PathBuf;
 
@@ -19,31 +17,31 @@ use serde_json::json;
 
 use super::{BundlePublisher, PublishError};
 
-/// Name of the ConfigMap, when nobody says.
+/// Default name of the ConfigMap.
 const NAME: &str = "mintmark-bundle";
-/// Key of the certificates, when nobody says.
+/// Default key for the PEM certificates.
 const KEY: &str = "bundle.pem";
-/// Key of the SPIFFE document.
+/// Key for the SPIFFE bundle document.
 const DOCUMENT_KEY: &str = "bundle.json";
 
 /// `[bundle.config_map]`
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawConfigMap {
-    /// Its namespace; default: that of the server's pod.
+    /// Namespace of the ConfigMap; default: that of the server's pod.
     pub namespace: Option<String>,
-    /// Its name; default `mintmark-bundle`.
+    /// Name of the ConfigMap; default `mintmark-bundle`.
     pub name: Option<String>,
-    /// Key of the certificates; default `bundle.pem`.
+    /// Key for the PEM certificates; default `bundle.pem`.
     pub key: Option<String>,
-    /// File that leads to the cluster; default: the service account of the server's pod.
+    /// Path of a kubeconfig; default: use the service account of the server's pod.
     pub kubeconfig: Option<PathBuf>,
 }
 
-/// A ConfigMap, and how it is reached.
+/// A ConfigMap and the means of accessing its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigMapTarget {
-    /// `None`: that of the server's pod.
+    /// If `None`, the namespace of the server's pod.
     namespace: Option<String>,
     name: String,
     key: String,
@@ -100,7 +98,7 @@ pub struct ConfigMapPublisher {
 }
 
 impl ConfigMapPublisher {
-    /// Into this one. Nothing is read yet.
+    /// Creates a publisher without doing any I/O.
     #[must_use]
     pub fn new(host: Host, target: ConfigMapTarget) -> Self {
         let kubernetes = KubernetesClient::new(host, target.access.clone());

@@ -1,7 +1,7 @@
 //! Publishes the trust bundle when it changes.
 //!
-//! Always: nothing waits for a publisher. Each one has a job of its own, which tries again for ever. A server that is cut
-//! off from the others publishes nothing, so an older bundle never stays in the place of a newer one.
+//! Each publisher runs in its own task and retries indefinitely, so nothing else waits for it. A server without quorum
+//! publishes nothing, so that a stale bundle does not displace a newer one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +19,15 @@ use super::{BundlePublication, BundlePublisher, PublishError};
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// How often it is looked whether the bundle is another one.
+/// How often the bundle is checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same bundle is published again after this time: somebody may have changed or deleted it.
+/// How often an unchanged bundle is republished, in case it was modified or deleted.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
-/// Pauses after a failure.
+/// Initial and maximum backoff after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Starts a job for each place.
+/// Starts a task for each destination.
 pub fn start_publication(publication: &BundlePublication, context: &ServerContext, tasks: &Tasks) {
     if let Some(config_map) = publication.config_map.clone() {
         let publisher = ConfigMapPublisher::new(context.host.clone(), config_map);
@@ -36,7 +36,7 @@ pub fn start_publication(publication: &BundlePublication, context: &ServerContex
     }
 }
 
-/// Publishes the bundle until the server ends.
+/// Publishes the bundle until shutdown.
 async fn run(context: ServerContext, publisher: Arc<dyn BundlePublisher>) {
     let token = context.tasks.cancellation_token();
     let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), token.clone());
@@ -46,7 +46,7 @@ async fn run(context: ServerContext, publisher: Arc<dyn BundlePublisher>) {
         if !progress.is_due(present.as_ref(), Instant::now()) {
             continue;
         }
-        // After a start, or without the others, this server may know an old one.
+        // A server that has just started or lost quorum may have a stale bundle.
         if context.consensus.read_index().await.is_err() {
             continue;
         }
@@ -73,13 +73,13 @@ async fn run(context: ServerContext, publisher: Arc<dyn BundlePublisher>) {
     }
 }
 
-/// What was published when, and what went wrong since.
+/// The last successful publication, and the retry state since.
 #[derive(Debug)]
 struct PublicationProgress {
     last: Option<(Arc<Bundle>, Instant)>,
     backoff: Backoff,
     not_before: Option<Instant>,
-    /// The reason that the log has.
+    /// The last error that was logged.
     told: String,
 }
 
@@ -95,7 +95,8 @@ impl Default for PublicationProgress {
 }
 
 impl PublicationProgress {
-    /// A bundle without authorities is never published: it would say that nothing of the trust domain is valid.
+    /// Returns true if the bundle should be published now. An empty bundle never is, because it would invalidate every
+    /// SVID of the trust domain.
     fn is_due(&self, present: Option<&Arc<Bundle>>, now: Instant) -> bool {
         let Some(present) = present.filter(|bundle| !bundle.is_empty()) else {
             return false;
@@ -120,7 +121,7 @@ impl PublicationProgress {
         let pause = self.backoff.next_delay(draw_u64(entropy));
         self.not_before = now.checked_add(pause);
         let reason = describe_with_causes(error);
-        // Once for each reason, not every few seconds.
+        // Log each reason once, not every few seconds.
         if reason != self.told {
             tracing::warn!(
                 reason,

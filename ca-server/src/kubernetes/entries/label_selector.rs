@@ -1,4 +1,4 @@
-//! Which labels an object has to have.
+//! Kubernetes label selectors.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::Deserialize;
 /// The labels of an object.
 pub type Labels = BTreeMap<String, String>;
 
-/// `LabelSelector` of Kubernetes. An empty one selects everything.
+/// A Kubernetes `LabelSelector`. An empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct LabelSelector {

@@ -1,14 +1,14 @@
-//! The objects of one kind, as changes tell them.
+//! A local cache of the objects of one kind, updated from a watch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_runtime::kubernetes::ObjectChange;
 
-/// Objects by a key of their own.
+/// Cached objects, indexed by a caller-defined key.
 #[derive(Debug)]
 pub struct ObjectMap<T> {
     objects: BTreeMap<String, T>,
-    /// Whether all of them were listed once.
+    /// Whether the initial list has been received.
     pub has_initial_list: bool,
 }
 
@@ -39,8 +39,8 @@ impl<T: PartialEq> ObjectMap<T> {
         self.objects.values()
     }
 
-    /// Takes over a change of objects, of which only some are wanted. Returns the keys of those that are others now, with
-    /// what they were before.
+    /// Applies a change, keeping only objects that pass `should_keep`. Returns the changed keys with their previous
+    /// values.
     pub fn update(
         &mut self,
         change: ObjectChange<T>,

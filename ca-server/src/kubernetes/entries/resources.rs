@@ -1,6 +1,6 @@
-//! `ClusterSPIFFEID` and `ClusterStaticEntry` of `spire.spiffe.io/v1alpha1`, and the entries that they stand for.
+//! Parses `ClusterSPIFFEID` and `ClusterStaticEntry` (`spire.spiffe.io/v1alpha1`) and converts them to entries.
 //!
-//! Always: a resource that cannot be used says why, and spoils no other.
+//! An invalid resource keeps its error message and does not affect other resources.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,18 +24,18 @@ use crate::kubernetes::objects::ObjectMetadata;
 pub struct ClusterSpiffeId {
     pub metadata: ObjectMetadata,
     pub class_name: String,
-    /// What it means, or why it means nothing.
+    /// The parsed spec, or the reason why it is invalid.
     pub rule: Result<PodEntryRule, String>,
 }
 
-/// Which pods get which entry.
+/// A rule that selects pods and renders an entry for each.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PodEntryRule {
     pub namespace_selector: LabelSelector,
     pub pod_selector: LabelSelector,
-    /// Only for pods that no other resource selects.
+    /// Whether the rule applies only to pods that no regular rule selects.
     pub is_fallback: bool,
-    /// Whether the names of the pod's services become DNS names.
+    /// Whether the names of the pod's services are added as DNS names.
     pub adds_service_dns_names: bool,
     spiffe_id: Template,
     dns_names: Vec<Template>,
@@ -51,7 +51,7 @@ pub struct ClusterStaticEntry {
     spec: Result<StaticEntrySpec, String>,
 }
 
-/// What both have in common.
+/// The entry fields that both resource kinds have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct EntryProperties {
     x509_svid_ttl: Option<Duration>,
@@ -108,7 +108,7 @@ struct StaticEntrySpec {
 fn read_metadata(object: &Value) -> ObjectMetadata {
     let metadata = object.get("metadata").map(ObjectMetadata::deserialize);
     ObjectMetadata {
-        // A new status does not make it another resource.
+        // Cleared so that a status update is not seen as a change.
         resource_version: String::new(),
         ..metadata.and_then(Result::ok).unwrap_or_default()
     }
@@ -172,10 +172,11 @@ impl PodEntryRule {
         })
     }
 
-    /// The entry for a pod on the node of this agent. `template_context` is what templates can use.
+    /// Renders the entry for a pod on the node of agent `parent_id`. `template_context` is the data available to
+    /// templates.
     ///
     /// # Errors
-    /// Why there is none.
+    /// If a template fails or produces an invalid value.
     pub fn entry_for_pod(
         &self,
         id: EntryId,
@@ -214,16 +215,16 @@ impl PodEntryRule {
 }
 
 impl ClusterStaticEntry {
-    /// The class of the controller that it is for.
+    /// Returns the resource's `className`.
     #[must_use]
     pub fn class_name(&self) -> &str {
         self.spec.as_ref().map_or("", |spec| &spec.class_name)
     }
 
-    /// Its entry.
+    /// Converts the resource to an entry.
     ///
     /// # Errors
-    /// Why there is none.
+    /// If the spec is invalid.
     pub fn to_entry(&self, id: EntryId) -> Result<RegistrationEntry, String> {
         let spec = self.spec.as_ref().map_err(Clone::clone)?;
         let read = |name: &str, text: &str| {
@@ -285,7 +286,7 @@ fn read_selector(text: &str) -> Result<Selector, String> {
     Selector::parse(text).map_err(|error| format!("selector {text:?}: {error}"))
 }
 
-/// A duration as Go writes it. None and zero stand for the default.
+/// Parses a Go duration. An empty or zero value selects the default.
 fn read_ttl(name: &str, text: &str) -> Result<Option<Duration>, String> {
     if text.is_empty() || text == "0" {
         return Ok(None);

@@ -1,11 +1,9 @@
-//! `[kubernetes.entries]`: entries from custom resources.
-//!
-//! Always: without the section there are none.
+//! The `[kubernetes.entries]` section, without which no entries are created from custom resources.
 
 use mintmark_runtime::kubernetes::is_object_name;
 use serde::Deserialize;
 
-/// Namespaces whose pods get no entries when nobody says: those that SPIRE's controller manager leaves out.
+/// Namespaces that are ignored by default, as in SPIRE's controller manager.
 const DEFAULT_IGNORED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "spire-system"];
 
 /// `[kubernetes.entries]`
@@ -16,15 +14,15 @@ pub struct RawEntrySettings {
     pub cluster_domain: Option<String>,
     /// Namespaces whose pods get no entries; default `kube-system`, `kube-public` and `spire-system`.
     pub ignore_namespaces: Option<Vec<String>>,
-    /// Only resources with this `className` count; default: those without one.
+    /// Handle only resources with this `className`; default: resources without one.
     pub class_name: Option<String>,
-    /// Whether resources without `className` count too.
+    /// Whether resources without a `className` are handled too.
     pub watch_classless: bool,
-    /// Whether resources may give identities that administer the cluster.
+    /// Whether resources may assign identities that can administer the cluster.
     pub allow_roles: bool,
 }
 
-/// The same, checked.
+/// The validated `[kubernetes.entries]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntrySettings {
     pub cluster_domain: String,
@@ -55,7 +53,7 @@ impl RawEntrySettings {
 }
 
 impl EntrySettings {
-    /// Whether resources of this class are for this cluster.
+    /// Returns true if this controller handles resources of the given class.
     #[must_use]
     pub fn is_our_class(&self, class_name: &str) -> bool {
         class_name == self.class_name || class_name.is_empty() && self.watches_classless

@@ -1,6 +1,6 @@
-//! What resources are told: numbers in their status, and an event if something is wrong.
+//! Reports on custom resources: statistics in their status, and an event if there is a problem.
 //!
-//! Always: a status is written only when it is another one.
+//! A status is written only when it changes.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::kubernetes::objects::ObjectMetadata;
 
 const API_VERSION: &str = "spire.spiffe.io/v1alpha1";
 
-/// What was told, by the UIDs of the resources.
+/// The last reported status of each resource, by UID.
 #[derive(Debug, Default)]
 pub struct ResourceStatuses(BTreeMap<String, WrittenStatus>);
 
@@ -27,7 +27,7 @@ struct WrittenStatus {
     problem: Option<String>,
 }
 
-/// What became of one resource, over all owners.
+/// The outcomes of one resource, summed over all owners.
 #[derive(Debug, Default)]
 struct ResourceCounts<'a> {
     wanted: usize,
@@ -50,7 +50,7 @@ impl<'a> ResourceCounts<'a> {
     }
 }
 
-/// One kind of resource.
+/// The API names of a resource kind.
 struct ResourceKind {
     kind: &'static str,
     plural: &'static str,
@@ -66,7 +66,7 @@ const STATIC_ENTRY: ResourceKind = ResourceKind {
 };
 
 impl ResourceStatuses {
-    /// Writes what is new.
+    /// Writes the statuses that have changed.
     pub async fn write_changed(
         &mut self,
         api: &KubernetesClient,

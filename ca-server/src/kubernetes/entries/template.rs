@@ -1,9 +1,8 @@
-//! Templates of custom resources, in the language of Go's `text/template`.
+//! The subset of Go's `text/template` that custom resources may use.
 //!
-//! Always: what SPIRE's controller manager accepts either gives the same text here, or is refused with a reason. Nothing loops,
-//! so a template takes time in proportion to its length.
-//!
-//! Not here: functions that change texts, loops, variables and templates in templates.
+//! A template that SPIRE's controller manager accepts either renders identically or is rejected with a reason. Loops,
+//! variables, nested templates and string functions are unsupported, so rendering time is linear in the template's
+//! length.
 
 mod parser;
 #[cfg(test)]
@@ -12,14 +11,14 @@ mod tests;
 use serde_json::Value;
 use thiserror::Error;
 
-/// Longest template that is looked at.
+/// Maximum length of a template in bytes.
 const LENGTH_MAX: usize = 4 * 1024;
-/// Parentheses and conditions within each other.
+/// Maximum nesting depth of parentheses and conditionals.
 const DEPTH_MAX: usize = 16;
-/// Fields that are maps in Go: their keys are exactly as written, and one that is missing is a mistake.
+/// Fields that are maps in Go. Their keys are case-sensitive, and a missing key is an error.
 const GO_MAP_FIELDS: [&str; 3] = ["labels", "annotations", "nodeSelector"];
 
-/// Why a template gives no text.
+/// An error parsing or rendering a template.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TemplateError {
     #[error("the template has more than {LENGTH_MAX} bytes")]
@@ -40,7 +39,7 @@ pub enum TemplateError {
     Missing(String),
 }
 
-/// A template that can be rendered.
+/// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Template(Vec<TemplatePart>);
 
@@ -73,10 +72,10 @@ enum TemplateFunction {
 }
 
 impl Template {
-    /// Reads a template.
+    /// Parses a template.
     ///
     /// # Errors
-    /// [`TemplateError`].
+    /// See [`TemplateError`].
     pub fn parse(source: &str) -> Result<Self, TemplateError> {
         if source.len() > LENGTH_MAX {
             return Err(TemplateError::TooLong);
@@ -84,10 +83,10 @@ impl Template {
         parser::parse(source).map(Self)
     }
 
-    /// The text for this data.
+    /// Renders the template with the given data.
     ///
     /// # Errors
-    /// [`TemplateError::Missing`] when the data lacks something.
+    /// [`TemplateError::Missing`] if a referenced value does not exist.
     pub fn render(&self, context: &Value) -> Result<String, TemplateError> {
         let mut text = String::new();
         render(&self.0, context, &mut text)?;
@@ -159,8 +158,8 @@ fn evaluate(expression: &Expression, context: &Value) -> Result<Value, TemplateE
     })
 }
 
-/// Follows the names of a path. Go's names begin with capitals; JSON has the same ones with other capitals, and omits what is
-/// empty.
+/// Resolves a field path. Struct fields match case-insensitively and may be absent, because Go capitalizes their names
+/// and JSON omits empty ones.
 fn find(data: &Value, path: &[String], is_root: bool) -> Result<Value, TemplateError> {
     let mut found = data;
     let mut is_map = false;

@@ -1,7 +1,8 @@
-//! What Kubernetes has, and the entries that follow from it.
+//! A cache of Kubernetes objects, and the entries derived from them. This module does no I/O.
 //!
-//! Always: pure. Entries belong to an *owner*, a pod or a `ClusterStaticEntry`, and their ids begin with its UID, so whatever
-//! happens to one owner concerns its entries only. Nothing follows before all objects were listed once.
+//! Each entry belongs to an *owner*, a pod or a `ClusterStaticEntry`, whose UID is part of the entry's ID prefix. A
+//! change to one owner therefore affects only its own entries. The view must not be acted on until every kind has been
+//! listed once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +18,12 @@ use super::watched_objects::{Namespace, PodOrNode, ServicePods};
 use crate::kubernetes::objects::ObjectMetadata;
 use crate::kubernetes::settings::ClusterName;
 
-/// How the ids of these entries begin.
+/// ID prefix of managed entries.
 const ID_PREFIX: &str = "k8s.";
-/// Takes the place of the resource in the id of a static entry.
+/// Replaces the resource UID in the ID of a static entry.
 const STATIC_ENTRY_MARKER: &str = "static";
 
-/// A change of one kind of object.
+/// A watch event for one kind of object.
 #[derive(Debug)]
 pub enum ViewChange {
     SpiffeIds(ObjectChange<ClusterSpiffeId>),
@@ -33,28 +34,28 @@ pub enum ViewChange {
     Services(ObjectChange<ServicePods>),
 }
 
-/// What became of a pod for one `ClusterSPIFFEID`, or of a static entry.
+/// The outcome of one `ClusterSPIFFEID` for one pod, or of a static entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryOutcome {
-    /// There is to be an entry.
+    /// An entry should exist.
     Desired,
-    /// Another resource gives the same.
+    /// Another resource produces the same entry.
     MaskedByOtherResource,
-    /// Why there can be none.
+    /// The entry could not be rendered.
     Failed(String),
-    /// Why the cluster does not accept it.
+    /// The entry was rejected.
     Refused(String),
 }
 
-/// What follows for one owner.
+/// The desired entries of one owner.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DesiredEntries {
     pub entries: Vec<RegistrationEntry>,
-    /// By the UID of the resource.
+    /// Outcomes by resource UID.
     pub outcomes: BTreeMap<String, EntryOutcome>,
 }
 
-/// All objects that matter.
+/// The cached objects that entries depend on.
 #[derive(Debug)]
 pub struct KubernetesView {
     cluster: ClusterName,
@@ -66,7 +67,7 @@ pub struct KubernetesView {
     nodes: ObjectMap<PodOrNode>,
     pods: ObjectMap<PodOrNode>,
     services: ObjectMap<ServicePods>,
-    /// Owners whose entries have to be looked at.
+    /// Owners whose entries need to be reconciled.
     pub dirty_owner_uids: BTreeSet<String>,
 }
 
@@ -87,7 +88,7 @@ impl KubernetesView {
         }
     }
 
-    /// Whether everything was listed once.
+    /// Returns true once every required kind has been listed.
     #[must_use]
     pub fn has_synced(&self) -> bool {
         self.cluster_spiffe_ids.has_initial_list
@@ -98,7 +99,7 @@ impl KubernetesView {
             && (self.services.has_initial_list || !self.needs_services())
     }
 
-    /// Whether a resource asks for the names of services.
+    /// Returns true if any resource uses service DNS names.
     #[must_use]
     pub fn needs_services(&self) -> bool {
         let mut rules = self
@@ -108,7 +109,7 @@ impl KubernetesView {
         rules.any(|rule| rule.adds_service_dns_names)
     }
 
-    /// Takes over a change, and marks the owners that it concerns.
+    /// Applies a change and marks the affected owners dirty.
     pub fn update(&mut self, change: ViewChange) {
         let settings = &self.settings;
         match change {
@@ -161,7 +162,7 @@ impl KubernetesView {
             .extend(pods.map(|(uid, _)| uid.clone()));
     }
 
-    /// Marks everything, and the owners of entries that there are.
+    /// Marks all known owners dirty, along with `owners`, which have existing entries.
     pub fn mark_all_dirty(&mut self, owners: impl IntoIterator<Item = String>) {
         self.dirty_owner_uids.extend(owners);
         self.dirty_owner_uids.extend(self.pods.keys().cloned());
@@ -169,7 +170,7 @@ impl KubernetesView {
             .extend(self.static_entries.keys().cloned());
     }
 
-    /// The owner of an entry that this cluster made; `None` for entries of others.
+    /// Returns the owner of an entry, or `None` if this controller does not manage it.
     #[must_use]
     pub fn owner_uid_of(&self, id: &EntryId) -> Option<String> {
         let (owner, rest) = id.as_str().strip_prefix(ID_PREFIX)?.split_once('.')?;
@@ -177,7 +178,7 @@ impl KubernetesView {
         (cluster == self.cluster.as_str()).then(|| owner.to_owned())
     }
 
-    /// The UID of the resource behind an entry of this owner.
+    /// Returns the UID of the resource that produced one of this owner's entries.
     #[must_use]
     pub fn resource_uid_of(&self, id: &EntryId, owner: &str) -> Option<String> {
         let rest = id.as_str().strip_prefix(&Self::id_prefix(owner))?;
@@ -188,7 +189,7 @@ impl KubernetesView {
         })
     }
 
-    /// What the ids of an owner's entries begin with.
+    /// Returns the ID prefix of an owner's entries.
     #[must_use]
     pub fn id_prefix(owner: &str) -> String {
         format!("{ID_PREFIX}{owner}.")
@@ -203,7 +204,7 @@ impl KubernetesView {
         EntryId::parse(id).map_err(|error| error.to_string())
     }
 
-    /// The entries that an owner should have.
+    /// Computes the entries that an owner should have.
     #[must_use]
     pub fn desired_entries(&self, owner: &str) -> DesiredEntries {
         let mut plan = DesiredEntries::default();
@@ -218,7 +219,7 @@ impl KubernetesView {
         plan
     }
 
-    /// How many namespaces a resource selects, and how many of these are ignored.
+    /// Counts the namespaces that a resource selects, and how many of those are ignored.
     #[must_use]
     pub fn count_selected_and_ignored_namespaces(
         &self,
@@ -235,7 +236,7 @@ impl KubernetesView {
         })
     }
 
-    /// The resources that select a pod, the oldest first.
+    /// Returns the resources that select a pod, oldest first.
     fn rules_for(&self, pod: &PodOrNode) -> Vec<(&ClusterSpiffeId, &PodEntryRule)> {
         let metadata = &pod.metadata;
         let namespace = self
@@ -308,7 +309,7 @@ impl KubernetesView {
         checked.map(|()| entry).map_err(|error| error.to_string())
     }
 
-    /// The DNS names of the services that a pod belongs to.
+    /// Returns the DNS names of the services that a pod backs.
     fn service_names(&self, pod_uid: &str) -> Vec<String> {
         let all = self.services.values();
         let own = all.filter(|one| one.pod_uids.contains(pod_uid));

@@ -1,4 +1,4 @@
-//! Namespaces, nodes, pods and services, as far as entries need them.
+//! The fields of namespaces, nodes, pods and services that entries depend on.
 
 use std::collections::BTreeSet;
 
@@ -13,25 +13,25 @@ pub struct Namespace {
     pub metadata: ObjectMetadata,
 }
 
-/// A pod or a node, with all that templates can use.
+/// A pod or node, including all fields available to templates.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "Value")]
 pub struct PodOrNode {
     pub metadata: ObjectMetadata,
-    /// Of a pod; empty until it was given to a node.
+    /// For a pod, its node; empty until it is scheduled.
     pub node_name: String,
-    /// Of a pod: whether it has ended.
+    /// For a pod, whether it has terminated.
     pub has_ended: bool,
-    /// `metadata` and `spec` in JSON, which take less memory than their values.
+    /// `metadata` and `spec`, kept serialized to save memory.
     content: Box<str>,
 }
 
-/// Some of the pods behind a service: an `EndpointSlice`.
+/// The pods in one `EndpointSlice` of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "EndpointSlice")]
 pub struct ServicePods {
     pub slice_uid: String,
-    /// With its namespace.
+    /// The service's name and namespace.
     pub service: Option<(String, String)>,
     pub pod_uids: BTreeSet<String>,
 }
@@ -57,7 +57,7 @@ impl From<Value> for PodOrNode {
         let node_name = node_name.unwrap_or_default().to_owned();
         let metadata = object.get("metadata").map(ObjectMetadata::deserialize);
         let mut metadata = metadata.and_then(Result::ok).unwrap_or_default();
-        // Changes all the time, and means nothing here.
+        // This changes constantly and is irrelevant to entries.
         metadata.resource_version.clear();
         let mut fields = object.get_mut("metadata").and_then(Value::as_object_mut);
         for name in ["managedFields", "resourceVersion", "generation"] {
@@ -76,7 +76,7 @@ impl From<Value> for PodOrNode {
 }
 
 impl PodOrNode {
-    /// `metadata` and `spec`.
+    /// Deserializes `metadata` and `spec`.
     #[must_use]
     pub fn metadata_and_spec(&self) -> (Value, Value) {
         serde_json::from_str(&self.content).unwrap_or_default()

@@ -1,6 +1,6 @@
-//! Requests that have no answer yet, and when each is looked at.
+//! The queue of pending Pod Certificate requests. This module does no I/O.
 //!
-//! Always: pure; a request is answered by one task at a time, and comes back soon after there is an entry for its pod.
+//! A request is handled by at most one task at a time, and becomes due again soon after an entry matches its pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -15,39 +15,39 @@ use super::PodCertificateError;
 use super::request::CertificateRequest;
 use crate::state::ScheduledPod;
 
-/// After this time a request is tried again whatever it waits for: its pod may have other labels.
+/// Every request is retried after this delay, since its pod's labels may have changed.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The same if it may work a moment later.
+/// Base delay after a transient error.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Failures in a row after which even a problem is told that may pass.
+/// Number of consecutive failures after which a transient error is reported too.
 const FAILURES_BEFORE_REPORT: u32 = 3;
-/// Pods for which entries are looked for at a time.
+/// Maximum number of pods checked for a matching entry per call.
 const PODS_PER_ENTRY_CHECK: usize = 500;
 
-/// By the requests' UIDs.
+/// The pending requests, by UID.
 #[derive(Debug, Default)]
 pub struct OpenRequests {
     all: BTreeMap<String, OpenRequest>,
-    /// When those are due that nobody answers now.
+    /// The requests that are not in progress, ordered by due time.
     due: BTreeSet<(Instant, String)>,
-    /// Up to where entries were looked for.
+    /// The UID at which the last check for entries stopped.
     looked_at: String,
 }
 
 #[derive(Debug)]
 struct OpenRequest {
     request: Arc<CertificateRequest>,
-    /// `None` while a task answers it.
+    /// `None` while a task is handling the request.
     due: Option<Instant>,
-    /// What an entry has to be for.
+    /// The pod, if the request is waiting for an entry.
     pod: Option<Box<ScheduledPod>>,
     failures: u32,
-    /// The last problem that an event tells.
+    /// The last problem reported in an event.
     told: String,
 }
 
 impl OpenRequests {
-    /// Takes over what Kubernetes says.
+    /// Applies a watch event.
     pub fn update(&mut self, change: ObjectChange<Value>, now: Instant) {
         match change {
             ObjectChange::Snapshot(all) => {
@@ -98,7 +98,7 @@ impl OpenRequests {
         }
     }
 
-    /// A request whose turn it is.
+    /// Takes the next request that is due.
     pub fn take_due(&mut self, now: Instant) -> Option<Arc<CertificateRequest>> {
         let is_due = self.due.first().is_some_and(|(due, _)| *due <= now);
         let (_, uid) = is_due.then(|| self.due.pop_first()).flatten()?;
@@ -107,7 +107,7 @@ impl OpenRequests {
         Some(Arc::clone(&open.request))
     }
 
-    /// Makes requests due that wait for an entry, if there is one now. Looks at some of them each time.
+    /// Makes waiting requests due if an entry now matches their pod. Each call checks a limited batch.
     pub fn wake_requests_with_entries(
         &mut self,
         now: Instant,
@@ -132,12 +132,12 @@ impl OpenRequests {
         }
     }
 
-    /// It has its answer.
+    /// Removes a completed request.
     pub fn close(&mut self, request: &CertificateRequest) {
         self.remove(&request.metadata.uid);
     }
 
-    /// It has none yet. Returns whether its pod should say why.
+    /// Schedules a retry. Returns true if the problem should be reported as an event on the pod.
     pub fn postpone(
         &mut self,
         request: &CertificateRequest,

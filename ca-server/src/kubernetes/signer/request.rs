@@ -1,4 +1,4 @@
-//! `PodCertificateRequest` of `certificates.k8s.io/v1`: what a kubelet asks, and what the signer answers.
+//! The `PodCertificateRequest` resource of `certificates.k8s.io/v1`.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use super::PodCertificateError;
 use crate::issuance::release::SignedX509;
 use crate::kubernetes::objects::ObjectMetadata;
 
-/// Where all requests are.
+/// API path that lists the requests of all namespaces.
 pub const REQUESTS_PATH: &str = "/apis/certificates.k8s.io/v1/podcertificaterequests";
-/// What a pod accepts if its request does not say.
+/// Default for a request's `maxExpirationSeconds`.
 const LIFE_MAX_SECONDS: u64 = 86_400;
 
-/// A request that has no answer.
+/// A pending request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CertificateRequest {
     pub metadata: ObjectMetadata,
     pub spec: CertificateRequestSpec,
-    /// As Kubernetes has it.
+    /// The original object.
     object: Value,
 }
 
@@ -39,7 +39,7 @@ pub struct CertificateRequestSpec {
     #[serde(rename = "nodeUID")]
     pub node_uid: String,
     max_expiration_seconds: Option<u64>,
-    /// A signing request without names, in base64 of DER.
+    /// A base64-encoded DER CSR that contains no names.
     #[serde(rename = "stubPKCS10Request")]
     csr: Option<String>,
 }
@@ -63,7 +63,7 @@ struct RequestStatus {
 pub struct CertificateRequestStatus(Value);
 
 impl CertificateRequest {
-    /// Reads a request; `None` if it has its answer, or is none.
+    /// Parses a request. Returns `None` if it is malformed or already has a condition.
     #[must_use]
     pub fn parse_if_pending(object: Value) -> Option<Self> {
         let request = RequestObject::deserialize(&object).ok()?;
@@ -79,28 +79,28 @@ impl CertificateRequest {
         })
     }
 
-    /// The signing request in DER.
+    /// Returns the DER-encoded CSR.
     ///
     /// # Errors
-    /// [`PodCertificateError::OldKubelet`] when there is none.
+    /// [`PodCertificateError::OldKubelet`] if the request has none.
     pub fn csr(&self) -> Result<Vec<u8>, PodCertificateError> {
         let text = self
             .spec
             .csr
             .as_ref()
             .ok_or(PodCertificateError::OldKubelet)?;
-        // What is no base64 is no signing request either.
+        // Invalid base64 becomes an empty CSR, which fails verification.
         Ok(STANDARD.decode(text).unwrap_or_default())
     }
 
-    /// The longest life that the pod accepts.
+    /// Returns the maximum TTL that the pod accepts.
     #[must_use]
     pub fn ttl_max(&self) -> Duration {
         let seconds = self.spec.max_expiration_seconds;
         Duration::from_secs(seconds.unwrap_or(LIFE_MAX_SECONDS))
     }
 
-    /// Where its answer goes.
+    /// Returns the API path of the request's status.
     #[must_use]
     pub fn status_path(&self) -> String {
         let ObjectMetadata {
@@ -111,7 +111,7 @@ impl CertificateRequest {
         )
     }
 
-    /// The whole object, with its answer.
+    /// Returns the full object with the given status.
     #[must_use]
     pub fn with_status(&self, answer: CertificateRequestStatus) -> Value {
         let mut object = self.object.clone();
@@ -125,7 +125,7 @@ impl CertificateRequest {
 }
 
 impl CertificateRequestStatus {
-    /// The certificate. The kubelet renews it after half of its life.
+    /// Builds the status for an issued certificate, which the kubelet renews halfway through its lifetime.
     #[must_use]
     pub fn issued(signed: &SignedX509, now: Timestamp) -> Self {
         let validity = signed.validity;
@@ -139,7 +139,7 @@ impl CertificateRequestStatus {
         }))
     }
 
-    /// A refusal for good: the pod never gets a certificate for this volume.
+    /// Builds a denial. It is permanent: the pod never gets a certificate for this volume.
     #[must_use]
     pub fn denied(reason: &str, message: &str, now: Timestamp) -> Self {
         Self(json!({"conditions": [condition("Denied", reason, message, now)]}))

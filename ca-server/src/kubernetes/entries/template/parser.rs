@@ -1,4 +1,4 @@
-//! Reads templates.
+//! The template parser.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -14,12 +14,12 @@ enum Token {
     Word(String),
     Open,
     Close,
-    /// Fields of what stands in the parentheses before.
+    /// A field access on the preceding parenthesized expression.
     FieldOf(Vec<String>),
     Pipe,
 }
 
-/// A part of the source: a text, or what stands between `{{` and `}}`.
+/// Literal text, or an action between `{{` and `}}`.
 enum SourcePiece {
     Text(String),
     Action(Vec<Token>),
@@ -57,7 +57,7 @@ fn split(mut source: &str) -> Result<Vec<SourcePiece>, TemplateError> {
     Ok(pieces)
 }
 
-/// What stands before the `}}` that is in no text, and what follows.
+/// Splits at the first `}}` outside a string literal.
 fn split_action(source: &str) -> Result<(&str, &str), TemplateError> {
     let mut quote = None;
     let mut escaped = false;
@@ -142,7 +142,7 @@ fn read_text(quote: char, rest: &mut Peekable<Chars<'_>>) -> Result<String, Temp
     }
 }
 
-/// Parts up to an `end` or `else`, whose tokens come back.
+/// Parses up to an `end` or `else` action, and also returns that action's tokens.
 fn parse_parts(
     pieces: &mut impl Iterator<Item = SourcePiece>,
     depth: usize,
@@ -231,7 +231,7 @@ fn parse_pipeline(tokens: &[Token]) -> Result<Expression, TemplateError> {
     }
 }
 
-/// Calls with pipes between them: each gets the result of the one before as its last argument.
+/// Parses a pipeline. Each call receives the previous result as its last argument.
 fn parse_calls(rest: &mut &[Token], depth: usize) -> Result<Expression, TemplateError> {
     if depth > DEPTH_MAX {
         return Err(TemplateError::TooDeep);
@@ -279,7 +279,7 @@ fn parse_calls(rest: &mut &[Token], depth: usize) -> Result<Expression, Template
     }
 }
 
-/// What stood in parentheses, with the fields that follow it.
+/// Applies any field access that follows a parenthesized expression.
 fn with_fields(object: Expression, rest: &[Token]) -> (Expression, &[Token]) {
     match rest.split_first() {
         Some((Token::FieldOf(path), after)) => {
