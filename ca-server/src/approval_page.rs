@@ -1,10 +1,9 @@
-//! Where people approve with an authenticator: `/approve/REQUEST` and `/authenticator` of the HTTP listener.
+//! The WebAuthn pages of the HTTP listener: `/approve/REQUEST` and `/authenticator`.
 //!
-//! Always: nobody signs in, and there is no cookie: the signature says who approves, so there is no session that another site
-//! could use. The words are made from the bytes whose hash is signed. Only whoever knows the random ID of a request sees it. The
-//! page does not exist unless an admin has said where it is.
-//!
-//! Not here: whether the signature counts, which `apply()` decides on every server.
+//! There is no login and no cookie. The signature identifies the approver, so there is no session for another site to
+//! abuse, and `apply()` verifies it on every server. The displayed description is derived from the same bytes whose
+//! hash is signed. Viewing a request requires its random ID. The pages are disabled until an admin configures their
+//! URL.
 
 use std::sync::Arc;
 
@@ -40,7 +39,7 @@ use crate::status_page::{content_security_policy, to_page_response};
 
 const STYLE: &str = include_str!("approval_page/style.css");
 const SCRIPT: &str = include_str!("approval_page/sign.js");
-/// The longest signature with what it is over.
+/// Maximum size of a submitted assertion.
 const BODY_MAX: usize = 16 * 1024;
 
 struct ApprovalPages {
@@ -48,7 +47,7 @@ struct ApprovalPages {
     policy: String,
 }
 
-/// The routes of the pages.
+/// Returns the router for the pages.
 pub fn approval_router(context: ServerContext) -> Router {
     let pages = ApprovalPages {
         context,
@@ -61,7 +60,7 @@ pub fn approval_router(context: ServerContext) -> Router {
         .with_state(Arc::new(pages))
 }
 
-/// What an authenticator answered, as the page sends it.
+/// A WebAuthn assertion as submitted by the page.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SignedForm {
@@ -83,13 +82,13 @@ impl SignedForm {
     }
 }
 
-/// For whom an authenticator is added.
+/// Identifies the operator who registers an authenticator.
 #[derive(Deserialize)]
 struct RegistrationQuery {
     operator: String,
 }
 
-/// Why a page is not shown, or takes no signature.
+/// An API error rendered as an HTTP response.
 struct PageError(ApiError);
 
 impl From<ApiError> for PageError {
@@ -117,7 +116,7 @@ fn missing(item_name: &str) -> ApiError {
 }
 
 impl ApprovalPages {
-    /// Counts a question of somebody without an identity.
+    /// Rate-limits an unauthenticated request, and checks that this server is current and the pages are enabled.
     fn admit(&self, info: &ConnectionInfo) -> Result<(Caller, ApprovalPageOrigin), ApiError> {
         let source = match &info.peer {
             ConnectionPeer::Tcp(address) => address.ip().to_string(),
@@ -138,7 +137,7 @@ impl ApprovalPages {
     }
 }
 
-/// The beginning of a page, up to the attributes of its main element.
+/// Writes the start of a page, up to the attributes of its `main` element.
 fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -> HtmlWriter {
     let mut html = HtmlWriter::default();
     html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
@@ -153,7 +152,7 @@ fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -
     html
 }
 
-/// The end of a page, with its button.
+/// Writes the button and the end of a page.
 fn end(html: &mut HtmlWriter, button: &'static str) {
     html.markup("<button type=\"button\">")
         .markup(button)

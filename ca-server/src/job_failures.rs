@@ -1,33 +1,31 @@
-//! What is wrong with this server, as its jobs notice it.
+//! Tracks the failures of this server's background jobs, which `health` reports.
 //!
-//! Always: what goes wrong in a job is a trouble until the job succeeds.
-//!
-//! Not here: how operators hear of it (`health`).
+//! A failure is reported until its job next succeeds.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mintmark_proto::mintmark::cluster::v1::{OtherPart, Trouble};
 
-/// What a job of the server cannot do at the moment. `mintmark doctor` knows each by its name.
+/// A background job that can fail. `mintmark doctor` recognizes each by its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerJob {
     /// Getting a certificate from the upstream authority.
     Upstream,
     /// The upstream certificate expires soon.
     UpstreamExpiryCheck,
-    /// Making a backup that was due.
+    /// Creating a scheduled backup.
     Backup,
-    /// Reading the detection rules of the site.
+    /// Loading the custom detection rules.
     DetectionRules,
-    /// Showing a certificate that others accept at the bundle endpoint.
+    /// Providing a valid certificate for the bundle endpoint.
     BundleEndpoint,
-    /// Showing one to services that read how to verify JWT-SVIDs.
+    /// Providing a valid certificate for the OpenID discovery listener.
     OpenIdListener,
 }
 
 impl ServerJob {
-    /// The name in messages.
+    /// Returns the job's ID in API messages.
     #[must_use]
     pub const fn id(self) -> &'static str {
         match self {
@@ -41,13 +39,13 @@ impl ServerJob {
     }
 }
 
-/// What jobs have noticed. A clone shares it.
+/// The current job failures. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct JobFailures(Arc<Mutex<NoticedProblems>>);
 
 #[derive(Debug, Default)]
 struct NoticedProblems {
-    /// Jobs that fail, and why.
+    /// The failing jobs and their errors.
     failures: BTreeMap<ServerJob, String>,
     servers_in_other_epochs: Vec<OtherPart>,
 }
@@ -57,12 +55,12 @@ impl JobFailures {
         self.lock().failures.insert(job, reason.into());
     }
 
-    /// The job succeeded, or is no longer this server's business.
+    /// Clears a failure because the job succeeded or no longer runs on this server.
     pub fn clear_failure(&self, job: ServerJob) {
         self.lock().failures.remove(&job);
     }
 
-    /// All jobs that fail.
+    /// Lists the failing jobs.
     #[must_use]
     pub fn list(&self) -> Vec<Trouble> {
         let noticed = self.lock();
@@ -76,26 +74,26 @@ impl JobFailures {
         told.collect()
     }
 
-    /// Why the last backup that was due was not made; empty if it was.
+    /// Returns the error of the last scheduled backup, or an empty string if it succeeded.
     #[must_use]
     pub fn backup_problem(&self) -> String {
         let why = self.lock().failures.get(&ServerJob::Backup).cloned();
         why.unwrap_or_default()
     }
 
-    /// Servers of this cluster that run in another epoch.
+    /// Returns the servers of this cluster that are running in another epoch.
     #[must_use]
     pub fn servers_in_other_epochs(&self) -> Vec<OtherPart> {
         self.lock().servers_in_other_epochs.clone()
     }
 
-    /// Notes which servers run in another epoch. Returns those that it knew before.
+    /// Replaces the list of servers in other epochs, and returns the previous one.
     pub fn set_servers_in_other_epochs(&self, servers: Vec<OtherPart>) -> Vec<OtherPart> {
         std::mem::replace(&mut self.lock().servers_in_other_epochs, servers)
     }
 
     fn lock(&self) -> MutexGuard<'_, NoticedProblems> {
-        // Every critical section leaves it whole.
+        // No critical section can leave the data inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,8 @@
-//! The documents by which services outside verify JWT-SVIDs, on a listener of their own: strangers read them.
+//! Serves the OpenID discovery document and JWKS (`mintmark_identity::openid`), with which external services verify
+//! JWT-SVIDs.
 //!
-//! Always: nothing else is served there, and nobody waits for anything but memory; what is shown is at most as old as what
-//! readers keep anyway.
-//!
-//! Not here: what is in the documents (`mintmark_identity::openid`).
+//! They have a dedicated, unauthenticated listener that serves nothing else and responds from memory. The data is never
+//! staler than clients are allowed to cache it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,17 +26,17 @@ use crate::server_context::ServerContext;
 use crate::state::State;
 use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 
-/// How long readers keep a document, and how long a server shows it that has lost touch with the others.
+/// How long clients may cache a document, and how long a server keeps serving it after losing quorum.
 const CACHE_MAX_AGE: Duration = Duration::from_secs(5 * 60);
-/// The same as a header.
+/// `CACHE_MAX_AGE` as a header value.
 const CACHE_CONTROL_VALUE: &str = "public, max-age=300";
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Starts to serve the documents, until the drain begins.
+/// Serves the documents until the server starts draining.
 ///
 /// # Errors
-/// Never in practice.
+/// If the TLS configuration cannot be built, which does not happen in practice.
 pub fn spawn_openid_listener(
     context: &ServerContext,
     listener: Box<dyn Listener>,
@@ -63,7 +62,7 @@ pub fn spawn_openid_listener(
     Ok(())
 }
 
-/// The two documents, whatever else is asked for.
+/// Returns a router that serves only the two documents.
 pub fn openid_router(consensus: Consensus) -> Router {
     Router::new().fallback(show).with_state(consensus)
 }
@@ -74,7 +73,7 @@ enum OpenIdResource {
     Keys,
 }
 
-/// What a path names. An issuer may have a path itself, which a proxy takes away or not.
+/// Resolves a request path. The issuer URL may include a path, which a reverse proxy may or may not strip.
 fn parse(path: &str, issuer: &str) -> Option<OpenIdResource> {
     let address = issuer.split_once("://").map_or("", |(_, rest)| rest);
     let own = address.find('/').and_then(|slash| address.get(slash..));
@@ -132,7 +131,7 @@ fn answer(status: StatusCode, kind: &'static str, body: String) -> Response {
         (header::CONTENT_TYPE, kind),
         (header::CACHE_CONTROL, caching),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // Web pages that verify tokens read it too.
+        // Allow browser applications to verify tokens too.
         (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
     ];
     (status, headers, body).into_response()

@@ -1,13 +1,11 @@
-//! This server's API identity, `spiffe://<trust domain>/spire/server`, as it is now.
-//!
-//! Not here: renewing it (`app::own_svid_renewal`).
+//! This server's current SVID for `spiffe://<trust domain>/spire/server`, renewed by `app::own_svid_renewal`.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use mintmark_identity::svid::x509::X509Svid;
 use mintmark_identity::tls::SvidSource;
 
-/// The identity that the API listener shows.
+/// The SVID that the API listener presents.
 #[derive(Debug, Clone, Default)]
 pub struct OwnSvid(Arc<RwLock<Option<Arc<X509Svid>>>>);
 

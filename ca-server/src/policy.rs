@@ -1,12 +1,10 @@
-//! Who may do what: the one place that decides it.
+//! Authorization of API calls, decided in one place and denied by default.
 //!
-//! Always: an API method that reads or changes anything first turns its caller into a [`Permit`] for
-//! one [`Action`]; a permit is not `Clone` and is used up by the act. What is not listed is denied. What an operator
-//! reads comes out of the permit's [`ScopedState`], and what one changes is looked at again by `apply()`, with the same
-//! table of roles: both go by the thing as it stands in the state, not as the request names it.
-//!
-//! Not here: who the caller is (`request::caller`), and what is true of the subject at the moment of the
-//! act, which `apply()` decides.
+//! Before it reads or changes anything, a method exchanges its caller (`request::caller`) for a [`Permit`] for one
+//! [`Action`]. A permit is not `Clone` and is consumed by the action. Operators read through the permit's
+//! [`ScopedState`], and `apply()` authorizes their changes again with the same role table. Both check the object as it
+//! is stored, not as the request describes it. Conditions that depend on the state at commit time are left to
+//! `apply()`.
 
 pub mod permit;
 pub mod roles;
@@ -24,34 +22,34 @@ pub use self::permit::{AgentCaller, AgentDenial, Caller, CallerIdentity, Operato
 pub use self::roles::{Action, CallerRole};
 pub use self::view::ScopedState;
 
-/// Why a caller may not do something.
+/// The reason why a call is not authorized.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AccessDenied {
-    /// The caller shows no identity.
+    /// The caller presented no identity.
     #[error("{} needs an identity: {}", .action.name(), .action.allowed_callers())]
     Unauthenticated { action: Action },
-    /// The caller's identity is not one that may do this.
+    /// The caller's identity is not allowed to perform the action.
     #[error("{caller} may not call {}: it is for {}", .action.name(), .action.allowed_callers())]
     Forbidden { action: Action, caller: String },
-    /// No role of the caller allows this.
+    /// None of the caller's roles allows the action.
     #[error(
         "{caller} may not call {}: it needs role {}, which an admin gives with `mintmark grant create`",
         .action.name(), .action.allowed_operator_roles()
     )]
     MissingRole { action: Action, caller: SpiffeId },
-    /// The method is for operators, and this one is not accepted.
+    /// The caller is an operator whose session is not accepted.
     #[error("operator {operator} is not accepted")]
     Operator {
         operator: SpiffeId,
         source: OperatorDenial,
     },
-    /// The caller's SVID was good when it connected, and is not any more.
+    /// The caller's SVID was valid when it connected, but no longer is.
     #[error("the SVID that this connection was made with no longer verifies: {problem}")]
     ExpiredSvid { action: Action, problem: String },
-    /// The caller's SVID is not of an authority that this cluster obeys.
+    /// The caller's SVID was not issued by an authority that this cluster trusts.
     #[error("the SVID that this connection was made with does not count here: {problem}")]
     UntrustedSvid { action: Action, problem: String },
-    /// The method is for agents, and this agent is not accepted.
+    /// The method is for agents, and this agent's SVID is not accepted.
     #[error("agent {agent} is not accepted")]
     Agent {
         agent: SpiffeId,
@@ -60,7 +58,7 @@ pub enum AccessDenied {
 }
 
 impl AccessDenied {
-    /// Whether an agent that hears this discards its identity.
+    /// Returns true if an agent discards its identity when it receives this error.
     #[must_use]
     pub fn discards_agent_identity(&self) -> bool {
         matches!(
@@ -69,7 +67,7 @@ impl AccessDenied {
         )
     }
 
-    /// The reason as leaves have it: the words of the replicated state, where it has one for it.
+    /// Returns the reason code for audit events, using the replicated state's code where one exists.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -92,20 +90,20 @@ impl AccessDenied {
     }
 }
 
-/// Decides whether `caller` may do `action`.
+/// Authorizes `caller` to perform `action`.
 ///
 /// # Errors
-/// [`AccessDenied`], which says what would be needed.
+/// [`AccessDenied`], which states what the action requires.
 pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
     let roles = caller.roles();
-    // The first role that the caller has, in the order of the table, is the one it acts in.
+    // The caller acts in the first of the action's roles that it has.
     if let Some(role) = action.roles().iter().find(|role| roles.contains(role)) {
         return Ok(Permit::grant(caller, action, *role));
     }
     if let Some(holder) = action.permission().and_then(|act| caller.role_holder(act)) {
         return Ok(Permit::grant_by_role(action, holder));
     }
-    // What is for the private socket otherwise, admins can ask for once others approve such things.
+    // With approvals enabled, admins can remotely request actions that otherwise need the admin socket.
     if action.can_run_by_approval()
         && caller.can_request_approval()
         && let Some(holder) = caller.role_holder(Permission::GrantPrivileges)

@@ -1,11 +1,8 @@
-//! What the site's policy is asked, and who answers.
+//! The input and output of the site policy, and its evaluator.
 //!
-//! Always: the policy runs in a process of its own, with bounds on time and memory; so an error in it denies something, and
-//! never stops a server. It judges by what the audit log says of an action: before the action, and when decisions of the past
-//! are tried again.
-//!
-//! Not here: which actions it is asked about (`state`), what follows (`request::site_policy`), and Rego itself (the command
-//! `mintmark policy evaluate`).
+//! The policy runs in a child process (`mintmark policy evaluate`) with time and memory limits, so a faulty policy can
+//! deny an action but never stop a server. Its input is derived from the action's audit events, both before the action
+//! and when past decisions are re-evaluated. `request::site_policy` enforces the verdict.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,11 +14,11 @@ use mintmark_runtime::child::run_with_input;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-/// The program that runs now, also after an upgrade has replaced its file.
+/// The running executable, even after an upgrade has replaced its file.
 pub const CURRENT_EXECUTABLE_PATH: &str = "/proc/self/exe";
-/// How long an answer may take on a machine that has other work. The child bounds the time of the processor.
+/// Wall-clock timeout, generous enough for a busy host. The child process limits its own CPU time.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Evaluations at the same time.
+/// Maximum number of concurrent evaluations.
 const EVALUATIONS_MAX: usize = 4;
 const SECONDS_OF_DAY: i64 = 24 * 60 * 60;
 /// 1 January 1970 was a Thursday.
@@ -35,7 +32,7 @@ const WEEKDAYS: [&str; 7] = [
     "Wednesday",
 ];
 
-/// Actions that give something, as leaves name them: the policy is asked about these.
+/// The audit actions that grant something, and are therefore subject to the policy.
 pub const ACTIONS_SUBJECT_TO_POLICY: [&str; 22] = [
     "approvals.change",
     "authenticator.add",
@@ -61,18 +58,18 @@ pub const ACTIONS_SUBJECT_TO_POLICY: [&str; 22] = [
     "witnesses.change",
 ];
 
-/// An action, as the policy sees it: its `input`.
+/// An action as presented to the policy in `input`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyEvent {
-    /// When, RFC 3339 in UTC.
+    /// The time of the action, as RFC 3339 in UTC.
     pub time: String,
-    /// The same as a day and an hour of UTC, because Rego has no calendar here.
+    /// The weekday and hour in UTC, provided because calendar functions are not available to the policy.
     pub weekday: String,
     pub hour: i64,
-    /// SPIFFE ID of whoever wants it.
+    /// SPIFFE ID of the requester.
     pub actor: String,
     pub action: String,
-    /// What it is about, as the audit log names it.
+    /// The subject of the audit event.
     pub subject: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entry: Option<EventEntry>,
@@ -93,7 +90,7 @@ pub struct EventEntry {
 pub struct EventGrant {
     pub role: String,
     pub scope: String,
-    /// When it ends; empty: never.
+    /// The expiry, or empty if there is none.
     pub until: String,
 }
 
@@ -108,7 +105,7 @@ impl From<&Leaf> for PolicyEvent {
         let weekday = weekday.and_then(|day| WEEKDAYS.get(day));
         let basis = leaf.issuance.as_ref().map(|one| one.basis.as_str());
         let action = match basis {
-            // Before it is signed, nobody knows its kind.
+            // The SVID's kind is not known before it is signed.
             Some("admin-mint") => "svid.mint",
             _ => &leaf.action,
         };
@@ -140,7 +137,7 @@ impl From<&Leaf> for PolicyEvent {
 }
 
 impl PolicyEvent {
-    /// Whether the policy is asked about such an action: it gives something, and somebody wants it from afar.
+    /// Returns true if the action grants something and was requested by a remote caller.
     #[must_use]
     pub fn is_subject_to_policy(&self) -> bool {
         ACTIONS_SUBJECT_TO_POLICY.contains(&self.action.as_str())
@@ -148,27 +145,27 @@ impl PolicyEvent {
     }
 }
 
-/// A policy, and what it is to judge.
+/// A policy and the events to evaluate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PolicyQuery {
-    /// In Rego.
+    /// The policy's Rego source.
     pub policy: String,
     pub events: Vec<PolicyEvent>,
 }
 
-/// What a policy says to one event.
+/// The policy's verdict on one event.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyVerdict {
-    /// Why it is refused; empty: it is not.
+    /// The reasons for denial; empty if the event is allowed.
     pub deny: Vec<String>,
-    /// How many other people have to approve it, besides what the cluster demands anyway.
+    /// The number of approvals that the policy requires, apart from the cluster's own rule.
     pub approvals: u32,
-    /// What is wrong with the policy.
+    /// The error if evaluation failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// Evaluates policies in child processes: so many at a time.
+/// Evaluates policies in a limited number of concurrent child processes.
 #[derive(Debug, Clone)]
 pub struct PolicyEvaluator {
     program: &'static Path,
@@ -176,7 +173,7 @@ pub struct PolicyEvaluator {
 }
 
 impl PolicyEvaluator {
-    /// An evaluator that runs `policy evaluate` of `program`.
+    /// Creates an evaluator that runs `program policy evaluate`.
     #[must_use]
     pub fn new(program: &'static Path) -> Self {
         Self {
@@ -185,10 +182,10 @@ impl PolicyEvaluator {
         }
     }
 
-    /// Whether a policy can be used at all.
+    /// Validates a policy by evaluating it against an empty event.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If evaluation fails.
     pub async fn check(&self, policy: &str) -> Result<(), String> {
         let question = PolicyQuery {
             policy: policy.to_owned(),
@@ -197,10 +194,10 @@ impl PolicyEvaluator {
         self.evaluate(&question).await.map(drop)
     }
 
-    /// What the policy says to each event.
+    /// Returns the policy's verdict on each event.
     ///
     /// # Errors
-    /// Why it says nothing, or what is wrong with it.
+    /// If the child process fails or the policy has an error.
     pub async fn evaluate(&self, question: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
         let _turn = self.turns.acquire().await;
         let input = serde_json::to_vec(question).map_err(|error| error.to_string())?;
@@ -268,7 +265,7 @@ mod tests {
         assert!(!PolicyEvent::from(&local).is_subject_to_policy());
     }
 
-    /// The list of actions is for the past; the state decides about the present.
+    /// The action list is used for past events, and must agree with the state's check of new commands.
     #[test]
     fn the_same_actions_are_judged_before_and_afterwards() {
         let mut cluster = TestCluster::with_governance();
@@ -282,7 +279,7 @@ mod tests {
             let Some(body) = Command::decode(&*bytes).ok().and_then(|one| one.body) else {
                 continue;
             };
-            // Their leaves follow from what is in them.
+            // The audit events of these commands depend on their contents.
             if matches!(
                 body,
                 Body::OpenRequest(_)

@@ -1,10 +1,8 @@
-//! The status page: `/` of the HTTP listener.
+//! The status page at `/` of the HTTP listener (`mintmark_runtime::http`).
 //!
-//! Always: it only shows, and only to those whom `listen.status_page` names; it loads nothing, and its
-//! content-security policy allows no more than its own style and script, by their hashes; one request costs
-//! the same however many entries there are.
-//!
-//! Not here: other routes of the listener (`mintmark_runtime::http`), and administration (`api`).
+//! The page is read-only, and visible only to the audience in `listen.status_page`. It loads no external resources, and
+//! its content security policy allows only its own style and script, by hash. The cost of a request does not depend on
+//! the number of entries.
 
 pub mod access;
 mod document;
@@ -42,7 +40,7 @@ struct StatusPage {
     policy: String,
 }
 
-/// The route of the page, if anybody may see it.
+/// Returns the page's router, which is empty if the page is disabled.
 pub fn status_page_router(
     context: ServerContext,
     readiness: Readiness,
@@ -75,7 +73,7 @@ async fn show(
     Ok(to_page_response(html, &page.policy))
 }
 
-/// A page that no other site can show or read, and that nobody keeps.
+/// Builds an HTML response that cannot be framed, read by other sites or cached.
 pub fn to_page_response(html: String, csp_header: &str) -> Response {
     let mut response = axum::response::Html(html).into_response();
     let headers = response.headers_mut();
@@ -93,7 +91,7 @@ pub fn to_page_response(html: String, csp_header: &str) -> Response {
     response
 }
 
-/// Nothing but the page's own style and script, and the page itself once more.
+/// Builds a policy that allows only the page's own style and script, and same-origin requests.
 #[must_use]
 pub fn content_security_policy(style: &str, script: &str) -> String {
     let hash = |text: &str| BASE64.encode(Sha256::digest(text));

@@ -1,10 +1,8 @@
-//! A certificate of the kind that browsers know, for listeners that strangers call: the bundle endpoint in profile
-//! `https_web`, and the documents for services that verify JWT-SVIDs.
+//! Loads Web PKI certificates for the public listeners: the `https_web` bundle endpoint and OpenID discovery. The
+//! server's own SVID (`own_svid`) is only trusted by clients that know this trust domain.
 //!
-//! Always: the files are read again and again, so that whoever renews them need not tell the server, and parsed when they have
-//! changed; while they cannot be used, the last certificate stays; what is wrong with them is found by `mintmark doctor`.
-//!
-//! Not here: getting certificates; the server's own SVID (`own_svid`), which only those accept who know this trust domain.
+//! The files are polled and parsed when they change, so an external renewal needs no signal to the server. While they
+//! are unusable, the previous certificate is served and `mintmark doctor` reports the problem.
 
 use std::fmt;
 use std::path::Path;
@@ -34,20 +32,20 @@ use crate::server_context::ServerContext;
 /// How often the files are read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The certificate that is shown now. A clone shows the same.
+/// The certificate currently being served. Clones share their state.
 #[derive(Clone)]
 pub struct WebCertificate(Arc<WebCertificateState>);
 
-/// Files that somebody else renews, and what they led to.
+/// The externally renewed files, and the certificate loaded from them.
 struct WebCertificateState {
     files: WebCertificateFiles,
-    /// The name that clients call, if they trust public authorities only.
+    /// The host name to validate, if clients trust only public CAs.
     public_hostname: Option<String>,
     shown: RwLock<Option<Arc<CertifiedKey>>>,
     parsed: Mutex<Option<ParsedFiles>>,
 }
 
-/// What the files held when they were last parsed, and what came of it.
+/// The last contents of the files, and the result of parsing them.
 struct ParsedFiles {
     content: FileContents,
     outcome: Result<CertificateCheck, String>,
@@ -59,10 +57,10 @@ struct FileContents {
     key: Zeroizing<Vec<u8>>,
 }
 
-/// Whether clients accept a certificate.
+/// The properties that determine whether clients accept a certificate.
 struct CertificateCheck {
     validity: Validity,
-    /// Why they refuse it at any time.
+    /// A problem that does not depend on the current time.
     objection: Option<String>,
 }
 
@@ -80,7 +78,8 @@ impl ResolvesServerCert for WebCertificate {
 }
 
 impl WebCertificate {
-    /// Shows nothing until the files are loaded. `public_hostname`: the name that clients call, if they trust public authorities only.
+    /// Creates a resolver that has no certificate until the files are loaded. `public_hostname` is the name that
+    /// clients connect to, if they trust only public CAs.
     #[must_use]
     pub fn new(files: WebCertificateFiles, public_hostname: Option<String>) -> Self {
         Self(Arc::new(WebCertificateState {
@@ -91,11 +90,11 @@ impl WebCertificate {
         }))
     }
 
-    /// Reads the files, and takes them over if they have changed. A certificate that is of no use to clients is shown all
-    /// the same.
+    /// Reads the files and installs the certificate if they have changed. A certificate that clients would reject is
+    /// installed anyway.
     ///
     /// # Errors
-    /// What is wrong with the files, or with the certificate for clients at this time.
+    /// If the files are unusable, or clients would reject the certificate at `now`.
     pub fn load(&self, disk: &dyn Disk, now: Timestamp) -> Result<(), String> {
         let files = &self.0.files;
         let content = read(disk, files)?;
@@ -107,7 +106,7 @@ impl WebCertificate {
                 content,
             },
         };
-        // A certificate also expires while its file stays as it is.
+        // Check the validity on every call: a certificate expires without its file changing.
         let outcome = match &parsed.outcome {
             Ok(verdict) => verdict
                 .check(now)
@@ -118,7 +117,7 @@ impl WebCertificate {
         outcome
     }
 
-    /// Shows what the files held, if that is a certificate with its key.
+    /// Installs the files' contents if they are a certificate and its key.
     fn take_over(&self, content: &FileContents) -> Result<CertificateCheck, String> {
         let files = &self.0.files;
         let certified = parse(files, content)?;
@@ -137,7 +136,7 @@ fn read(disk: &dyn Disk, files: &WebCertificateFiles) -> Result<FileContents, St
     let content = |path: &Path| disk.read(path).map_err(|error| failed(path, &error));
     let certificate = content(&files.certificate)?;
     let exposed = disk.shared_key_mode_if_exposed(&files.key).ok().flatten();
-    // Of its credentials, systemd takes care: their modes do not tell.
+    // systemd protects its credentials itself, so their modes are not meaningful.
     let is_given = files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);
     if let Some(mode) = exposed.filter(|_| !is_given) {
         let problem = format!(
@@ -177,7 +176,7 @@ fn judge(certified: &CertifiedKey, host: Option<&str>) -> Result<CertificateChec
     })
 }
 
-/// Whether clients that trust public authorities accept the certificate for this name.
+/// Checks that the certificate is valid for `host` and not self-signed, as clients that trust public CAs require.
 fn check_for_host(
     leaf: &CertificateDer<'_>,
     read: &Certificate<'_>,
@@ -206,16 +205,16 @@ impl CertificateCheck {
     }
 }
 
-/// Which certificate a listener shows, and what its problems are called.
+/// The options of a listener's certificate.
 pub struct WebCertificateOptions {
     pub files: WebCertificateFiles,
     /// See [`WebCertificate::new`].
     pub public_hostname: Option<String>,
-    /// What `mintmark doctor` calls a problem with them.
+    /// The job under which `mintmark doctor` reports problems.
     pub job: ServerJob,
 }
 
-/// Starts to read the files, until the server ends. Until they can be used, clients get no connection.
+/// Spawns a task that reloads the files until shutdown. TLS handshakes fail until they first load.
 pub fn spawn_web_certificate(
     context: &ServerContext,
     options: WebCertificateOptions,
@@ -249,7 +248,7 @@ async fn follow_files(context: ServerContext, certificate: WebCertificate, job: 
         } else {
             context.job_failures.record_failure(job, problem.clone());
         }
-        // Files that stay as they are have the same problem each time.
+        // Log each problem once, since unchanged files fail in the same way every time.
         if problem != told && !problem.is_empty() {
             let listener = job.id();
             tracing::warn!(

@@ -1,10 +1,8 @@
-//! Raising the cluster's format once every server has been upgraded.
+//! Raises the cluster format (`state::format`) once every server has been upgraded.
 //!
-//! Always: the format rises only to what every server of the cluster has just said that it understands; by
-//! itself a day after the last one was upgraded, so that an operator can go back to the build before, or
-//! when one says that they will not.
-//!
-//! Not here: what a format adds (`state::format`), and who understands what (`mintmark_consensus::formats`).
+//! The format only rises to a version that every server has recently reported as supported
+//! (`mintmark_consensus::formats`). This happens automatically one day after the last upgrade, which leaves time to
+//! roll back, or earlier on an operator's request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,9 +17,9 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{FORMAT_NEWEST, State};
 
-/// How often the leader looks.
+/// How often the leader checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an operator can go back to the build before. A new leader counts from the start.
+/// How long a rollback to the previous build remains possible. A new leader restarts the timer.
 const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
@@ -34,7 +32,7 @@ pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
                 upgraded = None;
                 continue;
             }
-            // A silent server may be restarting: wait for what it says then.
+            // An unreachable server may be restarting, so wait for it to report its version.
             let Some(format) = common_format_version(&consensus) else {
                 continue;
             };
@@ -58,15 +56,15 @@ pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
     });
 }
 
-/// The newest format that every server understands, also one that was admitted and has no part in the log
-/// yet; `None` while one of them does not say.
+/// Returns the newest format that all servers support, including admitted servers that are not yet Raft members.
+/// Returns `None` if any server has not reported its version.
 #[must_use]
 pub fn common_format_version(consensus: &Consensus) -> Option<u32> {
     let servers = |state: &State| state.servers().map(|server| server.node_id).collect();
     consensus.common_format_version(consensus.read(servers))
 }
 
-/// The newest format that each server understands, of those that have said so lately.
+/// Returns the newest supported format of each server that has reported one recently.
 #[must_use]
 pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
     let servers = |state: &State| -> Vec<u64> { state.servers().map(|one| one.node_id).collect() };
@@ -75,10 +73,10 @@ pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
     said.collect()
 }
 
-/// Raises the format now.
+/// Raises the format immediately.
 ///
 /// # Errors
-/// When a server does not understand more than the cluster has, or does not answer.
+/// If a server is unreachable or has not been upgraded.
 pub async fn upgrade_format_now(guard: &RequestGuard, actor: Actor) -> Result<u32, ApiError> {
     let now = guard.consensus.read(State::format_version);
     let refused = |detail: String| ApiError::Refused {

@@ -1,10 +1,9 @@
 //! Joins an existing cluster, given an address, a token and a pin.
 //!
-//! Always: the first connection verifies nobody and carries nothing secret; it fetches a statement,
-//! which counts only if the pinned trust-domain key signed it and it has the nonce that was sent.
-//! The token goes over a second connection, whose server shows an SVID of an authority in the statement. That
-//! server's answer has to be signed under the pinned key too, so somebody who has only a server's
-//! SVID can admit nobody.
+//! The first connection is unauthenticated and carries no secrets. It fetches a statement, which must be signed by the
+//! pinned trust-domain key and echo the request's nonce. The token is sent over a second connection, whose server must
+//! present an SVID from an authority in that statement. The peer certificate in its response must also be signed by the
+//! pinned key, so a server's SVID alone is not enough to admit a member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,10 +36,10 @@ use rustls_pki_types::CertificateDer;
 use thiserror::Error;
 use tonic::transport::Channel;
 
-/// A statement this much older or newer than our clock is not believed: nothing else tells a joiner
-/// whether its clock is right.
+/// Maximum difference between a statement's timestamp and the local clock. This is a joining server's only check of its
+/// clock.
 const STATEMENT_AGE_MAX: Duration = Duration::from_secs(300);
-/// Time for one request.
+/// Timeout of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Address and pinned key of the cluster to join.
@@ -54,7 +53,7 @@ pub struct JoinTarget {
     pub trust_domain: TrustDomain,
 }
 
-/// Why a server could not join.
+/// An error joining a cluster.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -62,33 +61,33 @@ pub enum JoinError {
     #[error("{address} does not answer {operation}: {}", .status.message())]
     Request {
         address: String,
-        /// What the request was for.
+        /// The operation that failed.
         operation: &'static str,
         status: Box<tonic::Status>,
     },
-    /// TLS cannot be set up.
+    /// The TLS configuration could not be built.
     #[error("TLS cannot be set up")]
     Tls(#[from] TlsConfigError),
-    /// The statement is not one of the pinned key.
+    /// The statement is not signed by the pinned key.
     #[error("the statement of {address} cannot be trusted")]
     Statement {
         address: String,
         #[source]
         cause: StatementError,
     },
-    /// The membership that it offers is not one in the cluster of the pinned key.
+    /// The offered membership does not match the pinned cluster or this server's key.
     #[error("{address} does not admit this server: {reason}")]
     InvalidMembership { address: String, reason: String },
-    /// The statement is signed well and is not an answer to us.
+    /// The statement is validly signed, but does not match the request.
     #[error("the statement of {address} cannot be trusted: {reason}")]
     UnexpectedStatement { address: String, reason: String },
 }
 
 impl JoinError {
-    /// Whether the reason may be gone a moment later: nobody answered, or the answer was "not now".
+    /// Returns true if a retry may succeed: the server was unreachable or temporarily unavailable.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
-        // A failed connection is `Unavailable` or, when TLS ended it, `Unknown`.
+        // A failed connection is `Unavailable`, or `Unknown` if TLS closed it.
         matches!(self, Self::Request { status, .. } if matches!(
             status.code(),
             tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::DeadlineExceeded
@@ -96,10 +95,11 @@ impl JoinError {
     }
 }
 
-/// Joins: the request goes out only after the statement was believed.
+/// Verifies the cluster's statement, then sends the join request.
 ///
 /// # Errors
-/// Why not. Nothing was changed here; it can be tried again with the same key while the token lives.
+/// If either step fails. No local state is changed, and the join can be retried with the same key until the token
+/// expires.
 pub async fn request_admission(
     host: &Host,
     target: &JoinTarget,
@@ -125,7 +125,7 @@ pub async fn request_admission(
     Ok(answer)
 }
 
-/// Checks that the membership on offer is in the cluster of the pinned key, and for our own key.
+/// Checks that the offered membership is in the pinned cluster and for this server's key.
 fn check_place(
     target: &JoinTarget,
     cluster_id: &[u8],
@@ -168,7 +168,7 @@ fn check_place(
     Ok(())
 }
 
-/// What is taken from a statement once it is verified.
+/// The relevant fields of a verified statement.
 #[derive(Debug)]
 struct VerifiedStatement {
     trust: ClusterAuthorities,
@@ -177,10 +177,10 @@ struct VerifiedStatement {
     log_vkey: String,
 }
 
-/// Epoch and bundle sequence of a server that answers, in a statement of the pinned key.
+/// Fetches a server's epoch and bundle sequence from a statement signed by the pinned key.
 ///
 /// # Errors
-/// When it does not answer, or its statement cannot be trusted.
+/// If the server does not respond, or its statement fails verification.
 pub async fn fetch_epoch_and_bundle_sequence(
     host: &Host,
     target: &JoinTarget,
@@ -188,10 +188,10 @@ pub async fn fetch_epoch_and_bundle_sequence(
     Ok(believed(host, target).await?.position)
 }
 
-/// The epoch of a server that answers, and the key of the audit log that it writes.
+/// Fetches a server's epoch and the key of its audit log.
 ///
 /// # Errors
-/// As [`fetch_epoch_and_bundle_sequence`].
+/// As for [`fetch_epoch_and_bundle_sequence`].
 pub async fn fetch_epoch_and_log_key(
     host: &Host,
     target: &JoinTarget,
@@ -217,7 +217,7 @@ async fn believed(host: &Host, target: &JoinTarget) -> Result<VerifiedStatement,
     believe(target, &answer, &nonce, host.clock.now())
 }
 
-/// Checks a statement and returns what matters of it.
+/// Verifies a statement's signature, nonce, trust domain and age.
 fn believe(
     target: &JoinTarget,
     answer: &GetStatementResponse,
@@ -348,7 +348,7 @@ mod tests {
         }
     }
 
-    /// An own key's request, and the place number 2 that a cluster under `key` gives it.
+    /// Returns the response that admits `spki` as node 2 of a cluster with the trust-domain key `key`.
     fn place(key: &TrustDomainKey, spki: &[u8]) -> JoinResponse {
         let name = PeerName {
             trust_domain: TrustDomain::parse("example.org").unwrap(),

@@ -1,12 +1,11 @@
-//! Servers of this cluster that run in another epoch.
+//! Detects servers of this cluster that are running in a different epoch.
 //!
-//! A cluster that is restored, or goes on with less than half of its servers, begins a new epoch with one server. If servers
-//! of the epoch before run again, both parts issue the same identities, and neither knows what the other withdraws.
+//! A cluster that is restored, or recovered from a minority of its servers, starts a new epoch with one server
+//! (`restore`). If servers of the previous epoch come back, both parts issue the same identities and neither sees the
+//! other's revocations.
 //!
-//! Always: only a fresh statement under the trust-domain key counts, so nobody else can make a server suspect another. This
-//! job stops nothing: an operator decides.
-//!
-//! Not here: beginning an epoch (`restore`).
+//! Only a fresh statement signed by the trust-domain key is accepted as evidence, so a third party cannot cause a false
+//! alarm. The job only reports the split; an operator must resolve it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,12 +23,12 @@ use crate::authority::statement::trust_domain_pin;
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// How often it is looked.
+/// How often other servers are probed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a server may take to answer.
+/// Timeout of each probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Looks until the server ends.
+/// Probes for other epochs until shutdown.
 pub async fn watch_for_other_epochs(context: ServerContext) {
     let mut schedule = PeriodicSchedule::new(
         CHECK_INTERVAL,
@@ -44,7 +43,7 @@ pub async fn watch_for_other_epochs(context: ServerContext) {
             .read(|state| EpochSearch::of(state, &answering));
         let Some(search) = asked else { continue };
         let found = search.run(&context.host).await;
-        // A server that has just started learns of an epoch a moment after the others.
+        // Require two consecutive sightings: a server that has just started learns of a new epoch slightly late.
         let (certain, new): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|one| suspected.contains(one));
         suspected = [&*certain, &new].concat();
@@ -84,7 +83,7 @@ fn warn_of_other_part(part: &OtherPart, own: u64) {
     }
 }
 
-/// Whom to ask, and what only a server of another epoch answers.
+/// The servers to probe, and the local epoch to compare with theirs.
 struct EpochSearch {
     epoch: u64,
     log_key: String,
@@ -95,7 +94,7 @@ struct EpochSearch {
 }
 
 impl EpochSearch {
-    /// Members that do not speak with this server, and servers that the cluster went on without.
+    /// Selects the unreachable members, and the servers that were left behind when this epoch started.
     fn of(state: &State, answering: &BTreeSet<u64>) -> Option<Self> {
         let silent = state
             .servers()
@@ -126,7 +125,7 @@ impl EpochSearch {
                 tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch_and_log_key(host, &door))
                     .await;
             let (epoch, log_key) = answer.ok()?.ok()?;
-            // Two servers that went on separately began the same epoch, each with a log of its own.
+            // Two servers that were recovered separately have the same epoch number but different logs.
             let is_other = epoch != self.epoch || log_key != self.log_key;
             is_other.then(|| OtherPart {
                 name: name.clone(),

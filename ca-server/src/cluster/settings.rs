@@ -1,10 +1,8 @@
-//! The settings that hold for the whole cluster: changing them, and comparing them with a server's file.
+//! Updates the cluster-wide settings, and compares them with a server's configuration file.
 //!
-//! Always: a change names what it changes, and leaves the rest as it is; lifetimes that do not fit into each
-//! other are refused. The file of a server changes nothing once there is a cluster.
-//!
-//! Not here: the settings that a cluster begins with (`app::create_cluster`), and what follows from a change
-//! (`state::settings`).
+//! An update changes only the settings that it specifies, and inconsistent TTLs are rejected. A configuration file only
+//! provides the initial settings (`app::create_cluster`) and has no effect on them afterwards. The effects of a change
+//! are in `state::settings`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,13 +19,13 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::FORMAT_WITHDRAWALS;
 
-/// Shows and changes the settings.
+/// The CLI command that shows and changes the settings.
 const COMMAND: &str = "mintmark cluster settings";
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
-/// How long keys for services outside last when nobody says.
+/// Default lifetime of the long-lived JWT keys used with external services.
 const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
-/// How long something is kept that is never erased.
+/// The retention value for events that are never erased.
 pub const RETENTION_FOREVER: &str = "forever";
 
 /// Requested settings; `None` leaves a setting unchanged.
@@ -35,18 +33,17 @@ pub const RETENTION_FOREVER: &str = "forever";
 pub struct SettingsUpdate {
     ttl: RequestedTtls,
     pq: Option<PqMode>,
-    /// Empty: tokens name no issuer.
+    /// If empty, tokens have no issuer claim.
     jwt_issuer: Option<String>,
     development: Option<bool>,
     jwt_key: Option<JwtKey>,
-    /// 0: the usual one.
+    /// 0 selects the default.
     jwt_key_life_seconds: Option<u64>,
-    /// How long audit leaves are kept.
     retention_update: RetentionUpdate,
     provider: ProviderUpdate,
 }
 
-/// Seconds for each class of audit leaves; 0: for ever.
+/// Retention of each class of audit events, in seconds. 0 means forever.
 #[derive(Debug, Clone, Copy, Default)]
 struct RetentionUpdate {
     issuances: Option<u64>,
@@ -54,19 +51,19 @@ struct RetentionUpdate {
     changes: Option<u64>,
 }
 
-/// The same for the identity provider.
+/// Requested identity provider settings; `None` leaves a setting unchanged.
 #[derive(Debug, Clone, Default)]
 struct ProviderUpdate {
-    /// Empty: nobody signs in by a browser.
+    /// If empty, browser sign-in is disabled.
     issuer: Option<String>,
     client_id: Option<String>,
-    /// Empty: the usual one.
+    /// If empty, the default claim is used.
     groups_claim: Option<String>,
     second_factor_acr: Option<Vec<String>>,
     second_factor_amr: Option<Vec<String>>,
 }
 
-/// The claim in which most providers name groups.
+/// The claim in which most providers list groups.
 const DEFAULT_GROUPS_CLAIM: &str = "groups";
 
 impl ProviderUpdate {
@@ -89,7 +86,7 @@ impl ProviderUpdate {
         })
     }
 
-    /// The provider with what is wanted of it; none if it has no issuer.
+    /// Applies the update to `provider`. Returns `None` if the result has no issuer.
     fn applied_to(&self, provider: Option<&Provider>) -> Option<Provider> {
         let before = provider.cloned().unwrap_or_default();
         let or = |wanted: &Option<String>, before| wanted.clone().unwrap_or(before);
@@ -147,19 +144,19 @@ impl From<&Config> for SettingsUpdate {
             ttl: config.ttl,
             pq: config.pq,
             jwt_issuer: config.jwt_issuer.clone(),
-            // A file without this key does not ask for production.
+            // Omitting this key does not request production mode.
             development: config.development.then_some(true),
             jwt_key: None,
             jwt_key_life_seconds: None,
             retention_update: RetentionUpdate::default(),
-            // People sign in at the cluster, whatever one server says.
+            // Sign-in is configured for the cluster, never in a server's file.
             provider: ProviderUpdate::default(),
         }
     }
 }
 
 impl SettingsUpdate {
-    /// These settings with what is wanted in them.
+    /// Returns `settings` with this update applied.
     fn applied_to(&self, settings: &Settings) -> Result<Settings, TtlError> {
         let or_kept = |wanted: Option<Duration>, seconds: u64| {
             Some(wanted.unwrap_or(Duration::from_secs(seconds)))
@@ -213,11 +210,11 @@ impl SettingsUpdate {
     }
 }
 
-/// Changes the cluster's settings; returns them as they were and as they are. What is so already needs no
-/// command, so that a request may be repeated.
+/// Updates the cluster's settings, and returns the old and new values. An update that changes nothing proposes no
+/// command, so the request is idempotent.
 ///
 /// # Errors
-/// When they do not fit together, somebody else changes them at the same time, or there is no quorum.
+/// If the settings are inconsistent, were changed concurrently, or there is no quorum.
 pub async fn update_settings(
     guard: &RequestGuard,
     actor: Actor,
@@ -237,7 +234,7 @@ pub async fn update_settings(
         return Ok((before, after));
     }
     if after.jwt_key() != JwtKey::ShortLived {
-        // Servers of the last release would not see this setting.
+        // Servers of the previous release would ignore this setting.
         guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     }
     let body = command::Body::ChangeSettings(ChangeSettings {
@@ -249,7 +246,8 @@ pub async fn update_settings(
     Ok((before, Settings { revision, ..after }))
 }
 
-/// Every setting by its key, with its value as it is written in a server's file. Those of the audit log stand in no file.
+/// Lists all settings as keys and values in configuration file syntax. The audit settings have no equivalent in the
+/// file.
 #[must_use]
 pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
     let provider = settings.provider.clone().unwrap_or_default();
@@ -302,18 +300,18 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
     ]
 }
 
-/// A setting that is not the same twice.
+/// A setting whose value differs between two versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SettingChange {
-    /// Its key in a server's file.
+    /// The setting's configuration key.
     pub key: &'static str,
     /// Value before the change.
     pub before: String,
-    /// The other one.
+    /// Value after the change.
     pub after: String,
 }
 
-/// What differs between two states of the settings.
+/// Lists the settings that differ.
 #[must_use]
 pub fn diff_settings(before: &Settings, after: &Settings) -> Vec<SettingChange> {
     let pairs = to_key_values(before).into_iter().zip(to_key_values(after));
@@ -328,17 +326,17 @@ pub fn diff_settings(before: &Settings, after: &Settings) -> Vec<SettingChange> 
 pub struct ConfigDrift {
     /// Each setting with both values.
     pub description: String,
-    /// What to run, if the file is right.
+    /// The command that applies the file's values to the cluster.
     pub fix_command: String,
 }
 
 impl ConfigDrift {
-    /// Compares a server's file with the cluster's settings; `None` if the file says nothing else.
+    /// Compares a server's file with the cluster's settings. Returns `None` if they agree.
     #[must_use]
     pub fn between(config: &Config, cluster_settings: &Settings) -> Option<Self> {
         let wanted = SettingsUpdate::from(config);
-        // Where the other lifetimes of the cluster do not fit those of the file, they would have to change too:
-        // to what a new cluster would make of the file.
+        // If the file's TTLs conflict with the cluster's other TTLs, those must change too. Use the values that a new
+        // cluster would derive from the file.
         let of_file = wanted.applied_to(cluster_settings).or_else(|_| {
             let made = TtlPolicy::resolve(config.ttl)?;
             let ttl = RequestedTtls {
@@ -369,7 +367,7 @@ impl ConfigDrift {
     }
 }
 
-/// The flag of the command that makes this change, as a shell takes it.
+/// Formats a change as a shell-quoted command-line flag.
 fn flag(change: &SettingChange) -> String {
     let name = change.key.trim_start_matches("settings.");
     let name = name.replace(['.', '_'], "-");
@@ -402,7 +400,7 @@ mod tests {
         }
     }
 
-    /// A server's file that says this, and what every file must say.
+    /// Returns a configuration with the given text and the required keys.
     fn file(says: &str) -> Config {
         let text = format!(
             "trust_domain = \"example.org\"\ndata_dir = \"/data\"\nlisten.advertise_api = \"a:1\"\n\

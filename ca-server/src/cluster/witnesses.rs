@@ -1,8 +1,7 @@
-//! The witnesses of the audit log, as operators see and change them.
+//! Shows and changes the witness settings of the audit log.
 //!
-//! Always: a policy whose witnesses cannot be asked is refused before it reaches the log.
-//!
-//! Not here: asking them (`mintmark_audit::witnesses`), and what follows when they are missing (`state::witnesses`).
+//! A policy with an invalid witness URL is rejected before it is proposed. `mintmark_audit::witnesses` contacts the
+//! witnesses, and `state::witnesses` defines what happens when they are unavailable.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{ChangeWitnessesRequest, Witnesses};
@@ -15,10 +14,11 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, State};
 
-/// Changes what is given. Without anything nothing is changed, and what is shown is fresh.
+/// Applies the fields that are set. An empty request changes nothing, but catches up with the leader so that the status
+/// is current.
 ///
 /// # Errors
-/// When the change is not possible, or there is no quorum.
+/// If the change is invalid, or there is no quorum.
 pub async fn change_witnesses(
     guard: &RequestGuard,
     actor: Actor,
@@ -53,7 +53,7 @@ fn check_addresses(policy: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// How the witnesses stand; `None` before there is a cluster.
+/// Returns the witness status, or `None` before the cluster is initialized.
 #[must_use]
 pub fn witness_status(state: &State, now: Timestamp) -> Option<Witnesses> {
     let record = state.witness_status().cloned().unwrap_or_default();

@@ -1,10 +1,8 @@
-//! The caller of a request, and the proof that it may do what it asks.
+//! The caller of a request, and the permit that authorizes it. The role table is in `roles`.
 //!
-//! Always: a caller with an identity comes from a verified X.509-SVID and replicated state, never from
-//! anything the request says. A permit is made by `decide` alone, is not `Clone`, names its actor, and gives the only
-//! view of what callers are told of the state.
-//!
-//! Not here: the table of roles (`roles`).
+//! A caller's identity comes from a verified X.509-SVID and the replicated state, never from request fields. Only
+//! `decide` creates a permit. A permit is not `Clone`, identifies its actor, and provides the only view of the state
+//! from which responses may be built.
 
 use std::collections::BTreeSet;
 
@@ -21,30 +19,30 @@ use thiserror::Error;
 use super::{Action, CallerRole, ScopedState};
 use crate::state::State;
 
-/// Why an agent's SVID is not accepted, although it verifies.
+/// The reason why an agent's SVID is rejected even though it verifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AgentDenial {
-    /// Its SVID has expired since the connection was made.
+    /// The SVID has expired since the connection was established.
     #[error("its SVID expired")]
     Expired,
-    /// No such node is attested: it was evicted, or never was.
+    /// The node was evicted or never attested.
     #[error("it is not attested, or was evicted")]
     NotAttested,
     /// A newer SVID of the same agent is in use.
     #[error("a newer SVID of this agent is in use")]
     NotActive,
-    /// It is banned.
+    /// The agent is banned.
     #[error("it is banned")]
     Banned,
 }
 
-/// Why an operator's SVID is not accepted, although it verifies.
+/// The reason why an operator's SVID is rejected even though it verifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperatorDenial {
-    /// The operator does not exist, or has not signed in lately.
+    /// The operator does not exist, or has not signed in recently.
     #[error("nobody has signed in as this operator lately")]
     Unknown,
-    /// The time between two sign-ins is over.
+    /// The session has ended.
     #[error("the session has ended")]
     SignedOut,
     /// The operator is suspended.
@@ -52,66 +50,66 @@ pub enum OperatorDenial {
     Suspended,
 }
 
-/// An attested agent that showed its current SVID.
+/// An attested agent that presented its current SVID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentCaller {
     pub id: SpiffeId,
-    /// Serial number of the SVID it showed.
+    /// Serial number of the presented SVID.
     pub serial: Serial,
-    /// When that SVID ends.
+    /// Expiry of the presented SVID.
     pub not_after: Timestamp,
 }
 
-/// What is known of a caller.
+/// The authenticated identity of a caller.
 #[derive(Debug, Clone)]
 pub enum CallerIdentity {
-    /// Connected to the private Unix socket.
+    /// The caller is connected to the admin socket.
     Local,
     /// The caller presented no certificate.
     Anonymous,
-    /// Shows an SVID that verified when the connection was made, and does not any more.
+    /// The caller's SVID verified when the connection was established, but no longer does.
     ExpiredSvid(String),
-    /// Shows an SVID that none of the authorities signed that this cluster obeys: the authority was revoked, or belongs to
-    /// somebody else below the same root.
+    /// The caller's SVID was not signed by a trusted authority: its issuer was revoked, or is a different CA under the
+    /// same root.
     UntrustedSvid(String),
-    /// Shows an X.509-SVID that verifies.
+    /// The caller presented a valid X.509-SVID.
     Svid {
         id: SpiffeId,
-        /// SHA-256 of its key, if it is an operator's: each session has its own.
+        /// For an operator, the SHA-256 hash of the key, which is unique to the session.
         key_sha256: Option<[u8; 32]>,
-        /// Whether an entry of this ID is marked `admin`.
+        /// Whether an entry for this ID is marked `admin`.
         admin: bool,
-        /// For an agent's ID: whether it is accepted.
+        /// For an agent ID, whether the agent is accepted.
         agent: Option<Result<AgentCaller, AgentDenial>>,
-        /// Roles by grants, once there are any.
+        /// The granted roles, if governance is enabled.
         scoped_roles: Option<Result<ScopedRoles, OperatorDenial>>,
-        /// Whether others approve critical actions here.
+        /// Whether critical actions go through approval.
         approvals_enabled: bool,
     },
 }
 
-/// Who asks, and from where.
+/// A caller's identity and source address.
 #[derive(Debug, Clone)]
 pub struct Caller {
     identity: CallerIdentity,
     source: String,
 }
 
-/// What replicated state knows of the SPIFFE ID that a caller shows.
+/// The rights that the replicated state assigns to a caller's SPIFFE ID.
 #[derive(Debug, Clone)]
 pub struct CallerRights {
-    /// An entry of this ID is marked `admin`.
+    /// Whether an entry for this ID is marked `admin`.
     pub admin: bool,
-    /// For an agent's ID: whether it is accepted, and with which serial number.
+    /// For an agent ID, the accepted serial number or the reason for rejection.
     pub agent: Option<Result<Serial, AgentDenial>>,
-    /// Roles by grants, or why an operator has none; nothing before governance was enabled.
+    /// The granted roles, or the reason why an operator is rejected. `None` until governance is enabled.
     pub roles: Option<Result<ScopedRoles, OperatorDenial>>,
-    /// Others approve critical actions, so that they can be asked for from afar.
+    /// Whether critical actions go through approval, and can therefore be requested remotely.
     pub approvals_enabled: bool,
 }
 
 impl Caller {
-    /// A process connected to the private Unix socket.
+    /// Creates a caller on the admin socket.
     #[must_use]
     pub fn local() -> Self {
         Self {
@@ -120,7 +118,7 @@ impl Caller {
         }
     }
 
-    /// Somebody without an identity, connected from `source`.
+    /// Creates an unauthenticated caller connected from `source`.
     #[must_use]
     pub fn anonymous(source: String) -> Self {
         Self {
@@ -129,7 +127,7 @@ impl Caller {
         }
     }
 
-    /// Somebody whose SVID no longer verifies.
+    /// Creates a caller whose SVID no longer verifies.
     #[must_use]
     pub fn with_expired_svid(problem: String, source: String) -> Self {
         Self {
@@ -138,7 +136,7 @@ impl Caller {
         }
     }
 
-    /// Somebody whose SVID is of an authority that this cluster does not obey.
+    /// Creates a caller whose SVID is from an untrusted authority.
     #[must_use]
     pub fn with_untrusted_svid(problem: String, source: String) -> Self {
         Self {
@@ -147,7 +145,7 @@ impl Caller {
         }
     }
 
-    /// The holder of a verified SVID.
+    /// Creates a caller with a verified SVID.
     #[must_use]
     pub fn verified(svid: &VerifiedX509Svid, caller_rights: CallerRights, source: String) -> Self {
         let id = svid.spiffe_id.clone();
@@ -178,7 +176,7 @@ impl Caller {
         }
     }
 
-    /// Whether critical actions can be asked for, for others to approve.
+    /// Returns true if the caller can submit critical actions for approval.
     #[must_use]
     pub fn can_request_approval(&self) -> bool {
         matches!(
@@ -190,13 +188,12 @@ impl Caller {
         )
     }
 
-    /// What is known of the caller.
     #[must_use]
     pub fn identity(&self) -> &CallerIdentity {
         &self.identity
     }
 
-    /// The roles the caller has.
+    /// Returns the caller's built-in roles.
     #[must_use]
     pub fn roles(&self) -> BTreeSet<CallerRole> {
         let mut roles = BTreeSet::from([CallerRole::Anyone]);
@@ -215,7 +212,7 @@ impl Caller {
         roles
     }
 
-    /// The actor of the caller's role that allows this somewhere, if there is one.
+    /// Returns the caller as a role holder if a granted role gives it this permission in any scope.
     pub(super) fn role_holder(&self, permission: Permission) -> Option<RoleHolder> {
         let CallerIdentity::Svid {
             id,
@@ -232,7 +229,7 @@ impl Caller {
         })
     }
 
-    /// Whose attempts to get in are counted together: those from one address, of IPv6 from one /64.
+    /// Returns the key for per-address rate limits: the IP address, or the /64 for IPv6.
     #[must_use]
     pub fn rate_limit_address(&self) -> String {
         let address = self.source.parse();
@@ -242,7 +239,7 @@ impl Caller {
         )
     }
 
-    /// What rate limits count by: an identity, or else the address.
+    /// Returns the key for per-caller rate limits: the identity if authenticated, otherwise the address.
     #[must_use]
     pub fn rate_limit_key(&self) -> String {
         match &self.identity {
@@ -256,13 +253,13 @@ impl Caller {
         }
     }
 
-    /// Where the caller is connected from.
+    /// Returns the caller's source address.
     #[must_use]
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// The actor that the caller is in this role.
+    /// Returns the actor that represents the caller in this role.
     fn actor(&self, role: CallerRole) -> Actor {
         let (kind, id) = match (role, &self.identity) {
             (CallerRole::Local, _) => (Kind::Local, None),
@@ -279,7 +276,7 @@ impl Caller {
     }
 }
 
-/// Proof that a caller may do one thing, once.
+/// Proof that a caller is authorized to perform one action, once.
 #[derive(Debug)]
 #[must_use = "a permit that is not used permits nothing"]
 pub struct Permit {
@@ -289,23 +286,23 @@ pub struct Permit {
     permit_basis: PermitBasis,
 }
 
-/// By what somebody may do something.
+/// The basis on which a permit was granted.
 #[derive(Debug)]
 enum PermitBasis {
-    /// By what the caller is.
+    /// A built-in caller role.
     Standing,
-    /// By roles that were granted.
+    /// Roles from grants.
     Roles(RoleHolder),
 }
 
-/// Who has roles by grants.
+/// An identity that has roles from grants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RoleHolder {
     id: SpiffeId,
     key_sha256: Option<[u8; 32]>,
 }
 
-/// SHA-256 of the key of an operator's SVID.
+/// Returns the SHA-256 hash of the SVID's key if it is an operator's SVID.
 #[must_use]
 pub fn operator_key_hash(svid: &VerifiedX509Svid) -> Option<[u8; 32]> {
     svid.spiffe_id.operator()?;
@@ -313,7 +310,7 @@ pub fn operator_key_hash(svid: &VerifiedX509Svid) -> Option<[u8; 32]> {
 }
 
 impl Permit {
-    /// Only `policy::decide` grants.
+    /// Only `policy::decide` calls this.
     pub(super) fn grant(caller: &Caller, action: Action, role: CallerRole) -> Self {
         let agent = match caller.identity() {
             CallerIdentity::Svid {
@@ -330,7 +327,7 @@ impl Permit {
         }
     }
 
-    /// The same for an operator with a role that allows it.
+    /// Like `grant`, for an operator whose granted role allows the action.
     pub(super) fn grant_by_role(action: Action, holder: RoleHolder) -> Self {
         Self {
             action,
@@ -340,25 +337,25 @@ impl Permit {
         }
     }
 
-    /// The same permit, for an actor with what was allowed to it.
+    /// Replaces the actor with one that carries an authorization.
     pub fn with_authorized_actor(self, actor: Actor) -> Self {
         Self { actor, ..self }
     }
 
-    /// Whether the caller may do it by a role, which somebody can have ended a moment ago.
+    /// Returns true if the permit rests on a granted role, which may have just been revoked.
     #[must_use]
     pub fn is_granted_by_role(&self) -> bool {
         matches!(self.permit_basis, PermitBasis::Roles(_))
     }
 
-    /// The state as far as the caller sees it. Roles are read from that same state: one that ended since the permit
-    /// was given shows nothing.
+    /// Returns the caller's view of the state. Roles are read from the same state, so a role that has ended since the
+    /// permit was issued reveals nothing.
     #[must_use]
     pub fn view<'a>(&self, state: &'a State) -> ScopedState<'a> {
         ScopedState::new(state, self.permitted_scopes(state, Permission::Read))
     }
 
-    /// Where the caller may do something of this kind, by the same state.
+    /// Returns the scopes in which the caller has this permission according to `state`.
     #[must_use]
     pub fn permitted_scopes(&self, state: &State, permission: Permission) -> PermittedScopes {
         match &self.permit_basis {
@@ -376,13 +373,13 @@ impl Permit {
         self.action
     }
 
-    /// Who acts, as commands and audit leaves name it.
+    /// Returns the actor as it is recorded in commands and audit events.
     #[must_use]
     pub fn actor(&self) -> &Actor {
         &self.actor
     }
 
-    /// The agent that acts, where one does.
+    /// Returns the calling agent, if the caller is one.
     #[must_use]
     pub fn agent(&self) -> Option<&AgentCaller> {
         self.agent.as_ref()

@@ -1,24 +1,22 @@
-//! Actions, and who may perform each.
+//! The table of actions, one per RPC, and the roles that may perform them.
 //!
-//! Always: the table is SPIRE's default policy for SPIRE's methods, so that its agents, command line
-//! and API clients find what they expect; an action is one RPC. What operators may do besides follows from the kind
-//! of act that an action is; one without a kind is for no operator.
-//!
-//! Not here: which role of an operator allows which kind of act (`mintmark_identity::role`).
+//! For SPIRE's methods the table matches SPIRE's default policy, so that its agents, CLI and API clients behave as
+//! expected. Operators are authorized by the action's permission, which `mintmark_identity::role` maps to operator
+//! roles. No operator role grants an action that has no permission.
 
 use mintmark_identity::role::{self, Permission};
 use mintmark_runtime::metrics::svids::SvidKind;
 
-/// What a caller is, as far as policy is concerned.
+/// A built-in role that follows from how the caller authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CallerRole {
-    /// Connected to the private Unix socket.
+    /// Connected to the admin socket.
     Local,
     /// Holds an X.509-SVID whose entry is marked `admin`.
     Admin,
     /// An attested agent with its current SVID.
     Agent,
-    /// Whoever can connect.
+    /// Any caller, authenticated or not.
     Anyone,
 }
 
@@ -27,34 +25,34 @@ const ADMINS_AND_AGENTS: &[CallerRole] = &[CallerRole::Local, CallerRole::Admin,
 const LOCAL: &[CallerRole] = &[CallerRole::Local];
 const AGENTS: &[CallerRole] = &[CallerRole::Agent];
 const ANYONE: &[CallerRole] = &[CallerRole::Anyone];
-/// Only operators, by their roles.
+/// No built-in role; only operators with a granted role qualify.
 const NOBODY: &[CallerRole] = &[];
 
 macro_rules! actions {
     (@act) => { None };
     (@act $act:ident) => { Some(Permission::$act) };
     ($($(#[$doc:meta])* $variant:ident = $name:literal, $roles:ident $(, $act:ident)?;)*) => {
-        /// One thing a caller can ask for.
+        /// An operation that a caller can request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Action { $($(#[$doc])* $variant,)* }
 
         impl Action {
-            /// Every action, in order.
+            /// All actions, in table order.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The name that logs and errors use.
+            /// Returns the name used in logs and errors.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// Roles that may perform the action.
+            /// Returns the built-in roles that may perform the action.
             #[must_use]
             pub const fn roles(self) -> &'static [CallerRole] {
                 match self { $(Self::$variant => $roles,)* }
             }
 
-            /// What kind of act it is for operators, if they may do it at all.
+            /// Returns the permission that an operator needs, or `None` if no operator role allows the action.
             #[must_use]
             pub const fn permission(self) -> Option<Permission> {
                 match self { $(Self::$variant => actions!(@act $($act)?),)* }
@@ -78,9 +76,9 @@ actions! {
     AttestAgent = "agent.AttestAgent", ANYONE;
     /// Renew an agent's SVID.
     RenewAgent = "agent.RenewAgent", AGENTS;
-    /// Make a join token.
+    /// Create a join token.
     CreateJoinToken = "agent.CreateJoinToken", ADMINS, Register;
-    /// Report what an agent serves.
+    /// Report an agent's status.
     PostStatus = "agent.PostStatus", AGENTS;
     /// Count entries.
     CountEntries = "entry.CountEntries", ADMINS, Read;
@@ -90,27 +88,27 @@ actions! {
     GetEntry = "entry.GetEntry", ADMINS, Read;
     /// Create entries.
     BatchCreateEntry = "entry.BatchCreateEntry", ADMINS, RegisterTemporarily;
-    /// Change entries.
+    /// Update entries.
     BatchUpdateEntry = "entry.BatchUpdateEntry", ADMINS, Register;
     /// Delete entries.
     BatchDeleteEntry = "entry.BatchDeleteEntry", ADMINS, Unregister;
     /// Read the entries that the calling agent may serve.
     GetAuthorizedEntries = "entry.GetAuthorizedEntries", AGENTS;
-    /// The same, in pages.
+    /// Read the calling agent's entries incrementally.
     SyncAuthorizedEntries = "entry.SyncAuthorizedEntries", AGENTS;
     /// Read the trust bundle.
     GetBundle = "bundle.GetBundle", ANYONE;
-    /// Count bundles, list federated ones.
+    /// Count bundles, or list federated bundles.
     CountBundles = "bundle.CountBundles", ADMINS, ReadClusterWide;
-    /// Add authorities of others to the trust bundle.
+    /// Add foreign authorities to the trust bundle.
     AppendBundle = "bundle.AppendBundle", ADMINS, GrantPrivileges;
-    /// Begin to keep bundles of other trust domains.
+    /// Create federated bundles.
     BatchCreateFederatedBundle = "bundle.BatchCreateFederatedBundle", ADMINS, GrantPrivileges;
-    /// Change them.
+    /// Update federated bundles.
     BatchUpdateFederatedBundle = "bundle.BatchUpdateFederatedBundle", ADMINS, GrantPrivileges;
-    /// Either of both.
+    /// Create or update federated bundles.
     BatchSetFederatedBundle = "bundle.BatchSetFederatedBundle", ADMINS, GrantPrivileges;
-    /// Delete them.
+    /// Delete federated bundles.
     BatchDeleteFederatedBundle = "bundle.BatchDeleteFederatedBundle", ADMINS, RevokeAccess;
     /// Read a federated bundle.
     GetFederatedBundle = "bundle.GetFederatedBundle", ADMINS_AND_AGENTS, ReadClusterWide;
@@ -118,103 +116,103 @@ actions! {
     MintX509Svid = "svid.MintX509SVID", ADMINS, GrantPrivileges;
     /// Mint a JWT-SVID without an entry.
     MintJwtSvid = "svid.MintJWTSVID", ADMINS, GrantPrivileges;
-    /// Issue X.509-SVIDs by entry.
+    /// Issue X.509-SVIDs for entries.
     BatchNewX509Svid = "svid.BatchNewX509SVID", AGENTS;
-    /// Issue a JWT-SVID by entry.
+    /// Issue a JWT-SVID for an entry.
     NewJwtSvid = "svid.NewJWTSVID", AGENTS;
-    /// List where bundles of other trust domains are fetched.
+    /// List federation relationships.
     ListFederationRelationships = "trustdomain.ListFederationRelationships", ADMINS, ReadClusterWide;
-    /// Show where one is fetched.
+    /// Show a federation relationship.
     GetFederationRelationship = "trustdomain.GetFederationRelationship", ADMINS, ReadClusterWide;
-    /// Federate with other trust domains.
+    /// Create federation relationships.
     BatchCreateFederationRelationship = "trustdomain.BatchCreateFederationRelationship", ADMINS, GrantPrivileges;
-    /// Change where their bundles are fetched.
+    /// Update federation relationships.
     BatchUpdateFederationRelationship = "trustdomain.BatchUpdateFederationRelationship", ADMINS, GrantPrivileges;
-    /// End federations.
+    /// Delete federation relationships.
     BatchDeleteFederationRelationship = "trustdomain.BatchDeleteFederationRelationship", ADMINS, RevokeAccess;
     /// Fetch the bundle of another trust domain now.
     RefreshBundle = "trustdomain.RefreshBundle", ADMINS, GrantPrivileges;
-    /// Show the JWT authorities as SPIRE sorts them.
+    /// Show the JWT authorities in SPIRE's format.
     GetJwtAuthorityState = "localauthority.GetJWTAuthorityState", ADMINS, ReadClusterWide;
     /// Prepare a JWT authority.
     PrepareJwtAuthority = "localauthority.PrepareJWTAuthority", LOCAL;
-    /// Let it sign.
+    /// Activate a JWT authority.
     ActivateJwtAuthority = "localauthority.ActivateJWTAuthority", LOCAL;
     /// Taint an old JWT authority.
     TaintJwtAuthority = "localauthority.TaintJWTAuthority", LOCAL;
-    /// Revoke it.
+    /// Revoke an old JWT authority.
     RevokeJwtAuthority = "localauthority.RevokeJWTAuthority", LOCAL;
-    /// Show the X.509 authorities as SPIRE sorts them.
+    /// Show the X.509 authorities in SPIRE's format.
     GetX509AuthorityState = "localauthority.GetX509AuthorityState", ADMINS, ReadClusterWide;
     /// Prepare an X.509 authority.
     PrepareX509Authority = "localauthority.PrepareX509Authority", LOCAL;
-    /// Let it sign.
+    /// Activate an X.509 authority.
     ActivateX509Authority = "localauthority.ActivateX509Authority", LOCAL;
     /// Taint an old X.509 authority.
     TaintX509Authority = "localauthority.TaintX509Authority", LOCAL;
-    /// Taint the old authorities below an upstream one.
+    /// Taint the old authorities under an upstream CA.
     TaintX509UpstreamAuthority = "localauthority.TaintX509UpstreamAuthority", LOCAL;
     /// Revoke an old X.509 authority.
     RevokeX509Authority = "localauthority.RevokeX509Authority", LOCAL;
-    /// Revoke the old authorities below an upstream one.
+    /// Revoke the old authorities under an upstream CA.
     RevokeX509UpstreamAuthority = "localauthority.RevokeX509UpstreamAuthority", LOCAL;
-    /// Show how much a server logs.
+    /// Show a server's log level.
     GetLogger = "logger.GetLogger", LOCAL;
-    /// Change how much it logs.
+    /// Set the log level.
     SetLogLevel = "logger.SetLogLevel", LOCAL;
-    /// Let it log as much as at its start.
+    /// Reset the log level to its initial value.
     ResetLogLevel = "logger.ResetLogLevel", LOCAL;
-    /// Show numbers about a server.
+    /// Show a server's debug statistics.
     GetDebugInfo = "debug.GetInfo", LOCAL;
-    /// Show what others need to federate with this trust domain.
+    /// Get an invitation to federate with this trust domain.
     GetInvitation = "mintmark.federation.GetInvitation", ADMINS, ReadClusterWide;
-    /// List the trust domains that this one federates with.
+    /// List the federated trust domains.
     ListFederatedDomains = "mintmark.federation.ListDomains", ADMINS, ReadClusterWide;
-    /// End a federation.
+    /// Remove a federated trust domain.
     RemoveFederatedDomain = "mintmark.federation.RemoveDomain", ADMINS, RevokeAccess;
-    /// Read a statement of the trust-domain key.
+    /// Fetch a statement signed by the trust-domain key.
     GetStatement = "mintmark.agent.GetStatement", ANYONE;
-    /// Get a nonce for a resume.
+    /// Get a nonce for resuming.
     GetResumeNonce = "mintmark.agent.GetResumeNonce", ANYONE;
-    /// Come back with the last accepted key.
+    /// Resume as an agent with the last accepted key.
     Resume = "mintmark.agent.Resume", ANYONE;
-    /// Follow what the calling agent may serve.
+    /// Stream updates to the calling agent.
     Sync = "mintmark.agent.Sync", AGENTS;
-    /// Issue X.509-SVIDs by entry, or renew the agent's own.
+    /// Issue X.509-SVIDs for entries, or renew the agent's own.
     IssueX509 = "mintmark.agent.IssueX509", AGENTS;
-    /// Issue a JWT-SVID by entry.
+    /// Issue a JWT-SVID for an entry.
     IssueJwt = "mintmark.agent.IssueJwt", AGENTS;
-    /// Prove that the log has an SVID which the calling agent got.
+    /// Prove that an SVID issued to the calling agent is in the audit log.
     ProveIssuance = "mintmark.agent.ProveIssuance", AGENTS;
-    /// Read what identifies the audit log.
+    /// Read the audit log's identity and size.
     GetLogInfo = "mintmark.audit.GetLogInfo", ADMINS, Read;
     /// Follow the audit log.
     TailAudit = "mintmark.audit.Tail", ADMINS, Read;
-    /// Find leaves of the audit log.
+    /// Search the audit log.
     SearchAudit = "mintmark.audit.Search", ADMINS, Read;
     /// Read the latest checkpoint.
     GetCheckpoint = "mintmark.audit.GetCheckpoint", ANYONE;
     /// Prove that a leaf is in the log.
     GetInclusionProof = "mintmark.audit.GetInclusionProof", ANYONE;
-    /// Copy the log, with its leaves.
+    /// Read a tile of the audit log, including its events.
     GetTile = "mintmark.audit.GetTile", ADMINS, ReadClusterWide;
     /// Join the cluster with a server token.
     JoinCluster = "mintmark.cluster.Join", ANYONE;
-    /// Make a server token: whoever joins by it has every key.
+    /// Create a server token. A server that joins with it has access to every key.
     CreateServerToken = "mintmark.cluster.CreateServerToken", LOCAL;
-    /// Take a server out of the cluster.
+    /// Remove a server from the cluster.
     RemoveServer = "mintmark.cluster.RemoveServer", LOCAL;
-    /// Begin the format of an upgrade.
+    /// Raise the cluster format after an upgrade.
     FinishUpgrade = "mintmark.cluster.FinishUpgrade", LOCAL;
-    /// Copy the whole cluster with its keys.
+    /// Back up the cluster, including its keys.
     CreateBackup = "mintmark.cluster.CreateBackup", LOCAL;
-    /// Go on after a restore.
+    /// Resume service after a restore.
     ConfirmRestore = "mintmark.cluster.ConfirmRestore", LOCAL;
-    /// Change the settings of the whole cluster.
+    /// Change the cluster-wide settings.
     ChangeSettings = "mintmark.cluster.ChangeSettings", LOCAL;
-    /// Change who cosigns the audit log.
+    /// Change the witnesses that cosign the audit log.
     ChangeWitnesses = "mintmark.cluster.ChangeWitnesses", LOCAL;
-    /// Show the cluster.
+    /// Show the cluster's status.
     GetClusterStatus = "mintmark.cluster.GetStatus", ADMINS, ReadClusterWide;
     /// List authorities.
     ListAuthorities = "mintmark.cluster.ListAuthorities", ADMINS, ReadClusterWide;
@@ -224,33 +222,33 @@ actions! {
     TaintAuthority = "mintmark.cluster.TaintAuthority", LOCAL;
     /// Revoke an authority.
     RevokeAuthority = "mintmark.cluster.RevokeAuthority", LOCAL;
-    /// Replace authorities with everything that they signed.
+    /// Replace authorities and every SVID that they signed.
     ReplaceAuthorities = "mintmark.cluster.ReplaceAuthorities", LOCAL;
-    /// Pause, continue or abort that.
+    /// Pause, resume or abort a replacement.
     ControlReplacement = "mintmark.cluster.ControlReplacement", LOCAL;
-    /// Tell which machines agents are.
+    /// Map agents to their nodes.
     LocateAgents = "mintmark.cluster.LocateAgents", ADMINS, Read;
     /// Explain which entries match.
     ExplainEntries = "mintmark.cluster.ExplainEntries", ADMINS, Read;
-    /// Find entries by words.
+    /// Search entries by keyword.
     FindEntries = "mintmark.cluster.FindEntries", ADMINS, Read;
-    /// List what ends next.
+    /// List upcoming expirations.
     ListExpiring = "mintmark.cluster.ListExpiring", ADMINS, Read;
-    /// Put the hash of a report into the audit log.
+    /// Record the hash of a report in the audit log.
     RecordReport = "mintmark.compliance.RecordReport", ADMINS, Read;
     /// Confirm a grant until its next review.
     ConfirmGrant = "mintmark.compliance.ConfirmGrant", ADMINS, GrantPrivileges;
     /// Open an incident.
     OpenIncident = "mintmark.compliance.OpenIncident", ADMINS, RevokeAccess;
-    /// Add to an incident, or close it.
+    /// Update or close an incident.
     ChangeIncident = "mintmark.compliance.ChangeIncident", ADMINS, RevokeAccess;
     /// List incidents.
     ListIncidents = "mintmark.compliance.ListIncidents", ADMINS, ReadClusterWide;
-    /// Give operators roles from now on.
+    /// Enable role-based access for operators.
     EnableGovernance = "mintmark.governance.Enable", LOCAL;
-    /// Show whether operators have roles.
+    /// Show the governance status.
     GetGovernance = "mintmark.governance.GetStatus", ADMINS, ReadClusterWide;
-    /// Make or change a grant.
+    /// Create or update a grant.
     PutGrant = "mintmark.governance.PutGrant", ADMINS, GrantPrivileges;
     /// List grants.
     ListGrants = "mintmark.governance.ListGrants", ADMINS, ReadClusterWide;
@@ -260,90 +258,90 @@ actions! {
     ListOperators = "mintmark.governance.ListOperators", ADMINS, ReadClusterWide;
     /// Suspend an operator.
     SuspendOperator = "mintmark.governance.SuspendOperator", ADMINS, RevokeAccess;
-    /// Let an operator back in.
+    /// Lift an operator's suspension.
     ResumeOperator = "mintmark.governance.ResumeOperator", ADMINS, GrantPrivileges;
-    /// Show what critical actions need.
+    /// Show the approval rule for critical actions.
     GetApprovalRule = "mintmark.approval.GetRule", ADMINS, Read;
-    /// Change it.
+    /// Change the approval rule.
     ChangeApprovalRule = "mintmark.approval.ChangeRule", LOCAL, GrantPrivileges;
-    /// List requests for critical actions.
+    /// List approval requests.
     ListRequests = "mintmark.approval.ListRequests", ADMINS, Read;
-    /// Show one.
+    /// Show an approval request.
     GetRequest = "mintmark.approval.GetRequest", ADMINS, Read;
-    /// Approve what somebody else asked for.
+    /// Approve another operator's request.
     ApproveRequest = "mintmark.approval.Approve", NOBODY, Approve;
     /// Deny a request, or withdraw one's own.
     DenyRequest = "mintmark.approval.Deny", ADMINS, Read;
-    /// Ask for a role that soon ends.
+    /// Request a temporary role.
     Elevate = "mintmark.approval.Elevate", NOBODY, Read;
-    /// Approve with another authenticator from now on.
+    /// Register an authenticator for approvals.
     AddAuthenticator = "mintmark.approval.AddAuthenticator", NOBODY, Approve;
     /// List authenticators.
     ListAuthenticators = "mintmark.approval.ListAuthenticators", ADMINS, Read;
     /// Withdraw an authenticator.
     WithdrawAuthenticator = "mintmark.approval.WithdrawAuthenticator", ADMINS, Read;
-    /// Show the site's policy.
+    /// Show the site policy.
     GetPolicy = "mintmark.approval.GetPolicy", ADMINS, ReadClusterWide;
-    /// Change it.
+    /// Change the site policy.
     ChangePolicy = "mintmark.approval.ChangePolicy", LOCAL, GrantPrivileges;
-    /// Begin to sign in.
+    /// Get a nonce for signing in.
     GetSignInNonce = "mintmark.signin.GetNonce", ANYONE;
-    /// Sign in with the word of the identity provider.
+    /// Sign in with an ID token.
     SignInByToken = "mintmark.signin.SignInByToken", ANYONE;
     /// Sign in with an API key.
     SignInByKey = "mintmark.signin.SignInByKey", ANYONE;
-    /// Get the next SVID of a session.
+    /// Renew a session's SVID.
     RenewSession = "mintmark.signin.Renew", ANYONE;
     /// End one's own session.
     SignOut = "mintmark.signin.SignOut", ANYONE;
-    /// Read what the caller is and may do.
+    /// Show the caller's identity and roles.
     WhoAmI = "mintmark.signin.WhoAmI", ANYONE;
     /// List the names of operators.
     ListNames = "mintmark.signin.ListNames", ADMINS, ReadClusterWide;
-    /// Forget the name of an operator.
+    /// Erase the name of an operator.
     EraseName = "mintmark.signin.EraseName", ADMINS, GrantPrivileges;
-    /// Get an SVID for a token of another issuer.
+    /// Exchange an external token for an SVID.
     ExchangeToken = "mintmark.exchange.ExchangeToken", ANYONE;
-    /// Add or change an issuer of tokens.
+    /// Add or update a token issuer.
     PutIssuer = "mintmark.exchange.PutIssuer", ADMINS, GrantPrivileges;
-    /// Remove an issuer of tokens.
+    /// Remove a token issuer.
     RemoveIssuer = "mintmark.exchange.RemoveIssuer", ADMINS, RevokeAccess;
-    /// List issuers of tokens.
+    /// List token issuers.
     ListIssuers = "mintmark.exchange.ListIssuers", ADMINS, Read;
-    /// Let a program act for the caller.
+    /// Let a workload act on the caller's behalf.
     CreateDelegation = "mintmark.exchange.CreateDelegation", NOBODY, RegisterTemporarily;
-    /// List the programs that may act for the caller.
+    /// List the caller's delegations.
     ListDelegations = "mintmark.exchange.ListDelegations", NOBODY, Read;
-    /// Let a program no longer act for the caller.
+    /// End one of the caller's delegations.
     EndDelegation = "mintmark.exchange.EndDelegation", NOBODY, Read;
     /// Store a secret for workloads.
     CreateSecret = "mintmark.secrets.CreateSecret", ADMINS, Register;
-    /// Replace the value of a secret, or what is known of it.
+    /// Update a secret's value or metadata.
     UpdateSecret = "mintmark.secrets.UpdateSecret", ADMINS, Register;
     /// Delete a secret.
     DeleteSecret = "mintmark.secrets.DeleteSecret", ADMINS, Unregister;
     /// List secrets, without their values.
     ListSecrets = "mintmark.secrets.ListSecrets", ADMINS, Read;
-    /// Let the workloads of an entry have a secret.
+    /// Grant an entry's workloads access to a secret.
     AllowEntry = "mintmark.secrets.AllowEntry", ADMINS, Register;
-    /// Take that back.
+    /// Revoke an entry's access to a secret.
     WithdrawEntry = "mintmark.secrets.WithdrawEntry", ADMINS, Unregister;
     /// Read the value of a secret.
     ReadSecret = "mintmark.secrets.ReadSecret", LOCAL;
     /// Get the value of a secret for a workload.
     FetchSecret = "mintmark.secrets.FetchSecret", AGENTS;
-    /// Make an API key.
+    /// Create an API key.
     CreateKey = "mintmark.signin.CreateKey", ADMINS, GrantPrivileges;
     /// List API keys.
     ListKeys = "mintmark.signin.ListKeys", ADMINS, ReadClusterWide;
-    /// Make another secret of an API key.
+    /// Rotate an API key's secret.
     RotateKey = "mintmark.signin.RotateKey", ADMINS, GrantPrivileges;
-    /// End an API key.
+    /// Revoke an API key.
     RevokeKey = "mintmark.signin.RevokeKey", ADMINS, RevokeAccess;
 }
 
 impl Action {
-    /// What kind of SVID it gives, if it gives any.
+    /// Returns the kind of SVID that the action issues, if any.
     #[must_use]
     pub fn svid_kind(self) -> Option<SvidKind> {
         match self {
@@ -355,8 +353,8 @@ impl Action {
         }
     }
 
-    /// Whether an admin can do it from afar once others have approved it. Each of these leads to a command that `apply()`
-    /// takes only then.
+    /// Returns true if an admin can perform the action remotely after approval. `apply()` accepts the resulting command
+    /// only once it is approved.
     #[must_use]
     pub fn can_run_by_approval(self) -> bool {
         matches!(
@@ -382,7 +380,7 @@ impl Action {
         )
     }
 
-    /// The roles of operators that may, in words.
+    /// Describes the operator roles that allow the action, for error messages.
     #[must_use]
     pub fn allowed_operator_roles(self) -> String {
         let may = |role: &role::OperatorRole| self.permission().is_some_and(|act| role.allows(act));
@@ -397,7 +395,7 @@ impl Action {
         }
     }
 
-    /// Who may, in words.
+    /// Describes the callers that may perform the action, for error messages.
     #[must_use]
     pub fn allowed_callers(self) -> &'static str {
         match self.roles() {

@@ -1,10 +1,8 @@
-//! Decides whether the SVID of an agent or operator is still accepted.
+//! Checks whether the verified SVID (`request::caller`) of an agent or operator is still accepted.
 //!
-//! Always: an agent counts with the SVID that it was last given, and with the one before until it was seen
-//! with that; neither counts once it has expired, or the agent was banned or evicted. An operator counts until the
-//! session ends or somebody suspends it.
-//!
-//! Not here: verifying the SVID (`request::caller`), and intents, which `apply()` decides.
+//! An agent may use its latest SVID, and also the previous one until it has presented the latest. Neither is accepted
+//! after it expires, or after the agent is banned or evicted. An operator is accepted until the session ends or the
+//! operator is suspended. Issuance intents are checked separately by `apply()`.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::spki_sha256;
@@ -15,10 +13,10 @@ use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 use super::{AgentDenial, OperatorDenial};
 use crate::state::State;
 
-/// Decides about an agent that showed this SVID, and returns its serial number.
+/// Checks an agent's SVID and returns its serial number.
 ///
 /// # Errors
-/// Why the agent is not accepted.
+/// The reason why the agent is rejected.
 pub fn check_agent_svid(
     svid: &VerifiedX509Svid,
     state: &State,
@@ -32,10 +30,10 @@ pub fn check_agent_svid(
     if now >= svid.validity.not_after {
         return Err(AgentDenial::Expired);
     }
-    // This cluster never gives serial numbers of another form.
+    // This cluster never issues serial numbers in any other format.
     let shown: Serial = svid.serial.parse().map_err(|_| AgentDenial::NotActive)?;
     let bytes = shown.as_bytes().as_slice();
-    // The key as well: whoever makes a certificate chooses its serial number.
+    // Compare the key too, since anyone who can sign a certificate can choose its serial number.
     let key = spki_sha256(&svid.public_key_spki);
     let is_current = node.current_serial == bytes && node.key_spki_sha256 == key;
     let is_pending = node.pending_serial == bytes && node.pending_key_spki_sha256 == key;
@@ -46,11 +44,11 @@ pub fn check_agent_svid(
     }
 }
 
-/// The roles that the holder of an SVID has by grants; `None` before governance was enabled. `key_sha256` is the hash of the key
-/// of an operator's SVID: those of an earlier session count no more.
+/// Returns the granted roles of an SVID's holder, or `None` until governance is enabled. `key_sha256` is the hash of an
+/// operator's key, which excludes SVIDs from earlier sessions.
 ///
 /// # Errors
-/// Why an operator is not accepted.
+/// The reason why an operator is rejected.
 #[must_use]
 pub fn operator_roles(
     id: &SpiffeId,

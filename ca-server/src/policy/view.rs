@@ -1,9 +1,8 @@
-//! What a caller sees of the state.
+//! A view of the state restricted to a caller's scopes (`state::rights`).
 //!
-//! Always: whoever answers a caller from entries, agents or leaves takes them from a [`ScopedState`], which only a permit
-//! gives; it shows what lies in the caller's scopes by the state that it looks at, and nothing else is there.
-//!
-//! Not here: who has which scope (`state::rights`), and what an agent may serve, which follows from its entries.
+//! Responses that contain entries, agents or audit events must take them from a [`ScopedState`], which only a permit
+//! provides. Objects outside the caller's scopes appear not to exist. The view does not govern what an agent may serve,
+//! which follows from its entries.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
@@ -17,7 +16,7 @@ use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
 
 use crate::state::{NearMatch, NodeNameConflict, State};
 
-/// The state, as far as one caller sees it.
+/// The part of the state that is visible to one caller.
 #[derive(Debug)]
 pub struct ScopedState<'a> {
     state: &'a State,
@@ -25,25 +24,25 @@ pub struct ScopedState<'a> {
 }
 
 impl<'a> ScopedState<'a> {
-    /// Only a permit gives a view.
+    /// Only a permit creates a view.
     pub(super) fn new(state: &'a State, scopes: PermittedScopes) -> Self {
         Self { state, scopes }
     }
 
-    /// Whether nothing is hidden.
+    /// Returns true if the whole state is visible.
     #[must_use]
     pub fn is_unrestricted(&self) -> bool {
         self.scopes.is_everywhere()
     }
 
-    /// The entry with this id.
+    /// Returns the entry with this ID.
     #[must_use]
     pub fn entry(&self, id: &EntryId) -> Option<&'a RegistrationEntry> {
         let entry = self.state.entry(id);
         entry.filter(|entry| self.shows(entry))
     }
 
-    /// The visible ones of the next `count` entries after `after`, and where to continue if there are more.
+    /// Scans `count` entries after `after`. Returns the visible ones, and a cursor if there may be more.
     #[must_use]
     pub fn next_entries(
         &self,
@@ -57,7 +56,7 @@ impl<'a> ScopedState<'a> {
         (next, last)
     }
 
-    /// The same in the order of SPIFFE IDs, and then of entry ids.
+    /// Like `next_entries`, ordered by SPIFFE ID and then by entry ID.
     #[must_use]
     pub fn next_entries_by_spiffe_id(
         &self,
@@ -75,13 +74,14 @@ impl<'a> ScopedState<'a> {
         (next, last)
     }
 
-    /// Entries that have an end, the nearest first.
+    /// Returns the entries that expire, soonest first.
     pub fn entries_by_expiry(&self) -> impl Iterator<Item = &'a RegistrationEntry> {
         let entries = self.state.entries_by_expiry();
         entries.filter(|entry| self.shows(entry))
     }
 
-    /// Join tokens that nobody has used, the nearest end first. One that gives no name to a node is for those who see all.
+    /// Returns the unused join tokens, soonest expiry first. A token without an alias is visible only to unrestricted
+    /// callers.
     pub fn unused_join_tokens(&self) -> impl Iterator<Item = &'a JoinToken> {
         let tokens = self.state.unused_join_tokens_by_expiry();
         tokens.filter(|token| {
@@ -90,13 +90,13 @@ impl<'a> ScopedState<'a> {
         })
     }
 
-    /// Secrets that belong to the caller's scopes.
+    /// Returns the secrets in the caller's scopes.
     pub fn secrets(&self) -> impl Iterator<Item = &'a WorkloadSecret> {
         let secrets = self.state.secrets();
         secrets.filter(|secret| self.scopes.contains_scope(&secret.scope))
     }
 
-    /// Entries directly under this parent.
+    /// Returns the entries with this parent ID.
     pub fn entries_by_parent(
         &self,
         parent: &SpiffeId,
@@ -105,7 +105,7 @@ impl<'a> ScopedState<'a> {
         entries.filter(|entry| self.shows(entry))
     }
 
-    /// Entries that give this identity.
+    /// Returns the entries with this SPIFFE ID.
     pub fn entries_by_spiffe_id(
         &self,
         id: &SpiffeId,
@@ -114,7 +114,7 @@ impl<'a> ScopedState<'a> {
         entries.filter(|entry| self.shows(entry))
     }
 
-    /// Entries that ask for this selector, among others perhaps.
+    /// Returns the entries whose selectors include this one.
     pub fn entries_by_selector(
         &self,
         selector: &Selector,
@@ -123,26 +123,26 @@ impl<'a> ScopedState<'a> {
         entries.filter(|entry| self.shows(entry))
     }
 
-    /// The name that entries have for an agent.
+    /// Returns an agent's ID in the form in which entries store it.
     #[must_use]
     pub fn id_as_stored_in_entries(&self, id: &SpiffeId) -> SpiffeId {
         self.state.id_as_stored_in_entries(id)
     }
 
-    /// The same for agents that selectors name.
+    /// Like `id_as_stored_in_entries`, for agent IDs in selectors.
     #[must_use]
     pub fn selectors_as_stored_in_entries(&self, selectors: Selectors) -> Selectors {
         self.state.selectors_as_stored_in_entries(selectors)
     }
 
-    /// The record of this agent, banned or not.
+    /// Returns an agent's record, even if it is banned.
     #[must_use]
     pub fn agent(&self, id: &SpiffeId) -> Option<&'a AttestedNode> {
         let node = self.state.agent_record(id);
         node.filter(|_| self.shows_agent(id))
     }
 
-    /// The visible ones of the next `count` records after `after`, and where to continue if there are more.
+    /// Scans `count` agents after `after`. Returns the visible ones, and a cursor if there may be more.
     #[must_use]
     pub fn next_agents(
         &self,
@@ -159,13 +159,13 @@ impl<'a> ScopedState<'a> {
         (next, last)
     }
 
-    /// What entries call the node of an agent.
+    /// Returns the node aliases of an agent.
     pub fn node_ids(&self, agent: &SpiffeId) -> impl Iterator<Item = &'a SpiffeId> {
         let names = self.state.node_ids(agent);
         names.filter(|name| self.is_unrestricted() || self.scopes.contains_id(name))
     }
 
-    /// Agents in sight that joined with the same name as this one.
+    /// Returns the visible agents that joined with the same node name as this one.
     pub fn node_name_conflicts(
         &self,
         agent: &SpiffeId,
@@ -178,7 +178,7 @@ impl<'a> ScopedState<'a> {
         })
     }
 
-    /// Entries of an identity, with what `workload_selectors` lacks for each.
+    /// Returns the entries for a SPIFFE ID, each with the selectors that `workload_selectors` lacks.
     #[must_use]
     pub fn explain_spiffe_id(
         &self,
@@ -193,7 +193,7 @@ impl<'a> ScopedState<'a> {
         self.with_agents_in_sight(found)
     }
 
-    /// Entries that `workload_selectors` matches, or matches but for at most `missing_selectors_max` selectors.
+    /// Returns the entries for which `workload_selectors` lacks at most `missing_selectors_max` selectors.
     #[must_use]
     pub fn explain_selectors(
         &self,
@@ -220,7 +220,8 @@ impl<'a> ScopedState<'a> {
             .can_see_entry(&entry.spiffe_id, &entry.parent_id)
     }
 
-    /// An agent lies in no scope itself. It is in sight where its node has a name, or serves something, that is.
+    /// Agents belong to no scope. One is visible if its node has an alias, or serves an identity, within the caller's
+    /// scopes.
     fn shows_agent(&self, agent: &SpiffeId) -> bool {
         self.is_unrestricted()
             || self
@@ -229,7 +230,8 @@ impl<'a> ScopedState<'a> {
                 .any(|name| self.scopes.contains_id(name))
     }
 
-    /// Whether a leaf of the audit log is about something in sight. What names nothing is for those who see all.
+    /// Returns true if an audit event concerns a visible object. Events without such a subject are visible only to
+    /// unrestricted callers.
     #[must_use]
     pub fn can_see_leaf(&self, leaf: &Leaf) -> bool {
         if self.is_unrestricted() {
@@ -258,7 +260,7 @@ impl<'a> ScopedState<'a> {
         let Some(subject) = parsed(subject) else {
             return false;
         };
-        // It names the agent that asked, and an operator's mint names none.
+        // The event names the requesting agent, unless an operator minted the SVID.
         let agent_in_sight = issuance.agent.is_empty()
             || parsed(&issuance.agent).is_some_and(|agent| self.shows_agent(&agent));
         agent_in_sight && (subject.is_agent() || self.scopes.contains_id(&subject))

@@ -1,9 +1,7 @@
-//! A critical action in words, made from the bytes that people sign.
+//! Renders a critical action (`state::approvals`) as text, from the bytes that approvers sign.
 //!
-//! Always: what people read depends on nothing but these bytes, and nothing in them is left out that changes what happens;
-//! an action that this build does not know has no words, so nobody approves it unread.
-//!
-//! Not here: which actions are critical (`state::approvals`).
+//! The text depends only on those bytes, and includes everything in them that affects the outcome. An action that this
+//! build does not know has no description, so it cannot be approved unread.
 
 use std::time::Duration;
 
@@ -26,7 +24,8 @@ use sha2::{Digest as _, Sha256};
 use crate::cluster::settings::to_key_values;
 use crate::state::{authority_kind_name, decode_action, witness_mode_name};
 
-/// What an action does: a sentence, and a line for each detail. `None` for bytes that this build cannot explain.
+/// Describes an action as a summary line followed by one line per detail. Returns `None` if this build cannot interpret
+/// the bytes.
 #[must_use]
 pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
     let only = |text: String| Some(vec![text]);
@@ -121,7 +120,7 @@ fn policy(text: &str) -> Vec<String> {
     std::iter::once(first).chain(lines).collect()
 }
 
-/// A rule in words.
+/// Describes an approval rule.
 #[must_use]
 pub fn describe_rule(rule: &ApprovalRule) -> String {
     let needs = match rule.approvals {
@@ -253,7 +252,8 @@ fn federation(body: &PutFederation) -> Vec<String> {
     lines
 }
 
-/// By the hash of what is added: whoever makes a certificate chooses the identifier in it.
+/// Identifies each authority by the hash of its certificate or key, because the creator of a certificate can choose its
+/// key identifier.
 fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
     let first = "let workloads accept every identity that these authorities of others sign";
     let mut lines = vec![first.to_owned()];
@@ -402,7 +402,7 @@ mod tests {
     use super::*;
     use crate::state::{CommandClass, command_class, encode_action};
 
-    /// Every command, without content.
+    /// Returns every command with empty contents.
     fn commands() -> impl Iterator<Item = Body> {
         (1_u32..2_048).filter_map(|field| {
             let mut bytes = Vec::new();
@@ -445,7 +445,7 @@ mod tests {
             }),
             body => body,
         };
-        // They are parts of what is allowed once, or are allowed by something else that has words.
+        // These are either part of an `AllowOnce` action, or authorized by another action that has a description.
         let is_part = |body: &Body| {
             matches!(
                 body,

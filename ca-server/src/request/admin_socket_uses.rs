@@ -1,9 +1,8 @@
-//! Leaves of what somebody reads by the private socket, once people have roles: it is the way around them.
+//! Audits reads through the admin socket, which bypasses roles once governance is enabled. Changes have their own audit
+//! events.
 //!
-//! Always: a kind of question leaves one leaf a minute at most, however often it is asked; a task writes them, so the answer
-//! does not wait for the log, and is given without a quorum too.
-//!
-//! Not here: changes by that socket, whose own leaves name it.
+//! Each action is recorded at most once a minute. A background task writes the events, so responses do not wait for the
+//! log and do not need a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,17 +15,17 @@ use tokio::time::Instant;
 
 use crate::policy::Action;
 
-/// Between two leaves of one kind.
+/// Minimum interval between events for the same action.
 const RECORD_INTERVAL: Duration = Duration::from_secs(60);
-/// Uses that wait to be written.
+/// Maximum number of uses waiting to be recorded.
 const QUEUE_MAX: usize = 64;
 
-/// Takes note of uses. A clone writes to the same log.
+/// A handle for recording uses of the admin socket. Clones share one queue.
 #[derive(Debug, Clone)]
 pub struct AdminSocketUseRecorder(mpsc::Sender<Action>);
 
 impl AdminSocketUseRecorder {
-    /// Starts the task that writes.
+    /// Starts the writer task.
     #[must_use]
     pub fn start(consensus: Consensus, tasks: &Tasks) -> Self {
         let (queue, uses) = mpsc::channel(QUEUE_MAX);
@@ -37,9 +36,9 @@ impl AdminSocketUseRecorder {
         Self(queue)
     }
 
-    /// Notes that somebody asked for this.
+    /// Queues a use of this action.
     pub fn record(&self, action: Action) {
-        // With a full queue, others of the same minute are on their way.
+        // If the queue is full, other uses from the same minute are about to be recorded.
         let _ = self.0.try_send(action);
     }
 }

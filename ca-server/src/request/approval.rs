@@ -1,9 +1,9 @@
-//! Turns a call that others have to approve into a request, and back into an answer once they did.
+//! Turns an RPC that needs approval into an approval request, and returns its result once it is approved
+//! (`api::approval`).
 //!
-//! Always: which commands these are, the state says; so no method can forget it. A call with an idempotency key is one
-//! request however often it is repeated: whoever repeats it after the last approval gets the answer of the action.
-//!
-//! Not here: approving (`api::approval`), and whether an approval counts (`state::approvals`).
+//! The state (`state::approvals`) determines which commands need approval, so no method can omit the check. Calls with
+//! the same idempotency key map to one request, and repeating the call after the last approval returns the action's
+//! result.
 
 use std::mem::discriminant;
 
@@ -28,20 +28,20 @@ use super::{IDEMPOTENCY_HEADER, RequestGuard, check_accepted};
 use crate::policy::Permit;
 use crate::state::{State, decode_action, encode_action};
 
-/// Metadata with the reason that approvers are shown, in UTF-8.
+/// Request metadata with the UTF-8 reason that approvers are shown.
 pub const REASON_HEADER: &str = "mintmark-reason-bin";
-/// Metadata by which an action is done at once, to be confirmed later; the reason says why.
+/// Request metadata that executes an action immediately, subject to later confirmation. The reason justifies it.
 pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
 
 tokio::task_local! {
-    /// What the call that is worked on says about approvals.
+    /// The approval metadata of the current RPC.
     static CALL: ApprovalHeaders;
 }
 
-/// What a call says about the request that it may become.
+/// Approval metadata of an RPC.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApprovalHeaders {
-    /// The idempotency key, which is the id of the request.
+    /// The idempotency key, which becomes the request ID.
     pub idempotency_key: Option<[u8; 16]>,
     pub reason: String,
     pub emergency: bool,
@@ -65,20 +65,20 @@ impl ApprovalHeaders {
         }
     }
 
-    /// Works on a call that says this.
+    /// Runs `work` with these headers as the current RPC's approval metadata.
     pub async fn scope<T>(self, work: impl Future<Output = T>) -> T {
         CALL.scope(self, work).await
     }
 }
 
-/// Works on a request where it is known what it says about approvals.
+/// Middleware that makes a request's approval metadata available to its handler.
 pub async fn with_approval_headers(request: Request, next: Next) -> Response {
     let terms = ApprovalHeaders::from_headers(request.headers());
     terms.scope(next.run(request)).await
 }
 
 impl RequestGuard {
-    /// Asks for an action in the name of the caller. Returns what the cluster said to it once it was approved.
+    /// Requests approval for an action on the caller's behalf. Returns the action's result if it has been approved.
     pub(super) async fn propose_with_approval(
         &self,
         actor: Actor,
@@ -92,11 +92,11 @@ impl RequestGuard {
         Ok(proposed)
     }
 
-    /// Allows something that needs this server's secrets: at once, or when others have approved it. The command that
-    /// follows has to be this actor's.
+    /// Authorizes an action that uses this server's secrets, either immediately or after approval. The subsequent
+    /// command must use the returned actor.
     ///
     /// # Errors
-    /// [`ApiError::ApprovalNeeded`] until then.
+    /// [`ApiError::ApprovalNeeded`] while approval is pending.
     pub async fn authorize_once(&self, actor: Actor, action: Allowed) -> Result<Actor, ApiError> {
         let action = Some(action);
         let body = Body::AllowOnce(AllowOnce { action });
@@ -112,7 +112,7 @@ impl RequestGuard {
         })
     }
 
-    /// The same for a permit.
+    /// Like `authorize_once`, for a permit.
     ///
     /// # Errors
     /// As for [`Self::authorize_once`].
@@ -125,13 +125,15 @@ impl RequestGuard {
         Ok(permit.with_authorized_actor(actor))
     }
 
-    /// Whether this call continues the actor's request for this action. What it asks for may be done by now.
+    /// Returns true if this call repeats the actor's earlier request for this action, which may have been executed
+    /// since.
     #[must_use]
     pub fn continues_approval_request(&self, actor: &Actor, action: &Body) -> bool {
         self.find_earlier_request(actor, action, None).is_some()
     }
 
-    /// The request for this action that an earlier call with the same key has become. It answers this call too.
+    /// Finds the request for this action that an earlier call with the same key opened. Its result applies to this call
+    /// too.
     pub(super) fn find_earlier_request(
         &self,
         actor: &Actor,
@@ -142,14 +144,14 @@ impl RequestGuard {
             .or_else(|| CALL.try_with(|terms| terms.idempotency_key).ok().flatten())?;
         let id = RequestId::from_bytes(key);
         let known = self.consensus.read(|state| {
-            // Without a rule, the action would be carried out anew instead of being answered by the request.
+            // Without an approval rule, the action is executed again instead of taking the request's result.
             state.approval_rule()?;
             state.action_request(&id).cloned()
         });
         known.filter(|known| is_request_for(known, actor, action))
     }
 
-    /// Opens a request, unless the same call did before, and returns it if it was approved.
+    /// Opens a request unless an earlier call already did, and returns it if it has been approved.
     async fn request(
         &self,
         actor: Actor,
@@ -164,10 +166,11 @@ impl RequestGuard {
         self.open_request(actor, action, terms).await
     }
 
-    /// The same for a call that says what it wants of approvals by itself.
+    /// Like `request`, with explicit approval metadata.
     ///
     /// # Errors
-    /// [`ApiError::ApprovalNeeded`] while the request is open, [`ApiError::RequestEnded`] if nothing comes of it.
+    /// [`ApiError::ApprovalNeeded`] while the request is open, and [`ApiError::RequestEnded`] if it ended without being
+    /// executed.
     pub async fn open_request(
         &self,
         actor: Actor,
@@ -218,8 +221,8 @@ impl RequestGuard {
         }
     }
 
-    /// The request that an earlier call with this key has opened. What a server drew for it then, such as the time at
-    /// which an entry was made, is not drawn again.
+    /// Finds the request that an earlier call with this key opened, so that values generated for it, such as an entry's
+    /// creation time, are reused.
     async fn find_repeated(
         &self,
         key: [u8; 16],
@@ -236,13 +239,13 @@ impl RequestGuard {
     }
 }
 
-/// Whether this actor asked for this action by this request.
+/// Returns true if `request` is this actor's request for this action.
 fn is_request_for(request: &ActionRequest, actor: &Actor, action: &Body) -> bool {
     request.requester == actor.spiffe_id
         && decode_action(&request.action).is_some_and(|asked| is_same_action(&asked, action))
 }
 
-/// Whether two commands come from the same call.
+/// Returns true if two commands could result from the same call.
 fn is_same_action(known: &Body, new: &Body) -> bool {
     let is_same = |(one, other): (&Entry, &Entry)| without_drawn(one) == without_drawn(other);
     match (known, new) {
@@ -250,7 +253,7 @@ fn is_same_action(known: &Body, new: &Body) -> bool {
             known.entries.len() == new.entries.len()
                 && known.entries.iter().zip(&new.entries).all(is_same)
         }
-        // They are made from what is so now, and that may have changed.
+        // These are derived from the current state, which may have changed between the calls.
         (Body::ChangeSettings(_) | Body::UpdateEntries(_), new) => {
             discriminant(known) == discriminant(new)
         }
@@ -267,7 +270,7 @@ fn without_drawn(entry: &Entry) -> Entry {
     }
 }
 
-/// How a request has ended of which nothing comes.
+/// Describes why a request was not executed.
 #[must_use]
 pub fn describe_final_state(state: RequestState) -> &'static str {
     match state {

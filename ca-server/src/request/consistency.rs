@@ -1,10 +1,8 @@
-//! How fresh an answer has to be.
+//! Read consistency levels.
 //!
-//! Always: a reader that asks for a linearizable answer gets one that has everything which was
-//! acknowledged to anybody before the question, or an error; everybody else is answered from what this
-//! server has applied, as SPIRE's clients expect.
-//!
-//! Not here: answers that authorise, which are decided in the log.
+//! A linearizable read reflects every write that was acknowledged before it began, or fails. By default, reads are
+//! served from this server's applied state, as SPIRE's clients expect. Decisions that grant access are made in the log
+//! instead.
 
 use tonic::Request;
 
@@ -12,15 +10,15 @@ use super::RequestGuard;
 use super::error::ApiError;
 use crate::policy::{self, Action, Caller};
 
-/// Metadata that says how fresh an answer has to be: `local`, which is the default, or `linearizable`.
+/// Request metadata that selects the consistency level: `local` (the default) or `linearizable`.
 pub const CONSISTENCY_HEADER: &str = "mintmark-consistency";
 
 impl RequestGuard {
-    /// The same for what anybody may ask for. A linearizable answer costs a round among the servers, so those who
-    /// are nobody in particular get few.
+    /// Like `wait_until_fresh`, for public methods. A linearizable read costs a quorum round trip, so it is
+    /// rate-limited for callers that are not operators.
     ///
     /// # Errors
-    /// As [`Self::wait_until_fresh`], or when there were too many.
+    /// As for [`Self::wait_until_fresh`], or if the caller is rate-limited.
     pub async fn wait_until_fresh_for<T: Sync>(
         &self,
         caller: &Caller,
@@ -33,10 +31,10 @@ impl RequestGuard {
         self.wait_until_fresh(request).await
     }
 
-    /// Waits until this server may answer this request.
+    /// Waits until this server can serve the request at the requested consistency level.
     ///
     /// # Errors
-    /// When the answer has to be fresh and no quorum confirms that it is, or the metadata says neither.
+    /// If no quorum confirms a linearizable read, or the level is unknown.
     pub async fn wait_until_fresh<T: Sync>(&self, request: &Request<T>) -> Result<(), ApiError> {
         match request.metadata().get(CONSISTENCY_HEADER) {
             None => Ok(()),

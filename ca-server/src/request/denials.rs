@@ -1,10 +1,8 @@
-//! Records refused requests that never became a command.
+//! Audits requests that were denied before they became a command. `apply()` audits rejected commands and intents.
 //!
-//! Always: the first refusal of a kind is written at once, and how many more there were once a minute, so
-//! that nobody fills the log by being refused; it is written by a task, so that refusing costs the caller's
-//! time and not the log's. What a stranger sent stands nowhere: it may be a secret that they mistyped.
-//!
-//! Not here: refusals of intents and commands, whose leaves `apply()` writes.
+//! The first denial of each kind is recorded immediately and further ones are summarized once a minute, so that a
+//! caller cannot flood the log. A background task does the writing, so a denial never waits for the log. Input from
+//! unauthenticated callers is never recorded, because it may be a mistyped secret.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,18 +18,18 @@ use super::admin_socket_uses::AdminSocketUseRecorder;
 use crate::policy::{AccessDenied, Action, Caller, CallerIdentity};
 use crate::state::refusal_code;
 
-/// Over how long refusals of one kind are counted together.
+/// The period over which denials of one kind are summarized.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(60);
-/// Kinds that are told apart in one period, of callers with an identity and of those without: with its sum
-/// each may cost two leaves. The rest is counted in one.
+/// Maximum number of distinct kinds per period, counted separately for authenticated and unauthenticated callers. Each
+/// kind can cause two events, including its summary. All further kinds share one summary.
 const KINDS_MAX: usize = 32;
-/// Refusals that wait to be written.
+/// Maximum number of denials waiting to be recorded.
 const QUEUE_MAX: usize = 2 * (2 * KINDS_MAX + 1);
 
-/// Refusals that are counted together.
+/// The key by which denials are aggregated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct DenialGroup {
-    /// Whether the caller showed no identity.
+    /// Whether the caller was unauthenticated.
     is_stranger: bool,
     action: String,
     subject: String,
@@ -51,16 +49,16 @@ impl DenialGroup {
     }
 }
 
-/// What was refused in this period: how often after the first time.
+/// The number of repeats of each kind of denial in the current period.
 #[derive(Debug, Default)]
 struct DenialCounts {
     kinds: BTreeMap<DenialGroup, u64>,
-    /// Of kinds for which there was no room.
+    /// Denials of kinds beyond the limit.
     others: u64,
 }
 
 impl DenialCounts {
-    /// Counts a refusal; true if it is the first of its kind and has to be written now.
+    /// Counts a denial. Returns true if it is the first of its kind and must be recorded now.
     fn count(&mut self, kind: &DenialGroup) -> bool {
         if let Some(more) = self.kinds.get_mut(kind) {
             *more = more.saturating_add(1);
@@ -75,7 +73,7 @@ impl DenialCounts {
         true
     }
 
-    /// What remains to be written of this period.
+    /// Returns the summary events for the period.
     fn leaves(self) -> Vec<(bool, RecordDenial)> {
         let repeated = self.kinds.into_iter().filter(|(_, more)| *more > 0);
         let mut leaves: Vec<_> = repeated
@@ -93,17 +91,17 @@ impl DenialCounts {
     }
 }
 
-/// Writes refusals into the log.
+/// Records denials in the audit log.
 #[derive(Debug, Clone)]
 pub struct DenialRecorder {
     queue: mpsc::Sender<(bool, RecordDenial)>,
     denial_counts: Arc<Mutex<DenialCounts>>,
-    /// Not refused, and of interest for the same reason.
+    /// Records uses of the admin socket, which are not denials but are audited for the same reason.
     pub admin_socket_uses: AdminSocketUseRecorder,
 }
 
 impl DenialRecorder {
-    /// Starts the task that writes.
+    /// Starts the writer task.
     #[must_use]
     pub fn start(consensus: Consensus, node_id: u64, tasks: &Tasks) -> Self {
         let (queue, refusals) = mpsc::channel(QUEUE_MAX);
@@ -122,8 +120,8 @@ impl DenialRecorder {
         }
     }
 
-    /// Notes that policy refused somebody. Callers without an identity, or with one that is over, are
-    /// counted by the limits only: it is what they wanted that says something, not that they may not.
+    /// Records an authorization failure. Callers without a valid identity are only counted by the rate limits: that
+    /// they were denied says little by itself.
     pub fn record(&self, caller: &Caller, action: Action, denied: &AccessDenied) {
         let CallerIdentity::Svid { id, .. } = caller.identity() else {
             return;
@@ -136,8 +134,7 @@ impl DenialRecorder {
         });
     }
 
-    /// Notes that the state refuses what somebody with an identity wants. `action` is what the leaf of the command would be
-    /// called.
+    /// Records that the state rejected an authenticated caller's command. `action` is the command's audit action.
     pub fn record_refusal(&self, caller: &Caller, action: &str, kind: Refusal) {
         self.note(&DenialGroup {
             is_stranger: false,
@@ -147,7 +144,7 @@ impl DenialRecorder {
         });
     }
 
-    /// Notes that the site's policy refused what somebody wanted. `action` is what the leaf of the command would be called.
+    /// Records a denial by the site policy. `action` is the command's audit action.
     pub fn record_policy_denial(&self, spiffe_id: &str, action: &str) {
         self.note(&DenialGroup {
             is_stranger: false,
@@ -157,8 +154,8 @@ impl DenialRecorder {
         });
     }
 
-    /// Notes that the state refuses what somebody without an identity wants. `action` is what the leaf of
-    /// the command would be called, `subject` something that is known to be none of their secrets.
+    /// Records that the state rejected an unauthenticated caller's command. `action` is the command's audit action, and
+    /// `subject` must not contain any of the caller's secrets.
     pub fn record_anonymous_refusal(
         &self,
         caller: &Caller,
@@ -191,14 +188,14 @@ impl DenialRecorder {
                 .try_send((kind.is_stranger, kind.leaf(None)))
                 .is_err()
         {
-            // The writer waits for the log; the sum will say so.
+            // The writer is backed up, so leave this denial to the summary.
             lock(&self.denial_counts).count(kind);
         }
     }
 }
 
 fn lock(denial_counts: &Mutex<DenialCounts>) -> MutexGuard<'_, DenialCounts> {
-    // Every critical section leaves the counts whole.
+    // No critical section can leave the counts inconsistent.
     denial_counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,9 +1,7 @@
-//! Taking note of what became of requests for SVIDs.
+//! Records the outcome of SVID requests (`issuance`) in the metrics (`mintmark_runtime::metrics::svids`).
 //!
-//! Always: each SVID that could be asked for is counted once, with the code of the error if there is none.
-//!
-//! Not here: how SVIDs are made (`issuance`), the numbers themselves (`mintmark_runtime::metrics::svids`), requests that
-//! are malformed, and nodes that fail to attest, which have a counter of their own.
+//! Each requested SVID is counted once, with the error code if it was not issued. Malformed requests are not counted,
+//! and failed node attestations have their own counter.
 
 use mintmark_runtime::metrics::svids::SvidKind;
 use tokio::time::Instant;
@@ -12,10 +10,10 @@ use super::RequestGuard;
 use super::error::ApiError;
 
 impl RequestGuard {
-    /// Waits for one SVID.
+    /// Awaits one issuance and records its outcome.
     ///
     /// # Errors
-    /// Why it is not issued.
+    /// The issuance's error.
     pub async fn record_issuance<T, E: Into<ApiError>>(
         &self,
         kind: SvidKind,
@@ -30,10 +28,10 @@ impl RequestGuard {
         outcome
     }
 
-    /// Waits for a batch of X.509-SVIDs.
+    /// Awaits a batch of X.509-SVIDs and records each outcome.
     ///
     /// # Errors
-    /// Why none of them can even be asked for.
+    /// If the batch failed as a whole.
     pub async fn record_batch_issuance<T, E: Into<ApiError>>(
         &self,
         issuance: impl Future<Output = Result<Vec<Result<T, E>>, E>>,

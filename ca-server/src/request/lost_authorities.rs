@@ -1,12 +1,11 @@
-//! Readmits authorities that a restored state has lost, if a signed statement names them.
+//! Readmits authorities that were lost in a restore, on the evidence of a signed statement.
 //!
-//! An agent keeps the last statement that it got while servers accepted it. After a restore from a backup that is older
-//! than the authority that signed last, it shows this statement: the backup has the key that signed it.
+//! An agent keeps the last statement that it received while the servers accepted it. After a restore from a backup that
+//! predates the last active authority, the agent presents this statement, whose signing key is in the backup.
 //!
-//! Always: nothing is believed that the trust-domain key did not sign, for this trust domain and cluster; sizes and what
-//! the state knows already come before a signature is looked at; a key that somebody else may have vouches for nothing.
-//!
-//! Not here: which authorities come back (`state::lost_authorities`), and the agents themselves (`unrecorded_agent_svid`).
+//! Only statements signed by the trust-domain key for this trust domain and cluster are accepted, and none if that key
+//! may be compromised. Size and novelty are checked before the signature. `state::lost_authorities` decides which
+//! authorities return, and `unrecorded_agent_svid` readmits the agents.
 
 use mintmark_identity::statement::{StatementSignatures, verify_trust_statement};
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
@@ -18,14 +17,14 @@ use super::RequestGuard;
 use crate::authority::statement::trust_domain_pin;
 use crate::state::{FORMAT_WITHDRAWALS, State};
 
-/// The largest statement that is looked at. Ours have a few authorities of some kilobytes each.
+/// Maximum size of a statement. A typical one lists a few authorities of a few kilobytes each.
 const STATEMENT_MAX: usize = 512 * 1024;
-/// Most authorities that are looked at in one request.
+/// Maximum number of authorities considered per request.
 const AUTHORITIES_MAX: usize = 64;
-/// The longest signature or certificate with it.
+/// Maximum size of an accompanying signature or certificate.
 const SIGNATURE_OR_CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
 
-/// What the state has to say about a statement that somebody shows.
+/// The values that a presented statement is verified against.
 struct ClusterIdentity {
     trust_domain_key: Vec<u8>,
     cluster_id: Vec<u8>,
@@ -44,7 +43,7 @@ impl ClusterIdentity {
         })
     }
 
-    /// Whether our trust-domain key signed this about our cluster.
+    /// Verifies that the statement is about this cluster and signed by its trust-domain key.
     fn verifies(
         &self,
         presented_statement: &GetStatementResponse,
@@ -84,8 +83,8 @@ fn has_sane_size(presented_statement: &GetStatementResponse) -> bool {
 }
 
 impl RequestGuard {
-    /// What a statement that somebody shows says, if our trust-domain key signed it. `has_new_information` tells first whether this
-    /// state could learn from it: most who show one know nothing new, and cost no look at a signature.
+    /// Returns a presented statement if the trust-domain key signed it. `has_new_information` runs first, so that the
+    /// common case of a statement with nothing new costs no signature verification.
     pub fn verify_trust_statement(
         &self,
         presented_statement: Option<&GetStatementResponse>,
@@ -108,8 +107,7 @@ impl RequestGuard {
         }
     }
 
-    /// What a statement from a time that this state lacks tells of it: authorities that are unknown here, although the
-    /// trust-domain key vouches for them.
+    /// Returns the unknown authorities in a verified statement from a period that this state has lost.
     #[must_use]
     pub fn authorities_to_readmit(
         &self,
@@ -135,8 +133,8 @@ impl RequestGuard {
         vouched
     }
 
-    /// Takes the authorities of a statement back into the bundle that a restore has lost. Workloads whose SVIDs they signed
-    /// are believed on, until these expire.
+    /// Adds a statement's lost authorities back to the bundle, so that the SVIDs they signed remain valid until they
+    /// expire.
     pub async fn readmit_authorities(&self, presented_statement: Option<&GetStatementResponse>) {
         let mut vouched = self.authorities_to_readmit(presented_statement);
         if vouched.authorities.is_empty() {
@@ -157,7 +155,7 @@ impl RequestGuard {
         let body = command::Body::AdoptAuthorities(vouched);
         match self.propose(by_server, body, None).await {
             Ok(_) => tracing::info!(count, "authorities were taken back after the restore"),
-            // Another agent may have shown the same a moment ago.
+            // Another agent may have just presented the same statement.
             Err(error) => tracing::debug!(%error, "no authority is taken back"),
         }
     }

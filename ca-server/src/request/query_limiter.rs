@@ -1,10 +1,9 @@
-//! Runs expensive queries of one caller one at a time.
+//! Serializes each caller's expensive queries. Request rates are limited separately by
+//! `RequestGuard::rate_limit_report`.
 //!
-//! Always: a caller has one such question looked up at a time, and the others wait without holding anything; after each,
-//! the caller rests for a multiple of the time for which commands may have waited. So nobody can keep the state from
-//! changing, however often they ask and however much there is, and whoever asks now and then notices nothing.
-//!
-//! Not here: how often a caller may ask at all (`RequestGuard::report`).
+//! A caller runs one such query at a time, and the others wait without holding the state lock. After each query, the
+//! caller cools down for a multiple of the time that it may have blocked commands. No caller can starve writes,
+//! regardless of query rate or state size, and occasional queries are not delayed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,28 +12,27 @@ use std::time::Duration;
 use tokio::sync::{Mutex as Queue, OwnedMutexGuard};
 use tokio::time::Instant;
 
-/// After reading the state, a caller rests this many times as long, so that it reads for at most a quarter of the
-/// time.
+/// Cooldown as a multiple of the time spent reading, which limits a caller to a quarter of the time.
 const COOLDOWN_FACTOR: u32 = 3;
 
-/// How many queues are kept before those that nobody needs are removed.
+/// Minimum number of queues before idle ones are removed.
 const QUEUES_MIN: usize = 64;
 
-/// The queues of all callers. A clone has the same ones.
+/// The per-caller queues. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct CallerQueryLimiter(Arc<Mutex<Queues>>);
 
 #[derive(Debug, Default)]
 struct Queues {
     by_caller: BTreeMap<String, CallerQueue>,
-    /// How many were needed when it was last looked.
+    /// The number of queues that remained after the last cleanup.
     needed: usize,
 }
 
-/// Waited for by one caller's questions; says until when the caller rests.
+/// A lock that orders one caller's queries, and holds the end of its cooldown.
 type CallerQueue = Arc<Queue<Instant>>;
 
-/// A caller's turn. Its next question waits until this is dropped.
+/// Permission to run one query. The caller's next query waits until this is dropped.
 #[derive(Debug)]
 pub struct QuerySlot {
     rests_until: OwnedMutexGuard<Instant>,
@@ -42,7 +40,7 @@ pub struct QuerySlot {
 }
 
 impl CallerQueryLimiter {
-    /// Waits for the caller's turn.
+    /// Waits for the caller's earlier queries and their cooldown.
     pub async fn acquire(&self, caller: String) -> QuerySlot {
         let rests_until = self.queue_of(caller).lock_owned().await;
         if *rests_until > Instant::now() {
@@ -56,9 +54,9 @@ impl CallerQueryLimiter {
 
     fn queue_of(&self, caller: String) -> CallerQueue {
         let now = Instant::now();
-        // Every critical section leaves the map whole.
+        // No critical section can leave the map inconsistent.
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Only when there are twice as many: all agents may ask at once, and none should wait for a look at each other one.
+        // Clean up only when the map has doubled, so that a burst from all agents does not scan it once per call.
         if queues.by_caller.len() / 2 >= queues.needed.max(QUEUES_MIN / 2) {
             queues.by_caller.retain(|_, queue| {
                 let rests = queue.try_lock().is_ok_and(|until| *until > now);
@@ -75,7 +73,7 @@ impl CallerQueryLimiter {
 }
 
 impl QuerySlot {
-    /// Measures a look at the state.
+    /// Runs a read of the state, and charges its duration to the caller.
     pub fn run_timed<R>(&mut self, read_state: impl FnOnce() -> R) -> R {
         let began = Instant::now();
         let seen = read_state();
@@ -101,7 +99,7 @@ mod tests {
     use super::*;
 
     fn turn(query_limiter: &CallerQueryLimiter, caller: &str) -> Option<QuerySlot> {
-        // Otherwise Tokio lets one task wait after it took 128 turns.
+        // Otherwise Tokio's cooperative budget makes the task yield after 128 acquisitions.
         tokio::task::unconstrained(query_limiter.acquire(caller.to_owned())).now_or_never()
     }
 

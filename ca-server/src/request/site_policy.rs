@@ -1,8 +1,7 @@
-//! Asks the site's policy before anything is proposed.
+//! Evaluates the site policy (`site_policy`) before a command is proposed. The state determines which actions are
+//! subject to it.
 //!
-//! Always: whatever goes wrong denies; nothing is asked twice, so an action that others have approved is not judged again.
-//!
-//! Not here: which actions it is asked about (`state`), and evaluating it (`site_policy`).
+//! Any failure denies the action. An action is evaluated only once, so it is not evaluated again after approval.
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::Actor;
@@ -14,12 +13,14 @@ use crate::site_policy::{PolicyEvent, PolicyQuery};
 use crate::state::State;
 
 impl RequestGuard {
-    /// Asks the policy about an action. The actor that comes back says so to the state, and how many have to approve it.
+    /// Evaluates the policy for an action. The returned actor carries the policy revision and the number of required
+    /// approvals to the state.
     ///
-    /// `idempotency_key` is the ID of the request that the action may become; `None`: the idempotency key of the call.
+    /// `idempotency_key` is the ID of the approval request that the action may become. It defaults to the call's
+    /// idempotency key.
     ///
     /// # Errors
-    /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if the policy has an error.
+    /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if evaluation fails.
     pub async fn evaluate_site_policy(
         &self,
         actor: Actor,
@@ -49,7 +50,7 @@ impl RequestGuard {
         })
     }
 
-    /// How many have to approve what would have these leaves.
+    /// Evaluates an action's predicted audit events, and returns the number of approvals required.
     async fn judge(&self, actor: &Actor, policy: String, leaves: &[Leaf]) -> Result<u32, ApiError> {
         let question = PolicyQuery {
             policy,
@@ -83,10 +84,10 @@ impl RequestGuard {
         decided
     }
 
-    /// Whether a new policy can be used at all.
+    /// Validates a new policy.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the policy cannot be evaluated.
     pub async fn check_policy(&self, text: &str) -> Result<(), ApiError> {
         let checked = self.policy_evaluator.check(text).await;
         checked.map_err(|why| ApiError::invalid("policy", format!("cannot be used: {why}")))

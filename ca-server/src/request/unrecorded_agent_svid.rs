@@ -1,10 +1,9 @@
-//! Readmits agents whose SVIDs were issued in a time that a restore lost.
+//! Readmits agents whose SVIDs were issued during a period that a restore lost.
 //!
-//! Always: what they show is an SVID that an authority of this trust domain signed, so the cluster gave it once; no
-//! agent loses its identity because the servers lost it. After a restore that an operator has confirmed, its SVID
-//! is taken over; before that, issuing is held.
-//!
-//! Not here: which SVIDs the state lost, and which it forgot on purpose (`state::unknown_agents`).
+//! Such an SVID is signed by an authority of this trust domain, so the cluster did issue it, and the agent must not
+//! lose its identity because the servers lost the record. The SVID is adopted once an operator has confirmed the
+//! restore; until then, issuance is on hold. `state::unknown_agents` distinguishes lost SVIDs from deliberately removed
+//! ones.
 
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -21,15 +20,15 @@ use super::{RequestGuard, caller};
 use crate::policy::{AccessDenied, AgentDenial};
 use crate::state::{FORMAT_EPOCHS, State, UnknownAgentAction};
 
-/// Certificates of one SVID, and their bytes.
+/// Maximum number of certificates in an SVID's chain.
 const CHAIN_MAX: usize = 4;
 
-/// An agent's SVID that verified and that the state may have lost.
+/// A verified agent SVID that the state may have lost.
 #[derive(Debug, Clone)]
 pub struct UnrecordedAgentSvid(AdoptAgent);
 
 impl UnrecordedAgentSvid {
-    /// `None` when it is not an agent's.
+    /// Returns `None` if the SVID is not an agent's.
     fn new(svid: &VerifiedX509Svid) -> Option<Self> {
         let serial: Serial = svid.serial.parse().ok()?;
         let issued_at = svid.validity.not_before.saturating_add(SVID_BACKDATE);
@@ -43,8 +42,9 @@ impl UnrecordedAgentSvid {
         svid.spiffe_id.is_agent().then_some(shown)
     }
 
-    /// Out of a chain that may have expired: it counts as it stood when it was new. The trust-domain key vouches for
-    /// authorities that the state has lost. `None` when it does not verify, or is not for this key.
+    /// Verifies a possibly expired chain as of its issuance time. `vouched_authorities` are lost authorities from a
+    /// statement signed by the trust-domain key. Returns `None` if the chain does not verify or is not for
+    /// `proven_spki`.
     pub fn from_chain(
         chain: &[Vec<u8>],
         proven_spki: &[u8],
@@ -61,7 +61,7 @@ impl UnrecordedAgentSvid {
         let chain: Vec<_> = chain
             .map(|der| CertificateDer::from(der.as_slice()))
             .collect();
-        // Authorities that are out of use signed what may still be about; none that was withdrawn did.
+        // Inactive authorities may have signed SVIDs that are still in use, but tainted ones are not trusted.
         let trust = state.trust_from_authorities(|one| !one.tainted, vouched_authorities)?;
         let svid = trust.verify(&chain, at, Usage::Client).ok()?;
         let is_proven = svid.public_key_spki == proven_spki;
@@ -70,7 +70,7 @@ impl UnrecordedAgentSvid {
 }
 
 impl RequestGuard {
-    /// What a caller shows that the state may have lost, when it is refused for an SVID that is not the agent's present one.
+    /// Returns the caller's SVID if it was rejected as unknown or not current, since the state may have lost it.
     pub(super) fn unrecorded_agent_svid(
         &self,
         info: Option<&ConnectionInfo>,
@@ -86,8 +86,8 @@ impl RequestGuard {
         UnrecordedAgentSvid::new(&svid)
     }
 
-    /// What an agent hears that is not taken back. It discards its identity when it hears that it is not attested, so a
-    /// state that may have lost it says that only of an agent that was denied.
+    /// Chooses the error for an agent that is not readmitted. An agent discards its identity when told that it is not
+    /// attested, so after a restore that error is reserved for agents that were explicitly denied.
     #[must_use]
     pub fn error_for_possibly_lost_agent(
         &self,
@@ -117,11 +117,11 @@ impl RequestGuard {
         )
     }
 
-    /// Takes over an SVID of the lost time, or holds issuing. Returns whether the state knows it now; if not, whatever
-    /// was refused stays refused.
+    /// Adopts an SVID from the lost period, or puts issuance on hold. Returns true if the state now knows the SVID;
+    /// otherwise the original rejection stands.
     ///
     /// # Errors
-    /// When an operator has to confirm a restore first: the agent keeps what it has, and asks again.
+    /// If an operator must first confirm the restore. The agent keeps its identity and retries.
     pub async fn readmit_agent(&self, lost_svid: UnrecordedAgentSvid) -> Result<bool, ApiError> {
         let now = self.host.clock.now();
         let judged = |state: &State| {
@@ -165,7 +165,7 @@ impl RequestGuard {
             not_after_ms: lost.0.not_after_ms,
         });
         match self.propose(by_server, body, None).await {
-            // It came from another server a moment ago, and is known now.
+            // The SVID has just been replicated from another server, so it is known now.
             Err(ApiError::Refused { .. }) => Ok(true),
             Err(error) => Err(error),
             Ok(_) => Err(ApiError::IssuanceHeld),

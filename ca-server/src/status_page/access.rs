@@ -1,11 +1,8 @@
-//! Who sees the status page.
+//! Access control for the status page.
 //!
-//! Always: the listener does not know its callers, so the address of a caller decides, and by default only
-//! this machine's own will do; a request that names the server by a name that is not its own is refused, so
-//! that no web site can have a browser read the page by pointing a name of its own at this address (DNS
-//! rebinding).
-//!
-//! Not here: what the page shows.
+//! The listener does not authenticate callers, so access depends on the source address and is limited to loopback by
+//! default. Requests for an unknown host name are rejected, so that a website cannot read the page through DNS
+//! rebinding.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,7 +14,7 @@ use mintmark_runtime::network::ConnectionPeer;
 use crate::config::ListenConfig;
 use crate::config::audience::StatusPageAudience;
 
-/// Who may see the page, and under which names.
+/// The allowed audience and host names.
 #[derive(Debug, Clone)]
 pub struct PageAccess {
     audience: StatusPageAudience,
@@ -35,26 +32,26 @@ impl From<&ListenConfig> for PageAccess {
     }
 }
 
-/// Why somebody does not see the page.
+/// The reason why access to the page is denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageAccessDenied {
-    /// The caller is on another machine.
+    /// The caller is on another host.
     RemoteCaller,
-    /// The request is for another name.
+    /// The `Host` header is not one of the server's names.
     UnknownHostName,
 }
 
 impl PageAccess {
-    /// Whether nobody may see it.
+    /// Returns true if the page is disabled.
     #[must_use]
     pub fn is_disabled(&self) -> bool {
         self.audience == StatusPageAudience::Off
     }
 
-    /// Whether this caller may see the page.
+    /// Checks the caller's address and the `Host` header.
     ///
     /// # Errors
-    /// Why not.
+    /// If either is not allowed.
     pub fn check(
         &self,
         caller: &ConnectionPeer,
@@ -76,7 +73,7 @@ impl PageAccess {
         Ok(())
     }
 
-    /// An address is nobody's to point somewhere else.
+    /// IP literals are always accepted, because they cannot be rebound.
     fn is_own_name(&self, host: &str) -> bool {
         host.parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")

@@ -1,8 +1,6 @@
-//! What the status page shows, looked up for each request.
+//! Collects the status page's data for each request. Costlier data is cached in `recent`.
 //!
-//! Always: each list is cut, and comes from an index that has its order.
-//!
-//! Not here: what is looked up less often (`recent`), and how it looks (`document`).
+//! Every list is truncated, and read from an index that is already in the required order.
 
 use std::sync::Arc;
 
@@ -17,33 +15,31 @@ use crate::state::rotation::is_private_key_needed;
 
 pub const TABLE_ROWS_MAX: usize = 10;
 
-/// An entry that ends.
+/// An entry that has an expiry.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ExpiringEntry {
     pub spiffe_id: String,
     pub hint: String,
     pub dns_names: String,
-    /// When it ends.
     pub expires_at: Timestamp,
 }
 
-/// Everything on the page.
+/// All data shown on the page.
 #[derive(Debug)]
 pub struct PageData {
     pub now: Timestamp,
-    /// What `mintmark cluster status` tells.
+    /// The same status that `mintmark cluster status` prints.
     pub status: wire::Status,
-    /// What keeps this server from being ready.
+    /// The readiness conditions that this server does not meet.
     pub unmet_readiness_checks: Vec<&'static str>,
-    /// The authorities that are in use or will be.
+    /// The current and upcoming authorities.
     pub authorities: Vec<Authority>,
-    /// How many agents there are, and how many of them listen to this server.
+    /// The total number of agents, and the number connected to this server.
     pub total_and_connected_agents: (usize, usize),
-    /// How many entries there are.
     pub entry_count: usize,
-    /// The entries that end first.
+    /// The entries that expire next.
     pub expiring_entries: Vec<ExpiringEntry>,
-    /// Agents and the log.
+    /// Cached data about agents and the audit log.
     pub recent: Arc<RecentActivity>,
 }
 

@@ -1,43 +1,40 @@
-//! HTML with other people's texts in it.
+//! An HTML writer for untrusted text.
 //!
-//! Always: markup stands in this program's source; everything else goes through [`HtmlWriter::text`], which leaves
-//! no character that means anything to a browser, shows those that nobody can see, and keeps the page
-//! readable however long a text is.
-//!
-//! Not here: which texts there are.
+//! Markup can only come from string literals. All other text goes through [`HtmlWriter::text`] or its variants, which
+//! escape special characters, make invisible characters visible, and truncate long text to keep the page readable.
 
 use std::fmt::Write as _;
 
-/// A text longer than this is cut in the middle: the ends of SPIFFE IDs are what tells them apart.
+/// Longer text is truncated in the middle, because SPIFFE IDs tend to differ at the end.
 const LENGTH_MAX: usize = 100;
-/// What remains of its beginning and its end.
+/// Number of characters kept at the start and at the end.
 const HEAD_AND_TAIL_LENGTHS: (usize, usize) = (60, 36);
-/// The same where whole sentences and lists stand.
+/// The corresponding limits for sentences and lists.
 const LONG_LENGTH_MAX: usize = 1_000;
 const LONG_HEAD_AND_TAIL_LENGTHS: (usize, usize) = (700, 296);
 
-/// A document that is being written.
+/// An HTML document under construction.
 #[derive(Debug, Default)]
 pub struct HtmlWriter(String);
 
 impl HtmlWriter {
-    /// Adds markup of ours.
+    /// Appends trusted markup.
     pub fn markup(&mut self, markup: &'static str) -> &mut Self {
         self.0.push_str(markup);
         self
     }
 
-    /// Adds a text of somebody else, such as a name.
+    /// Appends short untrusted text, such as a name.
     pub fn text(&mut self, text: &str) -> &mut Self {
         self.text_up_to(text, LENGTH_MAX, HEAD_AND_TAIL_LENGTHS)
     }
 
-    /// The same for a text that may be a list or a sentence.
+    /// Appends untrusted text that may be a list or a sentence.
     pub fn long_text(&mut self, text: &str) -> &mut Self {
         self.text_up_to(text, LONG_LENGTH_MAX, LONG_HEAD_AND_TAIL_LENGTHS)
     }
 
-    /// The same without leaving anything out: for what somebody copies or follows.
+    /// Appends untrusted text in full, for values that users copy or follow.
     pub fn untruncated_text(&mut self, text: &str) -> &mut Self {
         text.chars().for_each(|c| self.character(c));
         self
@@ -79,8 +76,8 @@ impl HtmlWriter {
     }
 }
 
-/// Whether a character shows nothing itself, or changes how others are shown: control characters, marks of
-/// direction, joiners, fillers and tags.
+/// Returns true if a character is invisible or affects how others are displayed: control characters, bidirectional
+/// marks, joiners, fillers and tags.
 fn is_invisible(c: char) -> bool {
     c.is_control()
         || matches!(

@@ -1,9 +1,7 @@
-//! What the page shows of agents and of the audit log.
+//! Cached data about agents and the audit log for the status page.
 //!
-//! Always: it is looked up at most once in two seconds, however many look at the page, and at no more than a
+//! The data is refreshed at most once every two seconds regardless of the number of viewers, and each refresh reads a
 //! bounded number of records.
-//!
-//! Not here: what is looked up for each request (`facts`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,36 +16,34 @@ use tokio::time::Instant;
 use super::facts::TABLE_ROWS_MAX;
 use crate::server_context::ServerContext;
 
-/// For how long an answer is good.
+/// How long the cached data is reused.
 const AGE_MAX: Duration = Duration::from_secs(2);
-/// Agents that are looked at.
+/// Maximum number of agents scanned.
 const AGENTS_MAX: usize = 10_000;
-/// Leaves that are looked at to count issuances.
+/// Maximum number of audit events scanned to count issuances.
 const LEAVES_MAX: u64 = 2_000;
-/// Over how long issuances are counted.
+/// The period over which issuances are counted.
 const ISSUANCE_COUNT_WINDOW: Duration = Duration::from_secs(60);
 
 /// One row of the page's table of agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentRow {
-    /// When its SVID ends.
     pub svid_expires_at: Timestamp,
-    /// Its SPIFFE ID.
+    /// The agent's SPIFFE ID.
     pub id: String,
-    /// Its version, as it says.
+    /// The version that the agent reports.
     pub version: String,
-    /// Whether it is banned.
     pub banned: bool,
 }
 
-/// Recent agents and audit leaves for the status page.
+/// Recent agents and audit events for the status page.
 #[derive(Debug, Default)]
 pub struct RecentActivity {
-    /// Agents whose SVIDs end first: those that no longer renew are among them.
+    /// The agents whose SVIDs expire first, which includes those that have stopped renewing.
     pub agents: Vec<AgentRow>,
     /// SVIDs issued by the whole cluster in the last minute; `None` when the log cannot be read.
     pub svids_issued_last_minute: Option<u64>,
-    /// The last leaves, the newest first.
+    /// The latest audit events, newest first.
     pub leaves: Vec<Leaf>,
 }
 
@@ -55,7 +51,7 @@ pub struct RecentActivity {
 pub struct RecentActivityCache(Mutex<Option<(Instant, Arc<RecentActivity>)>>);
 
 impl RecentActivityCache {
-    /// What was found lately.
+    /// Returns the cached data, refreshing it if it is too old.
     pub async fn get(&self, context: &ServerContext) -> Arc<RecentActivity> {
         let mut last = self.0.lock().await;
         if let Some((at, found)) = &*last
@@ -105,7 +101,7 @@ fn agents(context: &ServerContext) -> Vec<AgentRow> {
     agents
 }
 
-/// The last leaves, the oldest first; `None` while they cannot be read.
+/// Returns the latest audit events, oldest first, or `None` if they cannot be read.
 async fn last_leaves(context: &ServerContext) -> Option<Vec<Leaf>> {
     let log = context.audit.reader().leaves;
     let end = log.head().size;
@@ -121,8 +117,7 @@ async fn last_leaves(context: &ServerContext) -> Option<Vec<Leaf>> {
     Some(leaves)
 }
 
-/// Issuances in the last minute. Where the leaves do not reach back so far, there are so many that the rate
-/// since the first of them will do.
+/// Counts the issuances of the last minute, extrapolating from their rate if the events cover less than a minute.
 fn issued_per_minute(leaves: &[Leaf], now: Timestamp) -> u64 {
     let age = |leaf: &Leaf| now.since(Timestamp::from_unix_millis(leaf.time_ms));
     let issued = |leaf: &&Leaf| leaf.issuance.is_some() && leaf.decision == "accepted";

@@ -1,14 +1,12 @@
-//! Formats times for people, such as `in 3 h 20 min`.
+//! Formats human-readable times, such as `in 3 h 20 min`.
 //!
-//! Always: two units at most, the second only if it says something.
-//!
-//! Not here: exact times, which commands print.
+//! At most two units are shown, and the second only if it is nonzero.
 
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 
-/// Units and their seconds.
+/// The units and their lengths in seconds.
 const UNITS: [(&str, u64); 5] = [
     ("y", 31_536_000),
     ("d", 86_400),
@@ -17,7 +15,7 @@ const UNITS: [(&str, u64); 5] = [
     ("s", 1),
 ];
 
-/// A length of time.
+/// Formats a duration.
 #[must_use]
 pub fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
@@ -38,7 +36,7 @@ pub fn format_duration(duration: Duration) -> String {
     parts.join(" ")
 }
 
-/// A moment, as seen from now.
+/// Formats a time relative to `now`.
 #[must_use]
 pub fn format_relative_time(at: Timestamp, now: Timestamp) -> String {
     if at > now {
