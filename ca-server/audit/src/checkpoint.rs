@@ -1,9 +1,8 @@
-//! Checkpoints: the leader says under the log's key how far the log goes.
+//! The job that signs checkpoints of the audit log (`mintmark_state::audit`) with the log key.
 //!
-//! Always: at most one checkpoint a second, and one whenever the tree grew; what is signed is the size and
-//! the root that this server has applied, and the state accepts it only as an extension of the last one.
-//!
-//! Not here: what is in the tree (`mintmark_state::audit`), and who else signs ([`super::witnesses`]).
+//! A checkpoint is signed whenever the tree has grown, at most once a second. It covers the size and root that this
+//! server has applied, and the state accepts it only if it extends the previous one. [`super::witnesses`] collects
+//! cosignatures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,35 +19,34 @@ use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
 use thiserror::Error;
 use tokio::time::Instant;
 
-/// The shortest time between two checkpoints.
+/// Minimum interval between checkpoints.
 const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// How long there must have been no checkpoint before another server than the leader signs one: the leader may be
-/// sealed.
+/// How long a checkpoint must be overdue before a follower signs it, in case the leader is sealed.
 const FOLLOWER_SIGNING_DELAY: Duration = Duration::from_secs(15);
 
-/// Why no checkpoint was signed.
+/// An error signing a checkpoint.
 #[derive(Debug, Error)]
 pub enum CheckpointJobError {
     #[error("the log key is not usable")]
     Keyring(#[from] KeyringError),
-    /// The checkpoint note could not be made.
+    /// The checkpoint note could not be signed.
     #[error("the checkpoint cannot be signed: {0}")]
     SigningFailed(String),
     /// The command could not be proposed.
     #[error("the log did not take the checkpoint")]
     Propose(#[from] ProposeError),
-    /// The replicated state refused the checkpoint.
+    /// The replicated state rejected the checkpoint.
     #[error("the checkpoint was refused: {0}")]
     Refused(String),
 }
 
-/// What is to be signed.
+/// An unsigned checkpoint and the sealed log key.
 struct CheckpointDraft {
     checkpoint: Checkpoint,
     record: SealedRecord,
 }
 
-/// `None` when the tree has not grown since the last checkpoint.
+/// Prepares the next checkpoint, or returns `None` if the tree has not grown.
 fn draft(state: &State, node_id: u64) -> Option<Result<CheckpointDraft, KeyringError>> {
     let key = state.log_key()?;
     let (size, root) = (state.audit_size(), state.audit_root());

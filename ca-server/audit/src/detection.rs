@@ -1,9 +1,7 @@
-//! Finds in the audit log what somebody should look at.
+//! Detects suspicious activity in the audit log, using the rules parsed by `rule`.
 //!
-//! Always: leaves are looked at once, in their order, and by nothing but the rules: there is no clock here, so the same
-//! leaves give the same findings on the command line and in a server. Memory is bounded, whatever the log holds.
-//!
-//! Not here: the form of the rules (`rule`), reading leaves, and what follows from a finding.
+//! Events are processed once and in order. The detector has no clock, so the same events produce the same findings in
+//! the CLI and in a server. Memory use is bounded regardless of the log's contents.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,47 +18,46 @@ pub mod rule;
 use self::event::AuditEvent;
 use self::rule::{DetectionRule, Threshold};
 
-/// After a finding, a rule is silent about the same party for this long.
+/// How long a rule suppresses further findings about the same party.
 pub const FINDING_COOLDOWN: Duration = Duration::from_hours(1);
-/// Parties that one rule counts for at the same time.
+/// Maximum number of parties that one rule tracks.
 const PARTIES_MAX: usize = 50_000;
 
-/// What a rule has found.
+/// A match of a detection rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Name of the rule.
     pub rule: String,
     pub title: String,
     pub level: &'static str,
-    /// When the leaf was written that completed it, RFC 3339.
+    /// Time of the event that triggered the finding, as RFC 3339.
     pub time: String,
     pub leaf: u64,
-    /// Whom or what it is about, as leaves name it.
+    /// The subject of the finding, as it appears in audit events.
     pub party: String,
-    /// Whether the rule asks to keep this operator out for an hour.
+    /// Whether the rule locks the operator out for an hour.
     #[serde(skip)]
     pub locks_out_operator: bool,
 }
 
-/// Rules that look at a log.
+/// Evaluates a set of rules against a stream of audit events.
 #[derive(Debug, Clone)]
 pub struct SuspiciousActivityDetector(Vec<RuleState>);
 
 #[derive(Debug, Clone)]
 struct RuleState {
     rule: DetectionRule,
-    /// What was seen of each party, as long as it counts.
+    /// Each party's matching events within the rule's window.
     seen: BTreeMap<String, SeenEvents>,
-    /// When the last finding about a party was.
+    /// The time of each party's last finding.
     found: BTreeMap<String, Timestamp>,
 }
 
-/// Times of the last events, with the values that have to differ, if any have to.
+/// The times of recent events, each with the value of the rule's distinct field, if it has one.
 #[derive(Debug, Clone, Default)]
 struct SeenEvents(VecDeque<(Timestamp, String)>);
 
 impl SuspiciousActivityDetector {
-    /// Nothing seen yet.
     #[must_use]
     pub fn new(rules: Vec<DetectionRule>) -> Self {
         let watching = rules.into_iter().map(|rule| RuleState {
@@ -71,14 +68,14 @@ impl SuspiciousActivityDetector {
         Self(watching.collect())
     }
 
-    /// How long before a leaf a rule may have to look.
+    /// Returns the longest time window of any rule.
     #[must_use]
     pub fn longest_lookback(&self) -> Duration {
         let spans = self.0.iter().filter_map(|one| one.rule.threshold.as_ref());
         spans.map(|one| one.window).max().unwrap_or_default()
     }
 
-    /// Looks at the next leaf.
+    /// Processes the next event and returns its findings.
     pub fn observe(&mut self, event: &impl AuditEvent) -> Vec<Finding> {
         let Some(at) = event.time() else {
             return Vec::new();
@@ -103,7 +100,7 @@ impl SuspiciousActivityDetector {
 }
 
 impl RuleState {
-    /// The party that the rule has found something about.
+    /// Processes an event, and returns the party if it triggers a finding.
     fn observe(&mut self, at: Timestamp, event: &impl AuditEvent) -> Option<String> {
         if !self.rule.matches(event) {
             return None;
@@ -134,26 +131,26 @@ impl RuleState {
     }
 }
 
-/// Forgets parties when there are too many: first those that count no more, then all if most still do.
+/// Enforces `PARTIES_MAX` by dropping expired parties, and then all parties if more than half remain.
 fn make_room<T>(parties: &mut BTreeMap<String, T>, counts: impl Fn(&T) -> bool) {
     if parties.len() < PARTIES_MAX {
         return;
     }
     parties.retain(|_, party| counts(party));
-    // Otherwise the next parties would each cost such a search.
+    // Otherwise each of the next few parties would trigger another scan.
     if parties.len() > PARTIES_MAX / 2 {
         parties.clear();
     }
 }
 
 impl SeenEvents {
-    /// Whether some of them still count.
+    /// Returns true if any event is still within the window.
     fn count_at(&self, now: Timestamp, window: Duration) -> bool {
         let last = self.0.back().map(|(last, _)| *last);
         last.is_some_and(|last| now < last.saturating_add(window))
     }
 
-    /// Takes note of an event; true if there are enough now.
+    /// Records an event, and returns true if the threshold is reached.
     fn reaches(&mut self, threshold: &Threshold, at: Timestamp, event: &impl AuditEvent) -> bool {
         let value = match &threshold.distinct_field {
             Some(field) => event.field(field).unwrap_or_default().into_owned(),

@@ -1,6 +1,4 @@
-//! Disk space that the audit log uses, and its growth.
-//!
-//! Not here: what to do about it (`retention`).
+//! Measures the disk usage and growth of the audit log. `retention` erases old events.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +13,7 @@ use super::search::{SEARCH_FILE, SearchIndex};
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// The log on this server's disk.
+/// The audit log's files on this server.
 #[derive(Debug, Clone)]
 pub struct LogDiskUsage {
     disk: Arc<dyn Disk>,
@@ -24,7 +22,7 @@ pub struct LogDiskUsage {
 }
 
 impl LogDiskUsage {
-    /// The log in a server's folder, with its leaves in another one.
+    /// Locates the files in the server's data directory and in the directory for leaves.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, folder: &Path, leaves_folder: &Path) -> Self {
         Self {
@@ -34,7 +32,7 @@ impl LogDiskUsage {
         }
     }
 
-    /// Bytes of its files.
+    /// Returns the total size of the files.
     #[must_use]
     pub fn total_bytes(&self) -> u64 {
         let [hashes, search] = [HASHES_FILE, SEARCH_FILE].map(|file| self.folder.join(file));
@@ -43,7 +41,7 @@ impl LogDiskUsage {
         lengths.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Its size now, and how much of it is of the last day.
+    /// Returns the log's current size and its growth over the last day.
     pub async fn growth(&self, search: &SearchIndex, leaf_count: u64, now_ms: i64) -> LogGrowth {
         let day = i64::try_from(DAY.as_millis()).unwrap_or(i64::MAX);
         let before = search

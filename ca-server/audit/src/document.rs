@@ -1,11 +1,8 @@
-//! A leaf as a JSON document, for people and for the programs that collect logs.
+//! The JSON representation of an audit event, as printed by `mintmark audit tail -o json` and sent to sinks.
 //!
-//! Always: the names are those that `mintmark audit tail -o json` prints; times are RFC 3339 in UTC,
-//! bytes are lower-case hexadecimal digits; what does not apply is left out. Everything that the leaf says
-//! is in its document, so that whoever has the documents can compute the leaves' bytes and with them the
-//! tree, without asking a server.
-//!
-//! Not here: canonical bytes (the message's encoding), which alone count for the tree.
+//! Times are RFC 3339 in UTC, bytes are lowercase hex, and fields that do not apply are omitted. The tree hashes the
+//! canonical protobuf encoding, not this one, but a document is lossless: the leaves and the tree can be recomputed
+//! from documents alone.
 
 use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
 use mintmark_identity::clock::Timestamp;
@@ -18,32 +15,31 @@ use thiserror::Error;
 
 use super::sink::LastDeliveredLeaf;
 
-/// A leaf that cannot be shown.
+/// An error decoding an audit leaf.
 #[derive(Debug, Error)]
 pub enum DocumentError {
-    /// Its bytes are not a leaf.
+    /// The bytes are not a valid leaf.
     #[error("audit leaf {index} cannot be decoded")]
     NotALeaf {
         index: u64,
-        /// What is wrong with the bytes.
         source: prost::DecodeError,
     },
-    /// It says that it stands somewhere else.
+    /// The leaf's index does not match its position.
     #[error("audit leaf {index} says that it is leaf {claimed_index}")]
     WrongIndex {
         index: u64,
         /// Index that the leaf claims.
         claimed_index: u64,
     },
-    /// Its bytes mean a leaf, and are not the ones that a leaf of this meaning has in the log.
+    /// The bytes decode to a leaf, but are not its canonical encoding.
     #[error("audit leaf {index} is not in canonical form")]
     NotCanonical { index: u64 },
 }
 
-/// The leaf that these bytes are, and that stands at `index`.
+/// Decodes the leaf at `index`.
 ///
 /// # Errors
-/// When the bytes are not a leaf, or the one of another place, or not canonical.
+/// If the bytes are not a leaf, have a different index, or are not canonical.
 pub fn decode_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, DocumentError> {
     let leaf =
         wire::Leaf::decode(bytes).map_err(|source| DocumentError::NotALeaf { index, source })?;
@@ -84,7 +80,7 @@ pub struct LeafDocument {
     request_sha256: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missing: Vec<String>,
-    /// Of a leaf whose time is over: the hash that the tree has for it.
+    /// For an erased leaf, its hash in the tree.
     #[serde(skip_serializing_if = "String::is_empty")]
     erased_sha256: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -205,23 +201,23 @@ fn time(millis: i64) -> String {
 }
 
 impl LeafDocument {
-    /// The document of the leaf that stands at `index`.
+    /// Decodes the leaf at `index` into a document.
     ///
     /// # Errors
-    /// As [`decode_leaf_at`].
+    /// As for [`decode_leaf_at`].
     pub fn decode(index: u64, bytes: &[u8]) -> Result<Self, DocumentError> {
         decode_leaf_at(index, bytes).map(Into::into)
     }
 
-    /// Whether this is the leaf that a sink has at the end.
+    /// Returns true if this is the last leaf that was delivered to a sink.
     #[must_use]
     pub fn matches_last_leaf(&self, last: &LastDeliveredLeaf) -> bool {
-        // The sink may still have what is lost here.
+        // The sink may still have a leaf that is lost here.
         let is_lost = self.action == LOST_LEAF_ACTION && self.index == last.index;
         is_lost || self.to_last_leaf() == *last
     }
 
-    /// What tells it from the same place of another log.
+    /// Returns the fields that distinguish this leaf from the same index of another log.
     #[must_use]
     pub fn to_last_leaf(&self) -> LastDeliveredLeaf {
         LastDeliveredLeaf {
@@ -236,7 +232,7 @@ impl LeafDocument {
         self.index
     }
 
-    /// When it happened, RFC 3339.
+    /// Returns the time of the event as RFC 3339.
     #[must_use]
     pub fn time(&self) -> &str {
         &self.time
@@ -247,30 +243,30 @@ impl LeafDocument {
         &self.action
     }
 
-    /// Whether it was refused.
+    /// Returns true if the event records a denial.
     #[must_use]
     pub fn is_denied(&self) -> bool {
         self.decision == DECISION_DENIED
     }
 
-    /// Replaces everything by which somebody could learn or confirm a SPIFFE ID that is hidden, except the ID itself:
-    /// hashes and serial numbers, which are also in SVIDs, or can be computed for a guessed ID; and names that are a part
-    /// of an ID or chosen like one. With none of these, nobody can compute the hash of the leaf for a guess, if the leaf
-    /// has anything random in it.
+    /// Redacts every field that could reveal or confirm a hidden SPIFFE ID, other than the ID itself. This covers
+    /// hashes and serial numbers, which also appear in SVIDs or can be computed for a guessed ID, and names that are
+    /// part of an ID or resemble one. Without them, a guess cannot be checked against the leaf's hash, provided that
+    /// the leaf contains something random.
     pub fn hide_spiffe_ids(
         &mut self,
         trust_domain: &str,
         hide_hash_or_serial: impl Fn(&str) -> String,
         hide_name: impl Fn(&str) -> String,
     ) {
-        // An operator's ID and that of a key are the end of a SPIFFE ID, which other leaves have as the actor.
+        // An operator or key ID is the last segment of a SPIFFE ID that appears as the actor of other events.
         let mut kinds = ["operator/", "key/"].iter();
         if let Some(id) = kinds.find_map(|kind| self.subject.strip_prefix(kind)) {
             self.subject = hide_name(&format!("spiffe://{trust_domain}{OPERATOR_PREFIX}{id}"));
         }
         let mut numbers = vec![&mut self.request_sha256, &mut self.erased_sha256];
         let mut names = Vec::new();
-        // Secrets are often called like those who use them.
+        // Secrets are often named after their consumers.
         if ["entry.", "secret."]
             .iter()
             .any(|kind| self.action.starts_with(kind))
@@ -290,7 +286,7 @@ impl LeafDocument {
         if let Some(part) = &mut self.entry {
             numbers.push(&mut part.entry_sha256);
             names.push(&mut part.entry_id);
-            // They are often called like the identity: k8s:sa:payroll.
+            // Selectors often resemble the identity, as in k8s:sa:payroll.
             names.extend(&mut part.selectors);
         }
         if let Some(part) = &mut self.grant {
@@ -516,7 +512,7 @@ mod tests {
             LeafDocument::decode(7, &[0xff]),
             Err(DocumentError::NotALeaf { index: 7, .. })
         ));
-        // Field 1 once more: it means the same leaf, and is not what was logged.
+        // Repeating field 1 decodes to the same leaf, but is not the encoding that was logged.
         let twice = [leaf.as_slice(), &[0x08, 0x01]].concat();
         assert!(matches!(
             LeafDocument::decode(7, &twice),

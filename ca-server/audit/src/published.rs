@@ -1,9 +1,8 @@
-//! What is published of the log: the last checkpoint, and the tiles and bundles of leaves that it vouches for (C2SP
+//! The published part of the log: the latest checkpoint, and the tiles and entry bundles that it covers (C2SP
 //! tlog-tiles).
 //!
-//! Always: nothing is given away that no checkpoint has signed, so what a path names never changes.
-//!
-//! Not here: who may read it, and over what (`ca_server::api::audit`, [`super::web`]).
+//! Only data covered by a checkpoint is served, so the contents of a path never change. Transport and access control
+//! are in `ca_server::api::audit` and [`super::web`].
 
 use std::time::Duration;
 
@@ -20,69 +19,68 @@ use super::AuditLog;
 use super::hashes::HashesError;
 use super::tail::{CHUNK_BYTES_MAX, LeavesError, read_when_stored};
 
-/// How long a reader waits for hashes of leaves that were signed just now.
+/// How long a reader waits for the hashes of newly checkpointed leaves.
 pub const HASH_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The published log of this server. A clone is the same.
+/// This server's published log. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct PublishedLog {
     consensus: Consensus,
     audit: AuditLog,
 }
 
-/// Who reads the log.
+/// The kind of client that reads the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogClient {
-    /// Commands of this project.
+    /// Mintmark's own commands.
     Mintmark,
-    /// Any program that knows C2SP tlog-tiles, and hashes each leaf itself.
+    /// A generic C2SP tlog-tiles client, which hashes each leaf itself.
     ThirdParty,
 }
 
-/// Why a tile cannot be returned.
+/// An error reading a tile.
 #[derive(Debug, Error)]
 pub enum TileError {
-    /// It holds what no checkpoint has signed.
+    /// The tile is not covered by a checkpoint.
     #[error("the signed log has {checkpoint_size} leaves, and none of them belong there")]
     NotCheckpointed {
-        /// Leaves under the last checkpoint.
+        /// The size of the latest checkpoint.
         checkpoint_size: u64,
     },
-    /// This server does not have it yet.
+    /// This server does not have the tile yet.
     #[error("this server does not have that part of the log yet")]
     NotRecorded,
-    /// What its leaves said is erased.
+    /// The tile's leaves have been erased.
     #[error("the time of these leaves is over: only their hashes are kept")]
     Erased,
-    /// It cannot be read.
+    /// The tile cannot be read.
     #[error("that part of the log cannot be read")]
     Unreadable(#[source] HashesError),
 }
 
 impl PublishedLog {
-    /// What is published of this log.
     #[must_use]
     pub fn new(consensus: Consensus, audit: AuditLog) -> Self {
         Self { consensus, audit }
     }
 
-    /// Name of the log. `None` before there is a cluster.
+    /// Returns the log's origin, or `None` before the cluster is initialized.
     #[must_use]
     pub fn origin(&self) -> Option<String> {
         self.audit.leaves.origin()
     }
 
-    /// The checkpoint for readers, with the cosignatures of witnesses.
+    /// Returns the published checkpoint, including witness cosignatures.
     #[must_use]
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         self.consensus
             .read(|state| state.published_checkpoint().cloned())
     }
 
-    /// The bytes of a tile, or of a bundle of leaves.
+    /// Returns a hash tile or an entry bundle.
     ///
     /// # Errors
-    /// Why they cannot be had. A bundle in which leaves are erased is for readers that know what stands in their place.
+    /// See [`TileError`]. A bundle with erased leaves is only served to clients that understand their placeholders.
     pub async fn tile(&self, id: TileId, client: LogClient) -> Result<Vec<u8>, TileError> {
         let last = |state: &State| state.latest_checkpoint().map_or(0, |last| last.size);
         let signed = self.consensus.read(last);
@@ -115,12 +113,12 @@ impl PublishedLog {
         }
     }
 
-    /// Proves to somebody who has only the log's key that it has this leaf.
+    /// Builds an inclusion proof that can be verified offline with only the log's key.
     ///
     /// # Errors
-    /// Why there is no proof.
+    /// If no checkpoint covers the leaf, or the data is unavailable.
     pub async fn prove_leaf(&self, index: u64) -> Result<OfflineProof, TileError> {
-        // The last one, whether witnesses have seen it or not.
+        // Use the latest checkpoint, even if it has not been cosigned.
         let last = |state: &State| state.latest_checkpoint().cloned();
         let signed = self.consensus.read(last).filter(|last| index < last.size);
         let signed = signed.ok_or(TileError::NotCheckpointed {
@@ -141,7 +139,7 @@ impl PublishedLog {
         })
     }
 
-    /// The leaves from `first` up to, not including, `end`.
+    /// Reads the leaves in `first..end`.
     async fn leaves(&self, first: u64, end: u64) -> Result<Vec<Bytes>, LeavesError> {
         let mut leaves = Vec::new();
         let mut next = first;

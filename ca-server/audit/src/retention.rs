@@ -1,10 +1,8 @@
-//! Erasing what leaves say once its time is over.
+//! Erases the contents of audit events after their retention period (`mintmark_consensus::store::erased`).
 //!
-//! Always: the hash of each leaf stays, so the tree verifies as before; a leaf that a sink or another server does not
-//! have yet waits for it; how long leaves are kept is a setting of the cluster, and its time is the cluster's own, so
-//! that a wrong clock erases nothing.
-//!
-//! Not here: what is left of a leaf (`mintmark_consensus::store::erased`).
+//! Each leaf's hash is kept, so the tree still verifies. A leaf is not erased until every sink and every other server
+//! has it. The retention periods are cluster settings and are measured against the cluster's command time, so one
+//! server's wrong clock erases nothing.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -32,30 +30,29 @@ use super::tail::{
 
 /// How often to look for leaves to erase.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How many rounds to wait before the log says that another server holds it up. A server that starts needs a moment
-/// to say what it has.
+/// Number of consecutive blocked runs before warning that another server holds up erasure. A server that has just
+/// started needs a moment to report its progress.
 const BLOCKED_ROUNDS_BEFORE_LOGGING: u32 = 30;
-/// Pause between two chunks, for whoever else needs the disk.
+/// Pause between chunks, to leave disk bandwidth for other work.
 const CHUNK_PAUSE: Duration = Duration::from_millis(20);
 const PROGRESS_FILE: &str = "erased.json";
 
-/// What a leaf is about, as far as its time is concerned.
+/// The category of an event that determines its retention period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RetentionClass {
     /// An SVID was issued.
     Issuances,
-    /// Something was refused.
+    /// A request was denied.
     Denials,
-    /// Somebody changed something.
+    /// Any other change.
     Changes,
 }
 
 impl RetentionClass {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Issuances, Self::Denials, Self::Changes];
 
-    /// The class of a leaf.
+    /// Classifies a leaf.
     #[must_use]
     pub fn from_leaf(leaf: &Leaf) -> Self {
         if leaf.decision == DECISION_DENIED {
@@ -67,7 +64,7 @@ impl RetentionClass {
         }
     }
 
-    /// How long the cluster keeps such leaves. `None`: for ever.
+    /// Returns the class's retention period, or `None` to keep events forever.
     #[must_use]
     pub fn retention_period(self, settings: &Settings) -> Option<Duration> {
         let seconds = match self {
@@ -79,16 +76,16 @@ impl RetentionClass {
     }
 }
 
-/// Why nothing is erased.
+/// An error erasing events.
 #[derive(Debug, Error)]
 pub enum RetentionError {
     /// The leaves cannot be read or written.
     #[error("the audit leaves cannot be read or written")]
     Leaves(#[from] LeavesError),
-    /// The index cannot be used.
+    /// The search index failed.
     #[error("the search index cannot be used")]
     Search(#[from] SearchError),
-    /// The note of what is done cannot be written.
+    /// The progress file cannot be written.
     #[error("{path} cannot be written")]
     ProgressFileWrite {
         path: PathBuf,
@@ -97,13 +94,13 @@ pub enum RetentionError {
     },
 }
 
-/// How far it is.
+/// The persisted progress of erasure.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct ErasureProgress {
-    /// The first leaf of each class that was not looked at yet.
+    /// For each class, the first leaf that has not been examined.
     #[serde(flatten)]
     next: BTreeMap<RetentionClass, u64>,
-    /// The first leaf of each class that was erased since its part of the search index was made.
+    /// For each class, the first erased leaf whose search segment has not been rebuilt.
     #[serde(default)]
     still_indexed: BTreeMap<RetentionClass, u64>,
 }
@@ -113,11 +110,11 @@ struct ErasureProgress {
 pub struct ErasureResult {
     /// Number of leaves erased.
     pub count: u64,
-    /// More would have been, if no other server needed them.
+    /// Whether more leaves were due, but are still needed by other servers.
     pub is_blocked_by_peers: bool,
 }
 
-/// Erases leaves of one server.
+/// The retention job of one server.
 #[derive(Debug)]
 pub struct RetentionJob {
     pub(super) leaves: Arc<dyn CommittedLeaves>,
@@ -128,7 +125,7 @@ pub struct RetentionJob {
 }
 
 impl RetentionJob {
-    /// Looks at the settings now and then.
+    /// Periodically applies the retention settings.
     pub async fn run(self, consensus: Consensus, mut schedule: PeriodicSchedule) {
         let mut rounds_waited = 0_u32;
         while schedule.next().await {
@@ -173,10 +170,10 @@ impl RetentionJob {
         }
     }
 
-    /// Erases what is older than the settings allow, and comes before the first leaf that other servers need.
+    /// Erases the expired leaves before `first_needed_index`, the first leaf that other servers still need.
     ///
     /// # Errors
-    /// When the disk fails, or leaves are missing.
+    /// If the disk fails, or leaves are missing.
     pub async fn erase(
         &self,
         settings: &Settings,
@@ -228,7 +225,7 @@ impl RetentionJob {
             erased = erased.saturating_add(left.len() as u64);
             if let Some((first, _)) = left.first() {
                 if let Entry::Vacant(place) = progress.still_indexed.entry(class) {
-                    // Noted before, so that a server that ends here knows of it.
+                    // Persist this before erasing, so that a crash does not lose it.
                     place.insert(*first);
                     self.note(&progress)?;
                 }
@@ -240,7 +237,7 @@ impl RetentionJob {
             tokio::time::sleep(CHUNK_PAUSE).await;
         }
         if let Some(first) = progress.still_indexed.remove(&class) {
-            // Searches must no longer find erased words, so the index of these leaves is made again.
+            // Rebuild the index of these leaves, so that it no longer contains erased terms.
             let done = self.search.reindex_erased(first..next).await?;
             if done < next {
                 progress.still_indexed.insert(class, done);

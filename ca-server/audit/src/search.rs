@@ -1,12 +1,10 @@
-//! Searches the audit log by subject, actor and action.
+//! Searches the audit log by subject, actor and action. `ca_server::api::audit` exposes and authorizes searches.
 //!
-//! The index divides the log into segments of equal length, and keeps for each which leaves have which terms. A query
-//! reads a few postings of each segment, and then only the leaves that can fit.
+//! The index divides the log into fixed-size segments, each with an inverted index from terms to leaves. A query reads
+//! a few postings per segment, and then only the candidate leaves.
 //!
-//! Always: the index is made from the leaves alone and never holds up whoever writes them; if it is lost, it is made
-//! again; an answer has every leaf that the log had when it was asked, or says that it cannot.
-//!
-//! Not here: who may ask (`ca_server::policy`), and the wire (`ca_server::api::audit`).
+//! The index is derived from the leaves alone, never blocks writers, and is rebuilt if it is lost. A search either
+//! covers every leaf that the log had when it started, or fails.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -41,35 +39,35 @@ pub mod query;
 mod segment;
 mod terms;
 
-/// Leaves in a segment: as many as two bytes count.
+/// Number of leaves per segment, chosen so that an offset fits in two bytes.
 pub const LEAVES_PER_SEGMENT: u32 = 1 << 16;
-/// Pause between looks at a log that grows.
+/// Pause between index updates while the log is growing.
 const LINGER: Duration = Duration::from_millis(20);
-/// How long a server that restarts may take to replay its log.
+/// Maximum time to wait for a restarted server to replay its log.
 const REPLAY_WAIT_MAX: Duration = Duration::from_secs(300);
-/// Pause before absent leaves are asked for again, or the disk is tried again.
+/// Delay before retrying after missing leaves or a disk error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long a query waits for the leaves of the last moment.
+/// How long a query waits for the newest leaves to be indexed.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Leaves between two candidates that are read along, rather than reading twice.
+/// Maximum gap between two candidates that are fetched in a single read.
 const GAP_MAX: u64 = 16;
-/// If at most one leaf in this many is left, reading them is faster than reading the postings of another term.
+/// Once at most one leaf in this many is a candidate, reading them is faster than intersecting another term.
 const SPARSE_CANDIDATE_RATIO: u32 = 1024;
-/// Reads of one query at a time.
+/// Maximum number of concurrent reads per query.
 const READS_MAX: usize = 4;
 
-/// The server ends.
+/// The error for an operation that is interrupted by shutdown.
 const INTERRUPTED: StoreError = StoreError::Interrupted { file: SEARCH_FILE };
 
-/// Why a search gives no answer.
+/// An error searching the audit log.
 #[derive(Debug, Error)]
 pub enum SearchError {
-    /// The index is being made.
+    /// The index is still being built.
     #[error("the search index of the audit log has {indexed} of {size} leaves so far")]
     NotReady {
-        /// Leaves in the index.
+        /// Number of leaves in the index.
         indexed: u64,
-        /// Leaves in the log.
+        /// Number of leaves in the log.
         size: u64,
     },
     /// The index cannot be read.
@@ -80,21 +78,20 @@ pub enum SearchError {
     Leaves(#[from] LeavesError),
 }
 
-/// A leaf that was looked for.
+/// A search result.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FoundLeaf {
-    /// Its canonical bytes.
+    /// The leaf's canonical bytes.
     pub bytes: bytes::Bytes,
     /// The decoded leaf.
     pub leaf: Leaf,
 }
 
-/// The index of this server. A clone shares it.
+/// This server's search index. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct SearchIndex {
     leaves: Arc<dyn CommittedLeaves>,
     disk: Arc<dyn Disk>,
-    /// Leaves in a segment.
     leaves_per_segment: u32,
     shared: Arc<Mutex<IndexedLeaves>>,
     size: watch::Sender<u64>,
@@ -108,7 +105,7 @@ struct IndexedLeaves {
 }
 
 impl IndexedLeaves {
-    /// The leaves that are in no full segment yet.
+    /// Returns the range of indexed leaves that are not in a full segment yet.
     fn open_leaves(&self, leaves_per_segment: u64) -> Range<u64> {
         let start = (self.summaries.len() as u64).saturating_mul(leaves_per_segment);
         start..start.saturating_add(self.open.leaf_count().into())
@@ -116,10 +113,10 @@ impl IndexedLeaves {
 }
 
 impl SearchIndex {
-    /// Opens the index in a server's folder, with `width` leaves in a segment.
+    /// Opens the index in a server's data directory.
     ///
     /// # Errors
-    /// When the server ends meanwhile.
+    /// If interrupted by shutdown.
     pub async fn open_in(
         disk: Arc<dyn Disk>,
         leaves: Arc<dyn CommittedLeaves>,
@@ -138,7 +135,7 @@ impl SearchIndex {
                 summaries,
                 open: OpenSegment::default(),
             })),
-            // What the file holds counts once it was compared with the log.
+            // The file's contents are not used until they have been checked against the log.
             size: watch::Sender::new(0),
         };
         let keeper = IndexUpdater {
@@ -148,7 +145,7 @@ impl SearchIndex {
         Ok((index, keeper))
     }
 
-    /// The leaves that fit, in the order of the log or from its end.
+    /// Streams the matching leaves in log order, or in reverse if `from_end` is set.
     pub fn find(
         &self,
         query: LeafQuery,
@@ -187,13 +184,13 @@ impl SearchIndex {
         }
     }
 
-    /// Waits until the index has what the log has now.
+    /// Waits until the index covers the log's current size.
     async fn caught_up(&self) -> Result<u64, SearchError> {
         let size = self.leaves.head().size;
         let mut sizes = self.size.subscribe();
         let reached = sizes.wait_for(|indexed| *indexed >= size);
         match tokio::time::timeout(CATCH_UP_WAIT_MAX, reached).await {
-            // The sender is `self`.
+            // The channel cannot close, because `self` holds the sender.
             Ok(_) => Ok(size),
             Err(_) => Err(SearchError::NotReady {
                 indexed: *self.size.borrow(),
@@ -210,14 +207,14 @@ impl SearchIndex {
         }
     }
 
-    /// The leaves of the time that is asked for. Leaves are in the order of time.
+    /// Converts the query's time range to a range of indexes. Leaves are ordered by time.
     async fn bounds(&self, query: &LeafQuery, size: u64) -> Result<Range<u64>, SearchError> {
         let start = self.first_leaf_since(query.since_ms(), size).await?;
         let end = self.first_leaf_since(query.until_ms(), size).await?;
         Ok(start..end.max(start))
     }
 
-    /// The first leaf that is not older than `time_ms`, or `size`.
+    /// Returns the index of the first leaf at or after `time_ms`, or `size` if there is none.
     pub(super) async fn first_leaf_since(
         &self,
         time_ms: i64,
@@ -232,7 +229,7 @@ impl SearchIndex {
         let leaves_per_segment = u64::from(self.leaves_per_segment);
         let (mut low, mut high) = {
             let indexed = self.indexed();
-            // A segment without any time says nothing: it counts as older.
+            // A segment without any timestamp is treated as older.
             let older = indexed
                 .summaries
                 .partition_point(|one| one.last_leaf_time_ms < time_ms);
@@ -252,7 +249,7 @@ impl SearchIndex {
         Ok(low)
     }
 
-    /// Whether a segment can have an answer at all.
+    /// Returns false if a segment's summary rules out any match.
     fn may_hold(&self, number: u64, query: &LeafQuery) -> bool {
         let indexed = self.indexed();
         let stored = usize::try_from(number).ok();
@@ -263,7 +260,7 @@ impl SearchIndex {
             .is_none_or(|at| at < summary.svids_valid_until_ms)
     }
 
-    /// Leaves of a segment that can have all terms, within bounds.
+    /// Returns a segment's leaves within `bounds` that may have all terms.
     async fn candidates(
         &self,
         number: u64,
@@ -315,7 +312,7 @@ impl SearchIndex {
         read.unwrap_or(Err(INTERRUPTED))
     }
 
-    /// The leaves of a run that fit.
+    /// Reads a run and returns its matching leaves.
     async fn fitting(
         &self,
         run: CandidateRun,
@@ -343,11 +340,11 @@ impl SearchIndex {
         Ok(found)
     }
 
-    /// Indexes full segments again, after leaves of a range were erased. Returns the first leaf whose segment is still to
-    /// be done, because more of it is erased soon.
+    /// Rebuilds the full segments in a range of erased leaves. Returns the first leaf whose segment is postponed
+    /// because more of it will be erased soon.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// If the disk fails.
     pub(super) async fn reindex_erased(&self, erased: Range<u64>) -> Result<u64, SearchError> {
         for number in self.segments(&erased) {
             let first = number.saturating_mul(self.leaves_per_segment.into());
@@ -373,10 +370,10 @@ impl SearchIndex {
         Ok(erased.end)
     }
 
-    /// Indexes leaves again that say something else now.
+    /// Reindexes leaves whose contents have changed.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// If the disk fails.
     pub(super) async fn reindex(&self, leaves: Range<u64>) -> Result<(), SearchError> {
         let leaves_per_segment = u64::from(self.leaves_per_segment.max(1));
         let end = leaves.end.checked_next_multiple_of(leaves_per_segment);
@@ -393,7 +390,7 @@ impl SearchIndex {
                 read.extend(more);
             }
             let mut indexed = self.indexed();
-            // It may have become full meanwhile.
+            // The open segment may have been filled in the meantime.
             if indexed.open_leaves(leaves_per_segment).start == open.start {
                 indexed.open.index_leaves_at(first, &read);
                 return Ok(());
@@ -406,7 +403,7 @@ impl SearchIndex {
     }
 }
 
-/// Candidates that are read at once.
+/// Nearby candidates that are fetched together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct CandidateRun {
     first: u64,
@@ -435,7 +432,7 @@ fn runs(candidates: Vec<u64>) -> Vec<CandidateRun> {
     runs
 }
 
-/// Takes leaves into the index as they are committed.
+/// Adds leaves to the index as they are committed.
 #[derive(Debug)]
 pub struct IndexUpdater {
     index: SearchIndex,
@@ -443,12 +440,12 @@ pub struct IndexUpdater {
 }
 
 impl IndexUpdater {
-    /// Runs until `shutdown`. While the disk refuses writes, searches fail.
+    /// Runs until `shutdown`. Searches fail while the disk rejects writes.
     pub async fn run(self, shutdown: CancellationToken) {
         let _ = shutdown.run_until_cancelled(self.follow()).await;
     }
 
-    /// Takes in what the log has now.
+    /// Indexes the log up to its current size.
     #[cfg(test)]
     pub(super) async fn catch_up_once(mut self) {
         let _ = self.catch_up().await;
@@ -479,7 +476,7 @@ impl IndexUpdater {
         }
     }
 
-    /// Opens the index file again after a failed write, since which it has refused everything.
+    /// Reopens the index file after a failed write, which leaves it unusable.
     async fn reopen_failed_shelf(&self) -> Result<(), SearchError> {
         let mut shelf = {
             let mut indexed = self.index.indexed();
@@ -519,13 +516,13 @@ impl IndexUpdater {
         }
     }
 
-    /// Takes over what the index file holds, or begins again if it is of another log or has segments of another
-    /// length.
+    /// Adopts the index file's contents, or discards them if they belong to another log or use a different segment
+    /// size.
     async fn check(&self, last_indexed_leaf: LastIndexedLeaf) -> Result<(), SearchError> {
         let segments = self.index.indexed().summaries.len() as u64;
         let known = segments.saturating_mul(last_indexed_leaf.leaves_per_segment.into());
         let last = known.saturating_sub(1);
-        // A server that restarts is behind until it has replayed its log.
+        // A restarted server is behind until it has replayed its log.
         let replayed =
             tokio::time::timeout(REPLAY_WAIT_MAX, self.index.leaves.wait_for_growth(last)).await;
         let is_ours = last_indexed_leaf.leaves_per_segment == self.index.leaves_per_segment
@@ -555,8 +552,8 @@ impl IndexUpdater {
                 indexed.open.append_leaves(leaves);
                 None
             } else {
-                // The open segment stays as it is until the full one is stored: if the disk refuses that, these leaves
-                // are taken in once more.
+                // Leave the open segment unchanged until the full one is stored. If the write fails, these leaves are
+                // appended again.
                 let mut segment = indexed.open.clone();
                 segment.append_leaves(leaves);
                 Some((indexed.shelf.clone(), indexed.summaries.len(), segment))

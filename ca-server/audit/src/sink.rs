@@ -1,13 +1,12 @@
-//! Copies of the log for the systems that collect logs.
+//! Exports the audit log to files (`file`) and external collectors (`remote`).
 //!
-//! Always: each sink has a task of its own that reads committed leaves in bounded batches, so that a
-//! slow or failing sink holds up nothing but itself; a sink says what it has, and gets every leaf after
-//! that, in order; what it cannot pass on at once counts as missing until it has. New leaves are gathered
-//! for less than a second, so that a busy server does not sync the copy as often as the log. A sink that
-//! fails is tried again for ever, with growing pauses, and its lag can be seen. To a sink that the servers
-//! of a cluster share, one of them delivers.
+//! Each sink has its own task that reads committed leaves in bounded batches, so a slow or failing sink blocks only
+//! itself. A sink reports its position and receives every later leaf in order. A leaf that it cannot forward
+//! immediately counts as undelivered until it has. New leaves are batched for less than a second, so that a busy server
+//! syncs the copy less often than the log.
 //!
-//! Not here: each kind of sink (`file`, and those that are `remote`), and the leaves (`crate::tail`).
+//! A failing sink is retried indefinitely with backoff, and its lag is exposed as a metric. If the servers of a cluster
+//! share a sink, only one of them delivers to it.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -45,61 +44,60 @@ pub mod remote;
 pub mod syslog;
 pub mod view;
 
-/// Leaves that a sink gets at once.
+/// Maximum number of leaves per batch.
 pub const BATCH_LEAVES_MAX: u64 = 256;
-/// Their bytes, about.
+/// Approximate size limit of a batch.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// New leaves are delivered together when the first is this old: each delivery costs syncs of a disk
-/// that has a log to write.
+/// How long new leaves are batched. Each delivery syncs a disk that also has to write the log.
 const LINGER: Duration = Duration::from_millis(500);
-/// Pauses after a failure.
+/// Initial and maximum backoff after a failure.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// How often a sink may try again to pass on what still waits in it.
+/// How often a sink retries its undelivered leaves.
 const RETRY_PERIOD: Duration = Duration::from_secs(2 * 60);
-/// How often a server that does not send notes how far the others are. Each note costs a sync of the disk.
+/// How often a server that is not the sender saves the sender's progress. Each save syncs the disk.
 const PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A leaf as a sink gets it.
+/// A leaf as delivered to a sink.
 #[derive(Debug)]
 pub struct SinkLeaf {
     pub index: u64,
     pub document: LeafDocument,
 }
 
-/// Why a sink does not take leaves.
+/// An error delivering to a sink.
 #[derive(Debug, Error)]
 pub enum SinkError {
     /// The log cannot be read.
     #[error("the log cannot be read")]
     Leaves(#[from] LeavesError),
-    /// A leaf cannot be shown.
+    /// A leaf cannot be decoded.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// What the sink has is of another log.
+    /// The sink contains a different log.
     #[error("it holds the log {found}, and this server writes {origin}; give it another place")]
     LogOriginMismatch {
-        /// The log it holds.
+        /// Origin of the log in the sink.
         found: String,
         /// Origin of this cluster's log.
         origin: String,
     },
-    /// The last leaf it has is not the one in the log.
+    /// The sink's last leaf differs from the one in the log.
     #[error("its leaf {index} is not the one in the log; give it another place")]
     LastLeafDiffers {
         /// Index of the last leaf in the sink.
         index: u64,
     },
-    /// What it holds cannot be continued.
+    /// The sink's contents cannot be appended to.
     #[error("{resource} cannot be continued: {problem}")]
     Unusable {
         resource: String,
         problem: &'static str,
     },
-    /// Somebody else writes to it.
+    /// Another process is writing to the sink.
     #[error("{resource} is in use by another process")]
     InUse { resource: String },
-    /// It asks to be left alone for a while.
+    /// The receiver asked the sender to back off.
     #[error("{resource} asks for a pause of {} s", retry_after.as_secs())]
     Busy {
         resource: String,
@@ -113,7 +111,7 @@ pub enum SinkError {
     },
 }
 
-/// A file that a sink needs fails it.
+/// Wraps an error for a file that a sink needs.
 fn failed(path: &Path, source: impl Into<Box<dyn Error + Send + Sync>>) -> SinkError {
     SinkError::Failed {
         resource: path.display().to_string(),
@@ -121,7 +119,7 @@ fn failed(path: &Path, source: impl Into<Box<dyn Error + Send + Sync>>) -> SinkE
     }
 }
 
-/// The result of reading a file; `None` if there is no such file.
+/// Maps a missing file to `None`.
 fn present<T>(read: io::Result<T>, path: &Path) -> Result<Option<T>, SinkError> {
     match read {
         Ok(value) => Ok(Some(value)),
@@ -130,53 +128,54 @@ fn present<T>(read: io::Result<T>, path: &Path) -> Result<Option<T>, SinkError> 
     }
 }
 
-/// What a sink has.
+/// How much of the log a sink has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SinkPosition {
-    /// The first leaf that it does not have.
+    /// The first leaf that the sink does not have.
     pub next: u64,
-    /// The last one that it has, as far as it can tell.
+    /// The last leaf that the sink has, if known.
     pub last: Option<LastDeliveredLeaf>,
-    /// True if that is of the log that this one began as, before a restore: they may have parted before it.
+    /// Whether the position refers to the log before a restore, which may have diverged from this one earlier.
     pub is_from_pre_restore_log: bool,
 }
 
-/// What tells a leaf from the same place of another log.
+/// The fields that distinguish a leaf from the same index of another log.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LastDeliveredLeaf {
     pub index: u64,
-    /// Its place in the replicated log.
+    /// The leaf's index in the Raft log.
     pub log_index: u64,
     pub time: String,
 }
 
-/// Where leaves are copied to.
+/// A destination for audit events.
 #[async_trait]
 pub trait AuditSink: Send + Sync + Debug {
-    /// A short name, for logs and metrics.
+    /// Returns a short name for logs and metrics.
     fn name(&self) -> &str;
 
-    /// Says how much it has of the log with this origin. Called first, after every error, and when a new epoch
-    /// begins.
+    /// Returns the sink's position in the log with this origin. Called at startup, after every error, and when a new
+    /// epoch starts.
     async fn resume(&mut self, origin: &str) -> Result<SinkPosition, SinkError>;
 
-    /// Takes the leaves that follow those it has. They are durable when it returns, except those that are `waiting`. It is
-    /// called now and then without any leaves, to try those again.
+    /// Delivers the next leaves. On return they are durable, except for those in `undelivered_indexes`. Periodically
+    /// called with no leaves, to retry those.
     async fn deliver(&mut self, leaves: Vec<SinkLeaf>) -> Result<(), SinkError>;
 
-    /// Leaves that it was given and could not pass on yet, in order. After a restart it asks for them again.
+    /// Returns the leaves that were accepted but not yet forwarded, in order. After a restart, the sink requests them
+    /// again.
     fn undelivered_indexes(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Notes that another server has delivered everything up to and including this leaf.
+    /// Records that another server has delivered everything up to and including this leaf.
     async fn skip(&mut self, last: LastDeliveredLeaf) -> Result<(), SinkError> {
         let _ = last;
         Ok(())
     }
 }
 
-/// Numbers of all sinks.
+/// The metrics of all sinks.
 #[derive(Debug, Clone, Default)]
 pub struct SinkMetrics {
     lag: Family<SinkLabel, Gauge>,
@@ -192,7 +191,7 @@ struct SinkLabel {
 }
 
 impl SinkMetrics {
-    /// Adds them to a registry.
+    /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         let lag = "Committed leaves that an audit sink does not have yet";
         registry.register("audit_sink_lag_leaves", lag, self.lag.clone());
@@ -219,7 +218,7 @@ impl SinkMetrics {
         registry.register("audit_sink_failures", failures, self.failures.clone());
     }
 
-    /// Counts the leaves for which the sink of this name was sent placeholders.
+    /// Returns the counter of leaves that this sink received as placeholders.
     #[must_use]
     pub fn placeholder_counter(&self, sink: &str) -> Counter {
         let sink = sink.to_owned();
@@ -228,12 +227,12 @@ impl SinkMetrics {
     }
 }
 
-/// How far the sinks of this server are.
+/// The delivery positions of this server's sinks.
 #[derive(Debug, Clone, Default)]
 pub struct DeliveryProgress(Arc<Mutex<Vec<Arc<AtomicU64>>>>);
 
 impl DeliveryProgress {
-    /// The first leaf that some sink does not have. Without sinks, nobody waits for any.
+    /// Returns the first leaf that any sink still needs, or `u64::MAX` if there are no sinks.
     #[must_use]
     pub fn first_undelivered(&self) -> u64 {
         let sinks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -241,41 +240,41 @@ impl DeliveryProgress {
         next.min().unwrap_or(u64::MAX)
     }
 
-    /// One sink that is so far.
+    /// Tracks a single sink at the given position.
     #[cfg(test)]
     pub(super) fn for_single_sink(next: &Arc<AtomicU64>) -> Self {
         Self(Arc::new(Mutex::new(vec![Arc::clone(next)])))
     }
 
-    /// Counts one more sink.
+    /// Adds a sink.
     pub fn track_sink(&self, task: &SinkTask) {
         let mut sinks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         sinks.push(Arc::clone(&task.next));
     }
 }
 
-/// What is wrong with the sinks of this server that do not take leaves. A clone shares it.
+/// The current errors of this server's sinks. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct SinkProblems(Arc<Mutex<BTreeMap<String, String>>>);
 
 impl SinkProblems {
-    /// A sentence for each of them.
+    /// Returns one message per failing sink.
     #[must_use]
     pub fn list(&self) -> Vec<String> {
         self.lock().values().cloned().collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        // Every critical section leaves the map whole.
+        // No critical section can leave the map inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Why a sink is given nothing more for now.
+/// The reason why the copy loop returned.
 enum SinkPause {
-    /// The server ends.
+    /// The server is shutting down.
     Ending,
-    /// The log goes on in a new epoch, under another name.
+    /// A new epoch has started, and the log has a new origin.
     NewEpoch,
 }
 
@@ -284,21 +283,21 @@ pub struct SinkTask {
     leaves: Arc<dyn CommittedLeaves>,
     sink: Box<dyn AuditSink>,
     entropy: Arc<dyn Entropy>,
-    /// The other servers, if the sink is theirs too.
+    /// Set if the sink is shared with the other servers.
     sink_coordinator: Option<Arc<dyn SinkCoordinator>>,
     lag: Gauge,
     first_missing: Gauge,
     delivered: Counter,
     failures: Counter,
     problems: SinkProblems,
-    /// The first leaf that the sink does not have, as far as known.
+    /// The first leaf that the sink is not known to have.
     next: Arc<AtomicU64>,
-    /// Leaves after that one which it has.
+    /// The number of later leaves that the sink does have.
     has_after: u64,
 }
 
 impl SinkTask {
-    /// A task that copies `leaves` to `sink`.
+    /// Creates a task that copies `leaves` to `sink`.
     #[must_use]
     pub fn new(
         leaves: Arc<dyn CommittedLeaves>,
@@ -324,14 +323,14 @@ impl SinkTask {
         }
     }
 
-    /// The same, and operators hear of it when the sink fails.
+    /// Reports the sink's failures to `problems`.
     #[must_use]
     pub fn with_problem_reporting(self, problems: &SinkProblems) -> Self {
         let problems = problems.clone();
         Self { problems, ..self }
     }
 
-    /// The same for a sink that other servers deliver to as well.
+    /// Marks the sink as shared with the other servers.
     #[must_use]
     pub fn with_coordinator(self, sink_coordinator: Arc<dyn SinkCoordinator>) -> Self {
         Self {
@@ -381,7 +380,7 @@ impl SinkTask {
         }
     }
 
-    /// At `ending`, what waits is delivered first, up to one batch.
+    /// Copies leaves until an error, a new epoch or `ending`. On `ending`, up to one more batch is delivered.
     async fn copy(
         &mut self,
         ending: &CancellationToken,
@@ -393,7 +392,7 @@ impl SinkTask {
         let resumption = self.sink.resume(&origin).await?;
         let mut next = resumption.next;
         self.reached(next);
-        // The cluster was restored since. A sink that has leaves which this log lacks gets the whole log.
+        // The cluster has been restored. If the sink has leaves that this log lacks, send the whole log again.
         if resumption.is_from_pre_restore_log {
             if !self.has_last(&resumption).await? {
                 next = 0;
@@ -403,16 +402,16 @@ impl SinkTask {
             return Ok(SinkPause::Ending);
         }
         loop {
-            // Looked at first: what was committed before the end is still delivered.
+            // Check this first, so that leaves committed before shutdown are still delivered.
             let is_last = ending.is_cancelled();
-            // In this order: a leaf of the next epoch is never sent under the name of this one.
+            // Read the size before the origin, so that a leaf of the next epoch is never sent under this one's.
             let size = self.leaves.head().size;
             if self.leaves.origin().is_some_and(|now| now != origin) {
                 return Ok(SinkPause::NewEpoch);
             }
             if let Some(relay) = self.sink_coordinator.clone() {
                 next = self.note(&*relay, next, &origin).await?;
-                // A failure here concerns nobody any more: the server that sends reports its own.
+                // Only the sender reports failures, so clear this server's.
                 if !relay.is_sender() {
                     self.problems.lock().remove(self.sink.name());
                     if is_last {
@@ -437,7 +436,7 @@ impl SinkTask {
                     self.problems.lock().remove(self.sink.name());
                 }
                 let gathering = tokio::time::timeout(RETRY_PERIOD, self.gathered(next));
-                // Without new leaves, this is the only chance to offer again what the receiver refused.
+                // While the log is idle, this is the only chance to retry rejected leaves.
                 if let Some(Err(_)) = ending.run_until_cancelled(gathering).await {
                     self.sink.deliver(Vec::new()).await?;
                     self.reached(next);
@@ -449,7 +448,7 @@ impl SinkTask {
         }
     }
 
-    /// Delivers a batch that begins with leaf `next`; returns the one that follows it.
+    /// Delivers a batch starting at leaf `next`, and returns the index after it.
     async fn deliver(&mut self, next: u64, size: u64) -> Result<u64, SinkError> {
         let leaves = self.read(next, size).await?;
         let count = leaves.len() as u64;
@@ -460,7 +459,7 @@ impl SinkTask {
         Ok(next)
     }
 
-    /// Notes that the sink was given everything before `next`. Returns the first leaf that it does not have.
+    /// Records that the sink has been given every leaf before `next`. Returns the first one that is still undelivered.
     fn reached(&mut self, next: u64) -> u64 {
         let mut waiting = self.sink.undelivered_indexes();
         waiting.retain(|index| *index < next);
@@ -471,14 +470,14 @@ impl SinkTask {
         missing
     }
 
-    /// Takes note of what other servers have delivered. Returns the first leaf that the sink does not have.
+    /// Skips the leaves that other servers have delivered. Returns the next leaf to send.
     async fn note(
         &mut self,
         sink_coordinator: &dyn SinkCoordinator,
         next: u64,
         log: &str,
     ) -> Result<u64, SinkError> {
-        // What is not here yet is noted next time.
+        // Leaves that have not been replicated here yet are skipped next time.
         let size = self.leaves.head().size;
         let heard = sink_coordinator.next_leaf(self.sink.name(), log).min(size);
         if heard <= self.reached(next) {
@@ -492,7 +491,7 @@ impl SinkTask {
         Ok(next)
     }
 
-    /// Waits for a leaf, and then for those that come soon after it.
+    /// Waits for a new leaf, then lingers to batch it with its successors.
     async fn gathered(&self, next: u64) {
         self.leaves.wait_for_growth(next).await;
         tokio::time::sleep(LINGER).await;
@@ -503,15 +502,14 @@ impl SinkTask {
             if let Some(origin) = self.leaves.origin() {
                 return origin;
             }
-            // A cluster begins with a leaf.
+            // Initializing a cluster appends the first leaf.
             self.leaves.wait_for_growth(0).await;
-            // Leaves without an origin would make this spin.
+            // Avoid spinning if there are leaves but no origin.
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// The last leaf that the sink has must be the one in the log, or it is of another one. False if that was not found
-    /// out before `ending`.
+    /// Verifies that the sink's last leaf matches the log. Returns false if `ending` fires before that can be checked.
     async fn check_last(
         &self,
         resumption: &SinkPosition,
@@ -520,7 +518,7 @@ impl SinkTask {
         let Some(last) = &resumption.last else {
             return Ok(true);
         };
-        // A server that restarts is behind until it has replayed its log.
+        // A restarted server is behind until it has replayed its log.
         if ending
             .run_until_cancelled(self.leaves.wait_for_growth(last.index))
             .await
@@ -535,7 +533,7 @@ impl SinkTask {
         }
     }
 
-    /// Whether the last leaf that the sink has is in this log too, and with it all that precede it.
+    /// Returns true if this log contains the sink's last leaf, and therefore all earlier ones.
     async fn has_last(&self, resumption: &SinkPosition) -> Result<bool, SinkError> {
         match &resumption.last {
             Some(last) if last.index < self.leaves.head().size => {

@@ -1,10 +1,8 @@
-//! The log over HTTP, for everybody who reaches the listener: `/audit/LOG/checkpoint` and `/audit/LOG/tile/…`
-//! (C2SP tlog-tiles), where LOG is the last part of the log's name.
+//! Serves the [`super::published`] log over unauthenticated HTTP (C2SP tlog-tiles) at `/audit/LOG/checkpoint` and
+//! `/audit/LOG/tile/…`, where LOG is the last segment of the origin.
 //!
-//! Always: leaves, which name identities, are shown only where `listen.audit_tiles` says so; a path that the layout does
-//! not have costs no look at the disk; so many reads at one time at the most, whoever asks.
-//!
-//! Not here: what is read ([`super::published`]).
+//! Leaves contain identities, and are served only if `listen.audit_tiles` allows it. An invalid path causes no disk
+//! access, and concurrent reads are limited across all clients.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -21,12 +19,12 @@ use tokio::sync::Semaphore;
 
 use super::published::{LogClient, PublishedLog, TileError};
 
-/// Tiles that are read at one time. Each one takes a thread from the log's own reads and writes, for a moment.
+/// Maximum number of concurrent tile reads. Each briefly takes a thread from the log's own I/O.
 const READS_MAX: usize = 8;
 
-/// For what never changes: a year, which is for ever to a cache.
+/// Cache policy for immutable data: one year, which caches treat as forever.
 const IMMUTABLE: &str = "public, max-age=31536000, immutable";
-/// For the checkpoint. There is a new one each second at the most.
+/// Cache policy for the checkpoint, which changes at most once a second.
 const CACHE_BRIEFLY: &str = "public, max-age=1";
 const BYTES: &str = "application/octet-stream";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -36,14 +34,14 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub enum ServedTiles {
     /// Serve no part of the audit log.
     Off,
-    /// Checkpoints and hashes.
+    /// Serve checkpoints and hashes.
     #[default]
     Hashes,
-    /// The leaves too.
+    /// Serve the leaves too.
     Everything,
 }
 
-/// A value that `listen.audit_tiles` does not have.
+/// An invalid value for `listen.audit_tiles`.
 #[derive(Debug, Error)]
 #[error("is {0:?}, but is one of off, hashes, everything")]
 pub struct ParseServedTilesError(String);
@@ -68,7 +66,7 @@ struct WebLog {
     lines: CallerLogLimiter,
 }
 
-/// The routes, if anything is shown.
+/// Returns the log's router, which is empty if serving is off.
 pub fn audit_log_router(log: PublishedLog, served_tiles: ServedTiles) -> Router {
     if served_tiles == ServedTiles::Off {
         return Router::new();
@@ -84,14 +82,14 @@ pub fn audit_log_router(log: PublishedLog, served_tiles: ServedTiles) -> Router 
         .with_state(Arc::new(web))
 }
 
-/// What a path of the layout names.
+/// A resource in the tlog-tiles layout.
 #[derive(Debug, PartialEq, Eq)]
 enum LogResource {
     Checkpoint,
     Tile(TileId),
 }
 
-/// Reads the path as it was sent: a second spelling would be a second copy in every cache.
+/// Parses the raw path without normalizing it, since each alternative spelling would be cached separately.
 fn parse(uri: &Uri) -> Option<(&str, LogResource)> {
     let path = uri.path().strip_prefix("/audit/")?;
     let (log, rest) = path.split_once('/')?;
@@ -124,7 +122,7 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
             if id.level == TileLevel::Entries && web.served_tiles != ServedTiles::Everything {
                 return Err(WebLogError::Leaves);
             }
-            // Never closed.
+            // The semaphore is never closed.
             let _place = web.reads.acquire().await;
             let tile = web.log.tile(id, LogClient::ThirdParty).await;
             if let Err(TileError::Unreadable(error)) = &tile
@@ -138,12 +136,12 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
     }
 }
 
-/// `2-9d58` of `example.org/audit/2-9d58`.
+/// Returns the last segment of an origin, such as `2-9d58` for `example.org/audit/2-9d58`.
 fn last_part(origin: &str) -> &str {
     origin.rsplit('/').next().unwrap_or_default()
 }
 
-/// The number that the last part of a log's name begins with; of what names no log, the highest.
+/// Parses the epoch from the last segment of an origin, or returns `u64::MAX` if it has none.
 fn epoch(log: &str) -> u64 {
     let digits = log.split('-').next().unwrap_or_default();
     digits.parse().unwrap_or(u64::MAX)
@@ -163,7 +161,7 @@ fn answer(
     (status, headers, body).into_response()
 }
 
-/// Why there is nothing to show. Readers see the text.
+/// An error whose message is sent to the client.
 #[derive(Debug, Error)]
 enum WebLogError {
     #[error(

@@ -1,9 +1,8 @@
-//! Having checkpoints cosigned by the cluster's witnesses.
+//! The job that has checkpoints cosigned by the cluster's witnesses.
 //!
-//! Always: the leader asks, all witnesses at the same time, and every few seconds at the most; what they answered becomes
-//! part of the replicated state, so every server shows it. Nothing that issues waits for them.
-//!
-//! Not here: the policy, and what follows when too few cosign (`mintmark_state::witnesses`).
+//! The leader contacts all witnesses concurrently, at most once every few seconds, and replicates the results so that
+//! every server can report them. Issuance never waits for a witness. `mintmark_state::witnesses` defines the policy and
+//! the consequences of a missing quorum.
 
 mod client;
 
@@ -30,13 +29,13 @@ use self::client::{CosignError, WitnessClient};
 use super::hashes::HashStore;
 use super::published::HASH_WAIT_MAX;
 
-/// How often the job looks.
+/// How often the job checks whether a round is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest time between two questions. Witnesses may serve many logs.
+/// Minimum interval between rounds, since a witness may serve many logs.
 const REQUEST_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// How often a log that does not grow is cosigned again, to show that the witnesses are still there.
+/// How often an idle log is cosigned again, to confirm that the witnesses are available.
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Whoever has not answered by then is missing.
+/// A witness that has not responded within this time is counted as absent.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn start_cosigning(host: &Host, consensus: Consensus, hashes: HashStore, tasks: &Tasks) {
@@ -57,21 +56,21 @@ struct CosigningJob {
     host: Host,
     consensus: Consensus,
     hashes: HashStore,
-    /// Witnesses that failed lately, by their keys.
+    /// The witnesses that failed recently, by key.
     asked: BTreeMap<String, FailingWitness>,
     last_round: Option<Instant>,
-    /// Whether the log says that a quorum is missing.
+    /// Whether a missing quorum has been logged.
     is_late: bool,
 }
 
-/// A witness that did not cosign when it was asked last.
+/// The retry state of a witness whose last request failed.
 struct FailingWitness {
     backoff: Backoff,
     due: Instant,
     problem: String,
 }
 
-/// A checkpoint that is to be cosigned.
+/// A checkpoint to be cosigned.
 struct CosigningRound {
     policy: WitnessPolicy,
     reports: Vec<WitnessReport>,
@@ -79,17 +78,17 @@ struct CosigningRound {
     size: u64,
 }
 
-/// How the witnesses stand at a moment.
+/// The current witness status.
 struct WitnessSnapshot {
     mode: WitnessMode,
-    /// The last checkpoint is beyond what a quorum has cosigned.
+    /// Whether the latest checkpoint is newer than the one that a quorum cosigned.
     has_grown: bool,
     limit: Duration,
     missing_for: Duration,
 }
 
 impl WitnessSnapshot {
-    /// `None` while no witness is asked, or there is nothing to cosign.
+    /// Returns `None` if no witnesses are in use, or there is nothing to cosign.
     fn of(state: &State, host: &Host) -> Option<Self> {
         let missing_for = state.quorum_missing_duration(host.clock.now())?;
         let record = state.witness_status()?;
@@ -103,7 +102,7 @@ impl WitnessSnapshot {
         })
     }
 
-    /// How old a quorum's word may become while everything is well.
+    /// Returns the maximum age of the quorum's cosignatures in normal operation.
     fn refresh(&self) -> Duration {
         (self.limit / 4).min(REFRESH_INTERVAL_MAX)
     }
@@ -129,7 +128,7 @@ impl CosigningRound {
         })
     }
 
-    /// How far a witness has seen the log, as far as the state knows.
+    /// Returns the last tree size that a witness is known to have cosigned.
     fn seen_by(&self, witness: &PolicyWitness) -> u64 {
         let mut reports = self.reports.iter();
         let report = reports.find(|report| report.name == witness.name);
@@ -141,7 +140,7 @@ impl CosigningJob {
     async fn run(mut self, mut schedule: PeriodicSchedule) {
         while schedule.next().await {
             if self.consensus.role() != RaftRole::Leader {
-                // The other leader keeps its own account of who fails.
+                // The current leader tracks failures itself.
                 self.asked.clear();
                 self.is_late = false;
                 continue;
@@ -158,7 +157,7 @@ impl CosigningJob {
             if !standing.is_due(since) {
                 continue;
             }
-            // A new leader may not have applied yet what the last one had cosigned.
+            // A new leader may not have applied its predecessor's cosignatures yet.
             if self.consensus.read_index().await.is_err() {
                 continue;
             }
@@ -172,7 +171,7 @@ impl CosigningJob {
         }
     }
 
-    /// Says once that a quorum is missing, and once that it is back.
+    /// Logs once when the quorum is lost, and once when it returns.
     fn warn(&mut self, witness_snapshot: &WitnessSnapshot) {
         let is_late = witness_snapshot.missing_for > witness_snapshot.limit;
         let was_late = std::mem::replace(&mut self.is_late, is_late);
@@ -217,7 +216,7 @@ impl CosigningJob {
             match answer {
                 Ok(cosigned) => {
                     self.answered(witness);
-                    // It is the same text.
+                    // Merging cannot fail, since both notes have the same text.
                     let _ = note.merge(&cosigned);
                 }
                 Err(error) => self.failed(witness, describe_with_causes(&error), patience),
@@ -263,7 +262,7 @@ impl CosigningJob {
         failing.problem = problem;
     }
 
-    /// Makes the answers part of the state.
+    /// Proposes the round's results to the log.
     async fn record(&self, round: &CosigningRound, note: &SignedNote) {
         let absences = round.policy.witnesses().iter().filter_map(|witness| {
             let failing = self.asked.get(&witness.key.to_string())?;

@@ -1,10 +1,10 @@
-//! The rules that come with Mintmark. The files are also for other systems that read the log.
+//! The built-in detection rules. The same files can be used with other systems that consume the log.
 
 use super::rule::{DetectionRule, RuleError, parse_rules};
 
 macro_rules! rule_files {
     ($($name:literal,)*) => {
-        /// Each file with its name.
+        /// The name and contents of each rule file.
         pub const RULE_FILES: &[(&str, &str)] = &[$((
             concat!($name, ".yaml"),
             include_str!(concat!("../../../../deploy/detections/", $name, ".yaml")),
@@ -28,10 +28,10 @@ rule_files! {
     "svid-minted",
 }
 
-/// All rules of these files.
+/// Parses all built-in rules.
 ///
 /// # Errors
-/// When one cannot be read, which a test rules out.
+/// If a file is invalid, which a test rules out.
 pub fn builtin_rules() -> Result<Vec<DetectionRule>, RuleError> {
     let mut rules = Vec::new();
     for (name, content) in RULE_FILES {

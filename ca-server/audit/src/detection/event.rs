@@ -1,4 +1,4 @@
-//! A leaf as rules see it: the fields of the document that `mintmark audit tail -o json` prints.
+//! Audit events as seen by rules, with the fields that `mintmark audit tail -o json` prints.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::document::LeafDocument;
 
-/// Something whose fields rules can ask for.
+/// An event whose fields rules can query.
 pub trait AuditEvent {
-    /// The value of a field such as `issuance.agent`; `None` if it is absent, a list or an object.
+    /// Returns a field such as `issuance.agent`, or `None` if it is absent, a list or an object.
     fn field(&self, name: &str) -> Option<Cow<'_, str>>;
 
-    /// When it happened.
+    /// Returns the time of the event.
     fn time(&self) -> Option<Timestamp> {
         self.field("time")?.parse().ok()
     }
@@ -37,7 +37,7 @@ pub(super) fn scalar_text(value: &Value) -> Option<Cow<'_, str>> {
     }
 }
 
-/// A leaf of the log. Its document is built only when a rule needs it, because that costs more than all the rules together.
+/// An event from the local log. Its JSON document is built lazily, because that costs more than evaluating all rules.
 #[derive(Debug)]
 pub struct LeafEvent {
     leaf: Leaf,
@@ -56,7 +56,7 @@ impl From<Leaf> for LeafEvent {
 impl LeafEvent {
     fn document(&self) -> &Value {
         self.document.get_or_init(|| {
-            // The document is made of texts and numbers, so it always has a JSON form.
+            // Serialization cannot fail: the document has only strings and numbers.
             serde_json::to_value(LeafDocument::from(self.leaf.clone())).unwrap_or_default()
         })
     }
@@ -65,7 +65,7 @@ impl LeafEvent {
 impl AuditEvent for LeafEvent {
     fn field(&self, name: &str) -> Option<Cow<'_, str>> {
         let leaf = &self.leaf;
-        // What the built-in rules ask of an issued SVID, which nearly all leaves are.
+        // Fast path for the fields that the built-in rules read from issuance events, which make up most of the log.
         let text = match name {
             "action" => Some(&leaf.action),
             "actor" => Some(&leaf.actor),

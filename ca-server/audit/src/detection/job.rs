@@ -1,9 +1,8 @@
-//! The leader lets the rules look at the log as it grows.
+//! The leader's job that runs the detection rules as the log grows.
 //!
-//! Always: nothing waits for it, least of all issuance. How far the rules have come is replicated together with what they
-//! found, so that whoever leads next goes on there, and a finding is recorded once.
-//!
-//! Not here: the rules, and the limit of what follows from them, which the state keeps.
+//! Nothing waits for this job, least of all issuance. Its progress is replicated together with its findings, so the
+//! next leader resumes at the same point and each finding is recorded once. The state limits what a finding can
+//! trigger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,14 +34,14 @@ use crate::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
 };
 
-/// How often the rules look at what is new.
+/// How often new events are processed.
 pub const DETECTION_PERIOD: Duration = Duration::from_secs(5);
-/// Leaves without a finding after which it is recorded how far the rules have come.
+/// Progress is recorded after this many events without a finding.
 const PROGRESS_INTERVAL_LEAVES: u64 = 10_000;
-/// How far back a new leader looks for what rules may still count.
+/// Maximum number of past events that a new leader replays to rebuild the rules' windows.
 const LOOK_BACK_MAX: u64 = 100_000;
 
-/// When each rule last found something.
+/// The time of each rule's last finding.
 #[derive(Debug, Clone, Default)]
 pub struct DetectionMetrics(Family<RuleLabels, Gauge>);
 
@@ -53,7 +52,7 @@ struct RuleLabels {
 }
 
 impl DetectionMetrics {
-    /// Adds them to a registry.
+    /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "detection_last_finding_timestamp_seconds",
@@ -71,7 +70,7 @@ impl DetectionMetrics {
     }
 }
 
-/// Why the rules did not get on. They try again.
+/// An error in a detection run, which is retried.
 #[derive(Debug, Error)]
 enum DetectionError {
     #[error("the log cannot be read")]
@@ -84,7 +83,7 @@ enum DetectionError {
     Refused(String),
 }
 
-/// Lets the rules look at this server's log while it leads.
+/// Runs the rules over the log while this server is the leader.
 #[derive(Debug)]
 pub struct DetectionJob {
     pub consensus: Consensus<State>,
@@ -93,7 +92,7 @@ pub struct DetectionJob {
     pub metrics: DetectionMetrics,
 }
 
-/// What the rules have seen since this server leads.
+/// The detector's state since this server became the leader.
 struct DetectionState {
     detector: SuspiciousActivityDetector,
     next: u64,
@@ -116,7 +115,7 @@ impl DetectionJob {
         }
     }
 
-    /// Looks at everything that is new.
+    /// Processes all new events.
     async fn look(&self, watched: &mut Option<DetectionState>) -> Result<(), DetectionError> {
         let recorded = self.consensus.read(State::detection_next_leaf);
         if watched.is_none() {
@@ -140,13 +139,13 @@ impl DetectionJob {
         Ok(())
     }
 
-    /// Shows the rules what they may still count, without asking what they find in it: that is recorded already.
+    /// Rebuilds the rules' windows from past events, discarding the findings, which are already recorded.
     async fn catch_up(&self, recorded: u64) -> Result<DetectionState, DetectionError> {
         let mut detector = SuspiciousActivityDetector::new(self.rules.clone());
         let memory = detector.longest_lookback();
         let oldest = recorded.saturating_sub(LOOK_BACK_MAX);
         let mut start = recorded;
-        // The step doubles, so that little is read twice.
+        // Double the step, so that few events are read twice.
         let mut step = CHUNK_LEAVES_MAX;
         let last_time = self.time_of(recorded.saturating_sub(1)).await?;
         while start > oldest {
@@ -180,7 +179,8 @@ impl DetectionJob {
         Ok(Timestamp::from_unix_millis(millis))
     }
 
-    /// Acts on findings first: if this server fails in between, the next one does it again.
+    /// Applies lockouts before recording the findings, so that the next leader repeats them if this server fails in
+    /// between.
     async fn record(&self, next_leaf: u64, found: Vec<Finding>) -> Result<(), DetectionError> {
         for finding in found.iter().filter(|one| one.locks_out_operator) {
             self.withhold(finding).await?;
@@ -229,7 +229,7 @@ impl DetectionJob {
         Ok(())
     }
 
-    /// Returns why the state refused it, if it did.
+    /// Proposes a command, and returns the reason if the state rejects it.
     async fn propose(&self, body: Body) -> Result<Option<String>, ProposeError> {
         let actor = Actor::server(self.consensus.node_id());
         let result = self.consensus.propose(body, actor, None).await?.result;
@@ -245,7 +245,7 @@ impl DetectionState {
     }
 }
 
-/// The operator that a leaf names by a SPIFFE ID, or as `operator/ID`.
+/// Parses an operator from a SPIFFE ID or from `operator/ID`.
 fn operator_in(party: &str) -> Option<OperatorId> {
     match party.strip_prefix("operator/") {
         Some(id) => id.parse().ok(),

@@ -1,9 +1,10 @@
-//! Values of rules, as Sigma means them: `*` stands for any text and `?` for one character; case does not count.
+//! Sigma's case-insensitive wildcard matching: `*` matches any text and `?` one character.
 
-/// Whether a text is as the pattern says. It allocates nothing: every leaf is compared with dozens of patterns.
+/// Returns true if the text matches the pattern. Does not allocate, since every event is compared with dozens of
+/// patterns.
 pub(super) fn matches_pattern(pattern: &str, text: &str) -> bool {
     let (mut pattern, mut text) = (pattern.chars(), text.chars());
-    // The pattern after its last star, and the text that this star has not taken yet.
+    // The backtracking point: the pattern after the last star, and the text that the star has not consumed.
     let mut after_star = None;
     loop {
         let Some(found) = text.clone().next() else {
@@ -15,7 +16,7 @@ pub(super) fn matches_pattern(pattern: &str, text: &str) -> bool {
                 text.next();
             }
             _ => {
-                // The star takes one more character, and the rest is compared again.
+                // Let the star consume one more character, and retry.
                 let Some((pattern_left, text_left)) = &mut after_star else {
                     return false;
                 };

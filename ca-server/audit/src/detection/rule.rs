@@ -1,9 +1,7 @@
-//! Detection rules in the form of Sigma, so that the same files serve the systems that people have.
+//! Parses detection rules in the Sigma format, so that the same files work in existing SIEM systems.
 //!
-//! Always: a part of Sigma that is not understood here is refused with its name, never passed over: a rule that finds
-//! nothing would look like a quiet log.
-//!
-//! Not here: counting (`super`).
+//! An unsupported Sigma feature is rejected by name and never ignored, because a rule that silently matches nothing is
+//! indistinguishable from a quiet log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +16,7 @@ use thiserror::Error;
 use super::event::{AuditEvent, scalar_text};
 use super::pattern::matches_pattern;
 
-/// A file that holds no rules, or one that cannot be used.
+/// An error for a file that has no rules, or an invalid one.
 #[derive(Debug, Error)]
 #[error("{file}: {problem}")]
 pub struct RuleError {
@@ -26,7 +24,7 @@ pub struct RuleError {
     pub problem: String,
 }
 
-/// How bad it is, as Sigma says it.
+/// A Sigma severity level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -50,48 +48,48 @@ impl Level {
     }
 }
 
-/// One rule, ready to look at leaves.
+/// A compiled rule.
 #[derive(Debug, Clone)]
 pub struct DetectionRule {
     pub name: String,
     pub title: String,
     pub level: Level,
-    /// Any of these makes a leaf one that counts.
+    /// An event matches if any of these patterns does.
     events: Vec<EventPattern>,
-    /// Fields that tell whom it is about.
+    /// The fields that identify the party.
     pub subject_fields: Vec<String>,
-    /// How many leaves it takes; `None`: one.
+    /// The number of events required for a finding; `None` means one.
     pub threshold: Option<Threshold>,
-    /// Whether it asks to keep the operator out for an hour.
+    /// Whether a finding locks the operator out for an hour.
     pub locks_out_operator: bool,
 }
 
-/// So many leaves about one party within a time.
+/// A number of events about one party within a time window.
 #[derive(Debug, Clone)]
 pub struct Threshold {
     pub count: usize,
     pub window: Duration,
-    /// Only different values of this field count.
+    /// If set, only distinct values of this field are counted.
     pub distinct_field: Option<String>,
 }
 
-/// The detection of one document: selections, and how they are joined.
+/// The `detection` of one document: its selections and their condition.
 #[derive(Debug, Clone)]
 struct EventPattern {
     selections: BTreeMap<String, Vec<Vec<FieldPattern>>>,
-    /// `(is wanted, selection)`.
+    /// The terms of the condition, as `(must match, selection name)`.
     all_of: Vec<(bool, String)>,
 }
 
 #[derive(Debug, Clone)]
 struct FieldPattern {
     field: String,
-    /// Any of them; `None`: the field is absent.
+    /// The accepted values. `None` matches an absent field.
     values: Vec<Option<String>>,
 }
 
 impl DetectionRule {
-    /// Whether a leaf is one of those that count.
+    /// Returns true if the event matches the rule's patterns.
     #[must_use]
     pub fn matches(&self, event: &impl AuditEvent) -> bool {
         self.events.iter().any(|pattern| pattern.matches(event))
@@ -120,7 +118,7 @@ impl FieldPattern {
     }
 }
 
-/// One document of a file.
+/// One YAML document of a rule file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct RuleDocument {
@@ -132,7 +130,7 @@ struct RuleDocument {
     correlation: Option<Correlation>,
     #[serde(default = "medium")]
     level: Level,
-    /// Our own word, beside those of Sigma.
+    /// Mintmark's extension to Sigma.
     #[serde(rename = "mintmark_response")]
     response: Option<Response>,
     #[serde(rename = "id")]
@@ -180,7 +178,7 @@ struct Correlation {
     group_by: Vec<String>,
     timespan: DurationText,
     condition: CorrelationCondition,
-    /// Whether the rules that it joins are rules of their own too.
+    /// Whether the correlated rules also produce findings of their own.
     #[serde(default)]
     generate: bool,
 }
@@ -199,10 +197,10 @@ struct CorrelationCondition {
     field: Option<String>,
 }
 
-/// The rules of one file.
+/// Parses the rules of one file.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the file is invalid or has no rules.
 pub fn parse_rules(file: &str, content: &[u8]) -> Result<Vec<DetectionRule>, RuleError> {
     let wrong = |problem: String| RuleError {
         file: file.to_owned(),
@@ -238,7 +236,7 @@ pub fn parse_rules(file: &str, content: &[u8]) -> Result<Vec<DetectionRule>, Rul
 }
 
 impl RuleDocument {
-    /// What other documents call it.
+    /// Returns the name by which other documents refer to this one.
     fn word(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.title.clone())
     }
@@ -283,7 +281,7 @@ impl Correlation {
         if (self.r#type == CorrelationType::ValueCount) != distinct_field.is_some() {
             return Err("value_count needs a field, and event_count has none".to_owned());
         }
-        // What is counted is kept in memory.
+        // The counted events are kept in memory, so both values are bounded.
         if !(1..=10_000).contains(&self.condition.gte) || self.timespan.0 > Duration::from_hours(24)
         {
             return Err("it can count up to 10000 leaves within at most 24 hours".to_owned());
@@ -325,7 +323,7 @@ fn event_pattern(detection: &BTreeMap<String, Value>) -> Result<EventPattern, St
     Ok(EventPattern { selections, all_of })
 }
 
-/// The fields of one selection, which all have to fit.
+/// Parses the fields of one selection, all of which must match.
 fn field_patterns(selection: &Value) -> Result<Vec<FieldPattern>, String> {
     let fields = selection.as_object().filter(|fields| !fields.is_empty());
     let fields = fields.ok_or("a selection has to name fields")?;

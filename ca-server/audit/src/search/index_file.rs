@@ -1,9 +1,7 @@
-//! Full segments on disk.
+//! On-disk storage of the search index's full segments.
 //!
-//! Always: there is no file before there is a full segment; a file that does not belong to this log, or is damaged, is
-//! made again from the leaves, for it holds nothing else.
-//!
-//! Not here: when a segment is full, and what is asked (`super`).
+//! The file is created with the first full segment. It contains only derived data, so it is rebuilt from the leaves if
+//! it is corrupt or belongs to another log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,36 +23,36 @@ pub const SEARCH_FILE: &str = "search.redb";
 const POSTINGS: IndexedTable = IndexedTable::new("postings");
 const SUMMARIES: IndexedTable = IndexedTable::new("summaries");
 const META: NamedTable = NamedTable::new("meta");
-/// Segments of how many leaves, and the hash of the last leaf on the shelf.
+/// Key of the record with the segment size and the hash of the last indexed leaf.
 const LAST_INDEXED_LEAF_KEY: &str = "shape";
 
-/// The file is closed after a failed write, and not open again yet.
+/// The error while the file is closed after a failed write.
 const CLOSED: StoreError = StoreError::Closed { file: SEARCH_FILE };
 
-/// Bits of a segment's number in the key of its postings.
+/// Number of bits for the segment number in a postings key.
 const SEGMENT_BITS: u32 = 40;
 
-/// The last leaf that a shelf knows. If the log has another one there, the shelf is of another log.
+/// Identifies the last leaf in the file. If the log has a different leaf at that index, the file belongs to another
+/// log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastIndexedLeaf {
-    /// Leaves in a segment.
     pub leaves_per_segment: u32,
     /// Hash of the last leaf.
     pub leaf_hash: Hash,
 }
 
-/// The file, if there is one.
+/// The index file, which is created lazily.
 #[derive(Debug, Clone)]
 pub struct IndexFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     database: Option<Arc<ChecksummedDatabase>>,
-    /// The file after a failed write, while a search may still hold it open.
+    /// The database after a failed write, which a search may still hold open.
     failed: Option<Weak<ChecksummedDatabase>>,
 }
 
 impl IndexFile {
-    /// The shelf of a server's folder, and what it holds. Blocks.
+    /// Opens the index in a server's data directory and loads its metadata. Blocks.
     #[must_use]
     pub fn open(
         disk: Arc<dyn Disk>,
@@ -113,23 +111,23 @@ impl IndexFile {
         Ok(Arc::clone(self.database.insert(Arc::new(opened))))
     }
 
-    /// Whether the disk refused a write, so that the file has to be opened again.
+    /// Returns true if a write failed and the file must be reopened.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.failed.is_some() || self.database.as_ref().is_some_and(|one| one.has_failed())
     }
 
-    /// Lets go of a file that failed.
+    /// Releases a failed database.
     pub fn close(&mut self) {
         if let Some(database) = self.database.take() {
             self.failed = Some(Arc::downgrade(&database));
         }
     }
 
-    /// Opens the file again after [`Self::close`]. Blocks.
+    /// Reopens the file after [`Self::close`]. Blocks.
     ///
     /// # Errors
-    /// While a search still holds the file, and when the disk fails.
+    /// If a search still holds the file, or the disk fails.
     pub fn reopen(&mut self) -> Result<(), StoreError> {
         if self
             .failed
@@ -156,7 +154,7 @@ impl IndexFile {
     /// Stores a full segment. Blocks.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// If the disk fails.
     pub fn write_segment(
         &mut self,
         segment_number: u64,
@@ -175,10 +173,10 @@ impl IndexFile {
         })
     }
 
-    /// Stores a full segment that is here already once more, without what it lacks now. Blocks.
+    /// Overwrites a stored segment, removing the postings that it no longer has. Blocks.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// If the disk fails.
     pub fn replace_segment(
         &self,
         segment_number: u64,
@@ -195,10 +193,10 @@ impl IndexFile {
         })
     }
 
-    /// The leaves of a full segment with a term. Blocks.
+    /// Returns the leaves of a full segment that have a term. Blocks.
     ///
     /// # Errors
-    /// When the disk fails, or the postings are damaged.
+    /// If the disk fails, or the postings are corrupt.
     pub fn leaves_with_term(
         &self,
         segment_number: u64,

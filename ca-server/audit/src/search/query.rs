@@ -1,9 +1,7 @@
-//! What is asked of the log.
+//! Audit log queries.
 //!
-//! Always: a leaf fits if it fits every part that is given; what the index finds and what a reader of all leaves finds
-//! is the same, because both ask [`LeafQuery::matches`].
-//!
-//! Not here: finding candidates (`super`).
+//! A leaf must match every field that is set. An indexed search and a full scan give the same results, because both use
+//! [`LeafQuery::matches`].
 
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_state::DECISION_DENIED;
@@ -11,7 +9,7 @@ use mintmark_state::DECISION_DENIED;
 use super::terms::{SearchTerm, action_family_term, trim_serial};
 use crate::sink::view::matches_action_pattern;
 
-/// Which leaves are looked for.
+/// A filter on audit events.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LeafQuery(SearchRequest);
 
@@ -23,7 +21,7 @@ impl From<SearchRequest> for LeafQuery {
 }
 
 impl LeafQuery {
-    /// Whether a leaf is one of them.
+    /// Returns true if the leaf matches.
     #[must_use]
     pub fn matches(&self, leaf: &Leaf) -> bool {
         let asked = &self.0;
@@ -56,7 +54,7 @@ impl LeafQuery {
             && self.is_held(leaf)
     }
 
-    /// Whether the SVID of this leaf could be used at the time that is asked for.
+    /// Returns true if the leaf's SVID had not expired at the queried time, if there is one.
     fn is_held(&self, leaf: &Leaf) -> bool {
         let Some(at) = self.svid_valid_at() else {
             return true;
@@ -65,13 +63,13 @@ impl LeafQuery {
         leaf.decision != DECISION_DENIED && ends.is_some_and(|end| at < end)
     }
 
-    /// The time at which SVIDs are to be valid.
+    /// Returns the time at which matching SVIDs must be valid.
     #[must_use]
     pub fn svid_valid_at(&self) -> Option<i64> {
         Some(self.0.held_at_ms).filter(|at| *at != 0)
     }
 
-    /// No leaf is older, in milliseconds.
+    /// Returns the inclusive lower time bound in milliseconds.
     #[must_use]
     pub fn since_ms(&self) -> i64 {
         match self.0.since_ms {
@@ -80,7 +78,7 @@ impl LeafQuery {
         }
     }
 
-    /// All leaves are older. Nobody held at some time what was issued later.
+    /// Returns the exclusive upper time bound, which also excludes SVIDs issued after `svid_valid_at`.
     #[must_use]
     pub fn until_ms(&self) -> i64 {
         let until = match self.0.until_ms {
@@ -91,7 +89,7 @@ impl LeafQuery {
             .map_or(until, |at| until.min(at.saturating_add(1)))
     }
 
-    /// Terms of the leaves that fit: of each group, at least one. Rare ones first.
+    /// Returns groups of terms, most selective first. A matching leaf has at least one term of each group.
     #[must_use]
     pub fn terms(&self) -> Vec<Vec<SearchTerm>> {
         let asked = &self.0;

@@ -1,9 +1,7 @@
-//! The terms of a fixed number of consecutive leaves, and which leaves have each.
+//! The inverted index of a fixed number of consecutive leaves. `index_file` stores it.
 //!
-//! Always: a full segment never changes; its postings are stored by bucket, so that a term of rare leaves is found by
-//! reading few bytes.
-//!
-//! Not here: the file (`index_file`), and which segments there are (`super`).
+//! A full segment accepts no more leaves. Its postings are stored by bucket, so that looking up a rare term reads
+//! little data.
 
 use bytes::Bytes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -13,17 +11,17 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::terms::{SearchTerm, leaf_search_terms};
 
-/// Where a leaf stands in its segment.
+/// The position of a leaf within its segment.
 pub type LeafOffset = u16;
 
-/// What tells whether a segment can have an answer, without a look at its terms.
+/// Time bounds that can exclude a segment without reading its postings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentSummary {
-    /// Time of the first leaf that has one, in milliseconds.
+    /// Time of the first leaf that has a timestamp, in milliseconds.
     pub first_leaf_time_ms: i64,
     /// Time of the last leaf.
     pub last_leaf_time_ms: i64,
-    /// The last end of an SVID that was issued.
+    /// The latest expiry of any SVID issued in the segment.
     pub svids_valid_until_ms: i64,
 }
 
@@ -50,7 +48,6 @@ impl SegmentSummary {
         }
     }
 
-    /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let parts = [
@@ -61,7 +58,6 @@ impl SegmentSummary {
         parts.iter().flat_map(|part| part.to_be_bytes()).collect()
     }
 
-    /// Reads the stored form.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (parts, []) = bytes.as_chunks::<8>() else {
@@ -77,7 +73,7 @@ impl SegmentSummary {
     }
 }
 
-/// A segment that grows.
+/// A segment that is still being filled.
 #[derive(Debug, Clone, Default)]
 pub struct OpenSegment {
     postings: Vec<(SearchTerm, LeafOffset)>,
@@ -86,19 +82,19 @@ pub struct OpenSegment {
 }
 
 impl OpenSegment {
-    /// Takes in the leaves that follow.
+    /// Indexes the next leaves.
     pub fn append_leaves(&mut self, leaves: &[Bytes]) {
         self.index_leaves_at(self.leaf_count.into(), leaves);
         let count = u32::try_from(leaves.len()).unwrap_or(u32::MAX);
         self.leaf_count = self.leaf_count.saturating_add(count);
     }
 
-    /// Takes in what leaves say, the first one at `first_index`. Those that said something else before keep their old terms:
-    /// whoever reads the leaves sees that these do not fit any more.
+    /// Indexes leaves starting at offset `first_index`. A leaf whose contents changed keeps its old terms too, which is
+    /// harmless because candidates are checked against the query.
     pub fn index_leaves_at(&mut self, first_index: u64, leaves: &[Bytes]) {
         for (offset, bytes) in (first_index..).zip(leaves) {
             let offset = LeafOffset::try_from(offset).unwrap_or(LeafOffset::MAX);
-            // Whoever reads the log says if one is damaged.
+            // Corrupt leaves are reported by readers of the log.
             if let Ok(leaf) = Leaf::decode(&**bytes) {
                 self.summary.take_in(&leaf);
                 let terms = leaf_search_terms(&leaf).into_iter();
@@ -107,26 +103,24 @@ impl OpenSegment {
         }
     }
 
-    /// Number of leaves.
     #[must_use]
     pub fn leaf_count(&self) -> u32 {
         self.leaf_count
     }
 
-    /// What it says of itself.
     #[must_use]
     pub fn summary(&self) -> SegmentSummary {
         self.summary
     }
 
-    /// The leaves with a term, some perhaps twice.
+    /// Returns the leaves that have a term, possibly with duplicates.
     #[must_use]
     pub fn leaves_with_term(&self, term: SearchTerm) -> Vec<LeafOffset> {
         let found = self.postings.iter().filter(|(one, _)| *one == term);
         found.map(|(_, offset)| *offset).collect()
     }
 
-    /// The postings of each bucket, as they are stored.
+    /// Encodes the postings of each bucket for storage.
     #[must_use]
     pub fn encode(mut self) -> Vec<(u16, Vec<u8>)> {
         self.postings.sort_unstable();
@@ -138,7 +132,7 @@ impl OpenSegment {
     }
 }
 
-/// For each term its tag, the number of its leaves, and their distances.
+/// Encodes each term as its tag, its number of leaves, and their delta-encoded offsets.
 fn encode_bucket(postings: &[(SearchTerm, LeafOffset)]) -> Option<(u16, Vec<u8>)> {
     let (first, _) = postings.first()?;
     let mut out = Vec::new();
@@ -155,7 +149,7 @@ fn encode_bucket(postings: &[(SearchTerm, LeafOffset)]) -> Option<(u16, Vec<u8>)
     Some((first.bucket, out))
 }
 
-/// The leaves with a term, from the stored postings of its bucket. `None` if they are damaged.
+/// Decodes the leaves that have a term from its bucket's postings. Returns `None` if they are corrupt.
 #[must_use]
 pub fn decode_bucket(mut bytes: &[u8], term: SearchTerm) -> Option<Vec<LeafOffset>> {
     while let Some((tag, rest)) = bytes.split_first_chunk::<4>() {

@@ -1,38 +1,35 @@
-//! Words by which a leaf is found.
+//! The hashed terms under which a leaf is indexed.
 //!
-//! Always: whatever a query asks for is a term of each leaf that answers it. Two texts may share a term, so a leaf that
-//! was found by its terms is still compared with the query.
-//!
-//! Not here: where terms are kept (`segment`, `index_file`).
+//! A leaf has every term that a matching query looks up. Different values can hash to the same term, so each candidate
+//! is still checked against the query.
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::DECISION_DENIED;
 use sha2::{Digest as _, Sha256};
 
-/// Buckets of what is said in nearly every leaf: actions, and actors that are not identities.
+/// Number of buckets for frequent terms: actions, and actors that are not identities.
 const COMMON_TERM_BUCKETS: u16 = 64;
-/// Buckets of what is said in few: identities, entries, serial numbers.
+/// Number of buckets for rare terms: identities, entry IDs and serial numbers.
 const NAME_BUCKETS: u16 = 1024;
 /// Number of term buckets.
 pub const TERM_BUCKETS: u16 = COMMON_TERM_BUCKETS + NAME_BUCKETS;
 
-/// A text of a leaf, hashed. Terms of one bucket are stored together.
+/// A hashed value from a leaf. The terms of one bucket are stored together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SearchTerm {
-    /// Where it is stored.
     pub bucket: u16,
-    /// Which one of the bucket it is.
+    /// Distinguishes the terms within a bucket.
     pub tag: u32,
 }
 
 impl SearchTerm {
-    /// An action, or that something was denied.
+    /// Returns the term for an action, or for a denial.
     #[must_use]
     pub fn from_action(text: &str) -> Self {
         Self::hashed(b'w', text.as_bytes(), 0, COMMON_TERM_BUCKETS)
     }
 
-    /// Who or what a leaf is about: a SPIFFE ID, the ID of an entry, an actor.
+    /// Returns the term for a SPIFFE ID, an entry ID or an actor.
     #[must_use]
     pub fn from_subject(text: &str) -> Self {
         if text.len() < NAME_LENGTH_MIN {
@@ -41,7 +38,7 @@ impl SearchTerm {
         Self::hashed(b'n', text.as_bytes(), COMMON_TERM_BUCKETS, NAME_BUCKETS)
     }
 
-    /// A serial number without leading zeros.
+    /// Returns the term for a serial number without leading zeros.
     #[must_use]
     pub fn from_serial(bytes: &[u8]) -> Self {
         Self::hashed(b's', bytes, COMMON_TERM_BUCKETS, NAME_BUCKETS)
@@ -60,24 +57,25 @@ impl SearchTerm {
     }
 }
 
-/// `local`, `nobody` and `server/3` act all the time. No SPIFFE ID and no entry's ID is shorter.
+/// Shorter names, such as the actors `local`, `nobody` and `server/3`, are treated as frequent terms. SPIFFE IDs and
+/// generated entry IDs are normally longer.
 const NAME_LENGTH_MIN: usize = 12;
 
-/// A serial number as it is compared: without leading zeros.
+/// Strips the leading zeros from a serial number, for comparison.
 #[must_use]
 pub fn trim_serial(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     bytes.get(zeros..).unwrap_or_default()
 }
 
-/// What all actions have in common that begin alike up to the first point.
+/// Returns the term shared by all actions with the same prefix before the first dot.
 #[must_use]
 pub fn action_family_term(action: &str) -> SearchTerm {
     let name = action.split('.').next().unwrap_or_default();
     SearchTerm::from_action(&format!("{name}.*"))
 }
 
-/// All terms of a leaf, each once.
+/// Returns the distinct terms of a leaf.
 #[must_use]
 pub fn leaf_search_terms(leaf: &Leaf) -> Vec<SearchTerm> {
     let mut names = vec![leaf.subject.as_str(), leaf.actor.as_str()];

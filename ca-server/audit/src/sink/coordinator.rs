@@ -1,38 +1,35 @@
-//! Decides which server of the cluster sends to a shared sink.
+//! Chooses which server delivers to a shared sink.
 //!
-//! Always: the leader does. The others hear once a second how far it is, and note it, so that the next leader goes on
-//! there; what it repeats is what the last one sent in the meantime. Nobody is asked before something is sent: a sink
-//! costs the replicated log nothing.
-//!
-//! Not here: how servers tell each other (`mintmark_consensus::compare`).
+//! The leader delivers. The other servers learn its position once a second (`mintmark_consensus::compare`) and save it,
+//! so a new leader repeats only what was sent since then. Delivery needs no prior agreement, so a sink adds nothing to
+//! the Raft log.
 
 use std::fmt::Debug;
 
 use async_trait::async_trait;
 use mintmark_consensus::{Consensus, RaftRole};
 
-/// The servers that share a sink.
+/// Coordinates the servers that share a sink.
 #[async_trait]
 pub trait SinkCoordinator: Send + Sync + Debug {
-    /// Whether this server sends.
+    /// Returns true if this server should deliver.
     fn is_sender(&self) -> bool;
 
-    /// Waits until it does. Cancel safe.
+    /// Waits until this server should deliver. Cancel safe.
     async fn wait_until_sender(&self);
 
-    /// The first leaf of a log that the sink does not have, as far as this server heard.
+    /// Returns the first leaf of a log that the sink is not known to have.
     fn next_leaf(&self, sink: &str, log_origin: &str) -> u64;
 
-    /// Tells the others which leaf that is.
+    /// Reports the sink's position to the other servers.
     fn report_next_leaf(&self, sink: &str, log_origin: &str, next_leaf_index: u64);
 }
 
-/// The members of a cluster.
+/// A coordinator that follows Raft leadership.
 #[derive(Debug, Clone)]
 pub struct ClusterSinkCoordinator(Consensus);
 
 impl ClusterSinkCoordinator {
-    /// Those that agree through `consensus`.
     #[must_use]
     pub fn new(consensus: Consensus) -> Self {
         Self(consensus)
@@ -49,7 +46,7 @@ impl SinkCoordinator for ClusterSinkCoordinator {
         let mut status = self.0.watch_status();
         let leads = status.wait_for(|now| now.role == RaftRole::Leader);
         if leads.await.is_err() {
-            // Consensus has ended: nobody leads any more.
+            // Consensus has shut down, so this server will never lead.
             std::future::pending::<()>().await;
         }
     }

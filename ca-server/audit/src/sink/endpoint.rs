@@ -1,10 +1,8 @@
-//! Web addresses that leaves are posted to.
+//! The HTTP client shared by the `http` and `otlp` sinks.
 //!
-//! Always: leaves leave this machine encrypted, to whoever the given roots vouch for; files are read again for each
-//! request, so that certificates and secrets can be replaced; a secret that others may read is refused. A web page is no
-//! receiver's yes. What a receiver answers is told in its own words, cut short.
-//!
-//! Not here: what is posted (`http`, `otlp`).
+//! Events that leave this host are encrypted, and the receiver is verified against the configured roots. Files are
+//! reread for each request, so that certificates and secrets can be rotated, and a secret file that others can read is
+//! rejected. An HTML page is never taken as an acknowledgement. Errors quote an excerpt of the response.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,33 +24,33 @@ use rustls_pki_types::CertificateDer;
 use super::remote::DeliveryError;
 use super::{SinkError, failed};
 
-/// For one request: a receiver that is slow and not down may take its time.
+/// Timeout per request, generous enough for a slow receiver.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of an answer. There is nothing in it but an error.
+/// Maximum response size. A response carries at most an error message.
 const ANSWER_MAX: usize = 64 * 1024;
-/// The longest pause that a receiver is given.
+/// Upper bound on a receiver's `Retry-After`.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// Characters of it that are repeated.
+/// Number of response characters quoted in an error.
 const RESPONSE_EXCERPT_MAX: usize = 200;
-/// Where systemd puts the credentials of services.
+/// The directory in which systemd provides service credentials.
 pub const SYSTEMD_CREDENTIALS_DIRECTORY: &str = "/run/credentials";
 
-/// An address with the files that belong to it.
+/// A receiver's URL and credential files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebEndpoint {
     /// URL that batches are posted to.
     pub address: WebAddress,
-    /// PEM: who vouches for the receiver.
+    /// PEM file with the CAs that the receiver is verified against.
     pub ca: Option<PathBuf>,
-    /// Headers to send, `Name: value` on each line; a secret.
+    /// Secret file with headers to send, one `Name: value` per line.
     pub headers_file: Option<PathBuf>,
 }
 
 impl WebEndpoint {
-    /// Posts a body, and returns the answer if it says that the body was taken.
+    /// Posts a body, and returns the response if it was accepted.
     ///
     /// # Errors
-    /// [`DeliveryError::RejectedRecords`] if the answer finds fault with the body itself.
+    /// [`DeliveryError::RejectedRecords`] if the receiver rejects the body itself.
     pub async fn post(
         &self,
         host: &Host,
@@ -133,7 +131,7 @@ impl WebEndpoint {
     }
 }
 
-/// How long a receiver wants to be left alone (RFC 9110 section 10.2.3), given in seconds or as a date.
+/// Parses `Retry-After` (RFC 9110 section 10.2.3), which is either a number of seconds or a date.
 fn pause(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let wanted = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = wanted.parse() {
@@ -148,8 +146,8 @@ fn pause(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     Some(date.since(now))
 }
 
-/// Whether this is for people: a proxy or a login stands before the receiver, and the status is theirs. Some frameworks
-/// call every text a page, so it has to have a tag in it too.
+/// Returns true for an HTML page, which comes from a proxy or login page in front of the receiver, as does its status.
+/// Some frameworks label all text as HTML, so the body must also contain a tag.
 fn is_web_page(answer: &Response<Bytes>) -> bool {
     let kind = answer.headers().get(header::CONTENT_TYPE);
     let is_html = kind.is_some_and(|kind| {
@@ -159,10 +157,10 @@ fn is_web_page(answer: &Response<Bytes>) -> bool {
     is_html && answer.body().contains(&b'<')
 }
 
-/// The certificates of a file.
+/// Reads the certificates in a PEM file.
 ///
 /// # Errors
-/// When it cannot be read, or has none.
+/// If the file cannot be read or has no certificate.
 pub(super) fn load_root_certificates(
     disk: &dyn Disk,
     path: &Path,
@@ -175,10 +173,11 @@ pub(super) fn load_root_certificates(
     Ok(roots)
 }
 
-/// What a file holds that nobody else may read. Of its credentials, systemd takes care: their modes do not tell.
+/// Reads a secret file that only its owner can access. systemd protects its credentials itself, so their modes are not
+/// checked.
 ///
 /// # Errors
-/// When it cannot be read, or others can.
+/// If the file cannot be read, or is accessible to others.
 pub(super) fn load_secret(disk: &dyn Disk, path: &Path) -> Result<SecretBytes, SinkError> {
     let exposed = disk
         .mode_if_exposed(path)
@@ -191,7 +190,7 @@ pub(super) fn load_secret(disk: &dyn Disk, path: &Path) -> Result<SecretBytes, S
     Ok(SecretBytes::from(content))
 }
 
-/// The headers of a file.
+/// Parses a headers file.
 fn headers(path: &Path, content: &SecretBytes) -> Result<HeaderMap, SinkError> {
     let text = text::decode_text(content.expose()).map_err(|error| failed(path, error))?;
     let mut headers = HeaderMap::new();
@@ -203,7 +202,7 @@ fn headers(path: &Path, content: &SecretBytes) -> Result<HeaderMap, SinkError> {
             let name: HeaderName = name.trim().parse().ok()?;
             let mut value: HeaderValue = value.trim().parse().ok()?;
             value.set_sensitive(true);
-            // These belong to the request as it is written.
+            // These are set by the HTTP client.
             let is_ours = [
                 header::HOST,
                 header::CONTENT_LENGTH,

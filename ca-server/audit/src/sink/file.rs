@@ -1,13 +1,12 @@
-//! A file with one JSON document on each line.
+//! A sink that appends to a JSON Lines file.
 //!
-//! Always: a line is durable before the cursor (`<file>.cursor`) says so; the file never has an index
-//! twice and never misses one. After a crash or a failure, lines that the cursor does not know are cut
-//! off and written again: some of their blocks may never have reached the disk, though the machine
-//! still reads them. The cursor tells where to go on, also when the file is empty or gone, because
-//! somebody rotated it. If the last line is not the one that the cursor names, or there is no cursor,
-//! the last line tells. One process writes to a file (`<file>.lock`).
+//! A line is durable before the cursor (`<file>.cursor`) covers it, and the file never repeats or skips an index. After
+//! a crash or an error, lines beyond the cursor are truncated and rewritten, because some of their blocks may never
+//! have reached the disk even though they are still readable. The cursor determines where to resume, even if the file
+//! was emptied or removed. If there is no cursor, or the last line does not match it, the last line takes precedence.
+//! `<file>.lock` ensures a single writer.
 //!
-//! Not here: rotation. Move the file away, or truncate it: the next leaf goes to a new one.
+//! The sink does not rotate the file. Move or truncate it externally, and the next event starts a new one.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,23 +22,22 @@ use super::{
     present,
 };
 
-/// Longer than any line: a leaf has at most 1023 bytes, and escaping makes six of one.
+/// Upper bound on a line's length: a leaf is at most 1023 bytes, and escaping expands a byte to at most six.
 const LINE_LENGTH_MAX: u64 = 16 * 1024;
-/// Lines that the cursor does not know are of one batch; before them stand a whole line and a part of
-/// another.
+/// How much of the file's end to inspect: one batch beyond the cursor, preceded by a complete line and a partial one.
 const UNKNOWN_LENGTH_MAX: u64 = (BATCH_LEAVES_MAX + 2) * LINE_LENGTH_MAX;
-/// Format of the cursor.
+/// Version of the cursor format.
 const CURSOR_VERSION: u32 = 1;
 
-/// What the cursor file holds.
+/// The contents of the cursor file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct FileCursor {
     version: u32,
     /// Origin of the log.
     log: String,
-    /// The first leaf that the sink has not got yet.
+    /// The first leaf that the sink has not received.
     next: u64,
-    /// The leaf on the last line that was written. Not every leaf has a line if the sink is for some actions only.
+    /// Index of the leaf on the last line written. With an action filter, not every leaf has a line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_line: Option<u64>,
 }
@@ -51,7 +49,7 @@ pub struct FileSink {
     files: Arc<SinkFiles>,
     formatter: SinkRecordFormatter,
     origin: String,
-    /// The leaf on the last line.
+    /// Index of the leaf on the last line.
     last_line: Option<u64>,
     lock: Option<Box<dyn DiskLock>>,
 }
@@ -66,7 +64,7 @@ struct SinkFiles {
 }
 
 impl FileSink {
-    /// A sink that appends to `path` what `formatter` shows.
+    /// Creates a sink that appends the records from `formatter` to `path`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, path: &Path, formatter: SinkRecordFormatter) -> Self {
         let beside = |suffix: &str| {
@@ -139,8 +137,8 @@ impl AuditSink for FileSink {
     }
 }
 
-/// Whether the log called `new_origin` is what the one called `old_origin` became by a restore: it is of a later epoch, or of the same
-/// one with another key, if the cluster was restored twice from the same backup. No restore begins the first epoch.
+/// Returns true if `new_origin` is the result of restoring `old_origin`. It then has a later epoch, or the same epoch
+/// with another key if the same backup was restored twice. A restore never produces the first epoch.
 pub(super) fn is_restore_of_log(old_origin: &str, new_origin: &str) -> bool {
     let parts = |origin: &str| -> Option<(String, u64)> {
         let (log, epoch) = origin.rsplit_once('/')?;
@@ -181,12 +179,12 @@ impl SinkFiles {
             None => self.last_leaf()?,
         };
         let next = match (&last, cursor) {
-            // Leaves that the sink does not show have no line, so the cursor may be further than the last line.
+            // Filtered leaves have no line, so the cursor may be ahead of the last line.
             (Some(last), Some(cursor)) if cursor.last_line == Some(last.index) => cursor.next,
             (Some(last), _) => last.index.saturating_add(1),
             (None, Some(cursor)) => cursor.next,
             (None, None) => {
-                // From now on a line that was not finished is known to be ours.
+                // Write a cursor now, so that a torn line is later recognized as this sink's.
                 self.write_cursor(&FileCursor {
                     version: CURSOR_VERSION,
                     log: origin.to_owned(),
@@ -203,7 +201,7 @@ impl SinkFiles {
         })
     }
 
-    /// Gives the copy of the log from before a restore another name. The new log has parted from it.
+    /// Renames the copy of the log from before a restore, from which the new log has diverged.
     fn put_aside(&self, origin: &str) -> Result<(), SinkError> {
         let epoch = origin.rsplit('/').next().unwrap_or_default();
         let mut name = self.path.as_os_str().to_owned();
@@ -231,7 +229,7 @@ impl SinkFiles {
         Ok(Some(cursor))
     }
 
-    /// The last leaf before `next`. What follows it is cut off, if it is ours.
+    /// Returns the last leaf before `next`, and truncates any later lines that this sink wrote.
     fn last_known(&self, next: u64) -> Result<Option<LastDeliveredLeaf>, SinkError> {
         let Some(length) = present(self.disk.length(&self.path), &self.path)? else {
             return Ok(None);
@@ -253,7 +251,7 @@ impl SinkFiles {
                     return Err(self.unusable("its lines are out of order"));
                 }
                 LastLine::Leaf(_) | LastLine::Torn => unknown = true,
-                // The rest of a line that began before.
+                // The tail of a line that started before the inspected range.
                 _ if number == 0 && start > 0 => known = place,
                 LastLine::Other => return Err(self.unusable("it holds something else")),
             }
@@ -267,13 +265,12 @@ impl SinkFiles {
         Ok(last)
     }
 
-    /// The leaf on the last whole line, for a file without a cursor. A part of a line that follows it
-    /// is cut off.
+    /// Returns the leaf on the last complete line of a file without a cursor, and truncates a partial line after it.
     fn last_leaf(&self) -> Result<Option<LastDeliveredLeaf>, SinkError> {
         let Some(length) = present(self.disk.length(&self.path), &self.path)? else {
             return Ok(None);
         };
-        // The end holds a whole line, its break, the break before it and a part of another line.
+        // Enough for a complete line with the newlines around it, plus a partial line.
         let start = length.saturating_sub(LINE_LENGTH_MAX.saturating_mul(2));
         let end = self.end(start, length)?;
         let (whole, partial) = match end.iter().rposition(|byte| *byte == b'\n') {
@@ -334,17 +331,17 @@ impl SinkFiles {
     }
 }
 
-/// What stands on a line.
+/// The classification of a line.
 enum LastLine {
     Leaf(LastDeliveredLeaf),
-    /// Nothing, or a part of a leaf: power went while it was written. Blocks that never reached the
-    /// disk read as zeros, which no leaf has.
+    /// An incomplete write from a power loss. Blocks that never reached the disk read as zeros, which no valid line
+    /// contains.
     Torn,
     Other,
 }
 
 impl LastLine {
-    /// The line with its break, if it has one.
+    /// Classifies a line, including its trailing newline if it has one.
     fn of(line: &[u8]) -> Self {
         match line.strip_suffix(b"\n") {
             None if line.len() as u64 <= LINE_LENGTH_MAX || line.contains(&0) => Self::Torn,

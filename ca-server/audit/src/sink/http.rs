@@ -1,10 +1,7 @@
-//! Leaves in JSON over HTTP, for log stores and webhooks.
+//! A receiver that posts events as JSON over HTTP (`endpoint`), for log stores and webhooks.
 //!
-//! Always: a body is signed as Standard Webhooks has it, if there is a key: receivers find libraries for it, which also
-//! refuse old messages that somebody sends again. Each leaf names its log and its place, by which who got it twice can
-//! tell.
-//!
-//! Not here: the request itself (`endpoint`).
+//! If a key is configured, bodies are signed according to Standard Webhooks, whose libraries also reject replayed
+//! messages. Each event carries its log origin and index, so that receivers can deduplicate.
 
 use std::path::{Path, PathBuf};
 
@@ -25,15 +22,15 @@ use super::remote::{DeliveryError, RecordReceiver};
 use super::view::SinkRecord;
 use super::{SinkError, failed};
 
-/// What keys of Standard Webhooks begin with.
+/// Prefix of a Standard Webhooks key.
 const KEY_PREFIX: &str = "whsec_";
-/// Bytes of a key, by the same specification.
+/// Key lengths that Standard Webhooks allows.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 
-/// How several leaves become one body.
+/// The encoding of a batch of events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BodyFormat {
-    /// One object on each line.
+    /// One object per line.
     #[default]
     JsonLines,
     /// A JSON array with one object per leaf.
@@ -61,9 +58,8 @@ impl BodyFormat {
 pub struct HttpReceiver {
     pub host: Host,
     pub endpoint: WebEndpoint,
-    /// What a body is.
     pub format: BodyFormat,
-    /// File with the key that bodies are signed with.
+    /// File with the key for signing bodies.
     pub hmac_key_file: Option<PathBuf>,
 }
 
@@ -89,7 +85,7 @@ impl RecordReceiver for HttpReceiver {
     }
 }
 
-/// The key in a file: `whsec_`, and base64.
+/// Parses a base64 key with an optional `whsec_` prefix.
 fn key(path: &Path, content: &SecretBytes) -> Result<hmac::Key, SinkError> {
     let text = text::decode_text(content.expose()).map_err(|error| failed(path, error))?;
     let text = text.trim();
@@ -101,7 +97,7 @@ fn key(path: &Path, content: &SecretBytes) -> Result<hmac::Key, SinkError> {
     }
 }
 
-/// The headers that sign a body. The same body has the same identifier whenever it is sent.
+/// Returns the signature headers. The message ID is derived from the body, so it is stable across retries.
 fn sign(key: &hmac::Key, now: Timestamp, body: &[u8]) -> [(&'static str, String); 3] {
     let digest = hex::encode(Sha256::digest(body));
     let id = format!("msg_{}", digest.get(..32).unwrap_or(&digest));
@@ -123,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    /// The example of the specification's libraries.
+    /// Uses the test vector from the specification's libraries.
     #[test]
     fn a_body_is_signed_as_standard_webhooks_has_it() {
         let file = Path::new("/key");

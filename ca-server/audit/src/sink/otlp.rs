@@ -1,9 +1,7 @@
-//! Leaves as log records of OpenTelemetry, over OTLP/HTTP.
+//! A receiver that sends events as OpenTelemetry log records over OTLP/HTTP (`endpoint`).
 //!
-//! Always: protobuf, which every receiver of OTLP takes; each field of a leaf is an attribute, and the attributes `log`
-//! and `index` tell a record from all others.
-//!
-//! Not here: the request itself (`endpoint`).
+//! It uses protobuf, which every OTLP receiver supports. Each field of an event becomes an attribute, and the
+//! attributes `log` and `index` identify a record uniquely.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -54,7 +52,7 @@ impl RecordReceiver for OtlpReceiver {
     }
 }
 
-/// What is said of rejected records. Many receivers answer in another form; they have taken all.
+/// Extracts a partial-success report. Many receivers respond in another format, which is treated as full success.
 fn partial_success(answer: Response<Bytes>) -> Option<PartialSuccess> {
     let kind = answer.headers().get(header::CONTENT_TYPE)?;
     let is_protobuf = kind.as_bytes().starts_with(b"application/x-protobuf");
@@ -101,7 +99,7 @@ fn nanos(time: Timestamp) -> u64 {
     millis.saturating_mul(1_000_000)
 }
 
-/// The fields of a document; those within another are called `outer.inner`.
+/// Flattens a document into attributes, naming nested fields `outer.inner`.
 fn flatten(name: String, value: Value, attributes: &mut Vec<KeyValue>) {
     match value {
         Value::Object(fields) => {
@@ -133,7 +131,7 @@ fn any(value: Value) -> AnyValue {
             values: values.into_iter().map(any).collect(),
         }),
         Value::Number(number) if number.is_u64() => {
-            // The type has no larger ones.
+            // OTLP integers are signed, so larger values saturate.
             let number = number
                 .as_u64()
                 .and_then(|number| i64::try_from(number).ok());
@@ -144,7 +142,7 @@ fn any(value: Value) -> AnyValue {
     AnyValue { value: Some(value) }
 }
 
-/// Which leaves are in a request.
+/// Returns the leaf indexes in an encoded request.
 #[cfg(test)]
 pub(super) fn decode_leaf_indexes(body: &[u8]) -> Vec<u64> {
     let request = ExportRequest::decode(body).unwrap_or_default();

@@ -1,11 +1,10 @@
-//! Sinks on other machines: what they have in common, whatever is spoken with them.
+//! Protocol-independent delivery to remote receivers (`syslog`, `http` and `otlp`). `sink::coordinator` chooses the
+//! sending server.
 //!
-//! Always: the cursor lies in the server's data folder, one file for each sink, and is written after the receiver has
-//! taken the leaves before it: so a leaf may be sent twice, and none is left out. A leaf that the receiver finds fault
-//! with holds up no other: it waits here and is tried again, as the fault may be one of the receiver. Only if it is
-//! refused for an hour, each time while the receiver takes others, or too many wait, a placeholder goes out in its stead.
-//!
-//! Not here: each kind of receiver (`syslog`, `http`, `otlp`), and which server sends (`sink::coordinator`).
+//! Delivery is at least once: each sink's cursor file in the data directory is written only after the receiver has
+//! accepted the preceding leaves. A rejected leaf does not block others. It is set aside and retried, since the fault
+//! may be the receiver's. A placeholder replaces it only if it keeps being rejected for an hour while others are
+//! accepted, or if too many leaves are waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -28,43 +27,43 @@ use super::{
     AuditSink, LastDeliveredLeaf, RETRY_PERIOD, SinkError, SinkLeaf, SinkPosition, failed, present,
 };
 
-/// Folder of the cursors, in the data folder.
+/// Subdirectory of the data directory that holds the cursors.
 const FOLDER: &str = "audit-sinks";
-/// Format of a cursor.
+/// Version of the cursor format.
 const CURSOR_VERSION: u32 = 1;
-/// How often a leaf has to be refused before it is given up: at once, again soon after, and then every
+/// Number of rejections before a leaf is given up: the first attempt, a quick retry, and then one every
 /// [`RETRY_PERIOD`] for an hour.
 const REJECTIONS_PER_LEAF_MAX: u32 = 32;
-/// Last attempts, in a row, before a leaf is replaced by its placeholder, and then for the placeholder. A balancer may have
-/// led every earlier one to the same bad back-end.
+/// Number of final back-to-back attempts for a leaf, and then for its placeholder. A load balancer may have routed all
+/// earlier attempts to the same faulty backend.
 const LAST_ATTEMPTS: usize = 8;
-/// Most refused leaves that wait. Beyond that, others are sent only in exchange for the oldest.
+/// Maximum number of rejected leaves awaiting retry. Beyond this, the oldest is given up to make room.
 const REJECTED_LEAVES_MAX: usize = 256;
-/// Refusals in a row after which a receiver that takes nothing is left alone for a while. It takes nine to find one leaf
-/// in a batch.
+/// Number of consecutive rejections after which to back off from a receiver that accepts nothing. Bisecting a batch
+/// down to one leaf takes nine.
 const CONSECUTIVE_REJECTIONS_MAX: usize = 16;
 
-/// Why a receiver did not take records.
+/// An error delivering records to a receiver.
 #[derive(Debug)]
 pub enum DeliveryError {
-    /// It may take them later.
+    /// The receiver may accept the records later.
     Temporary(SinkError),
-    /// It finds fault with what it was given, or a part of it.
+    /// The receiver rejected some or all of the records themselves.
     RejectedRecords(SinkError),
 }
 
-/// Who is at the other end.
+/// The transport to a remote receiver.
 #[async_trait]
 pub trait RecordReceiver: Send + Sync + Debug {
-    /// Hands over some records of the log called `log_origin`. It has them for certain when this returns without an error.
+    /// Delivers records of the log `log_origin`. On success, the receiver is guaranteed to have them.
     async fn deliver(&self, log_origin: &str, records: &[SinkRecord]) -> Result<(), DeliveryError>;
 }
 
-/// What the cursor file holds.
+/// The contents of the cursor file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RemoteCursor {
     version: u32,
-    /// For people: the file's name does not tell.
+    /// The sink's name, for human readers, since the file name is a hash.
     sink: String,
     /// Origin of the log.
     log: String,
@@ -72,15 +71,15 @@ struct RemoteCursor {
     last: LastDeliveredLeaf,
 }
 
-/// A leaf that the receiver finds fault with.
+/// A leaf that the receiver has rejected.
 #[derive(Debug)]
 struct RejectedLeaf {
     record: SinkRecord,
-    /// How often, each time while the receiver took others.
+    /// The number of rejections that occurred while other leaves were accepted.
     times: u32,
-    /// What the receiver said.
+    /// The receiver's error message.
     why: String,
-    /// How far the sink was before.
+    /// The sink's position before this leaf.
     before: Option<LastDeliveredLeaf>,
 }
 
@@ -98,23 +97,24 @@ pub struct RemoteSink {
     progress: DeliveryState,
 }
 
-/// How far a sink is in one log, in this life.
+/// The in-memory delivery state for one log.
 #[derive(Debug, Default)]
 struct DeliveryState {
-    /// The receiver has everything up to this leaf, except what it refuses.
+    /// The receiver has everything up to this leaf, except the rejected ones.
     reached: Option<LastDeliveredLeaf>,
-    /// By the leaf's index.
+    /// The rejected leaves, by index.
     refused: BTreeMap<u64, RejectedLeaf>,
-    /// When those were last tried again.
+    /// When the rejected leaves were last retried.
     tried_at: Option<Instant>,
-    /// What the receiver has of the leaves after `reached`.
+    /// The leaves after `reached` that the receiver has accepted.
     taken: BTreeSet<u64>,
-    /// The last record that it took. If it takes that again and refuses another, the fault is the other's.
+    /// The last accepted record. If the receiver accepts it again but rejects another record, that record is at fault.
     sample: Option<SinkRecord>,
 }
 
 impl RemoteSink {
-    /// A sink called `name` that keeps its cursor below `data_folder`. `replaced` counts leaves that are given up.
+    /// Creates a sink that keeps its cursor under `data_folder`. `placeholder_counter` counts the leaves that are given
+    /// up.
     #[must_use]
     pub fn new(
         name: String,
@@ -149,7 +149,7 @@ impl RemoteSink {
         done.map_err(|error| failed(&self.cursor, error))?
     }
 
-    /// Saves where to continue after a restart: before the first leaf that is refused.
+    /// Saves the position to resume from after a restart, which is before the first rejected leaf.
     async fn save_position(&self) -> Result<(), SinkError> {
         let last = match self.progress.refused.values().next() {
             Some(refused) => &refused.before,
@@ -174,7 +174,7 @@ impl RemoteSink {
         Ok(())
     }
 
-    /// Notes that the receiver has these.
+    /// Records that the receiver has accepted these.
     fn note(&mut self, records: &[SinkRecord]) {
         for record in records {
             self.progress.refused.remove(&record.index);
@@ -183,7 +183,7 @@ impl RemoteSink {
         self.progress.sample = records.last().cloned();
     }
 
-    /// Offers one record up to `times` times in a row. Returns the last fault if the receiver never takes it.
+    /// Sends one record up to `times` times. Returns the last rejection if it is never accepted.
     async fn offer(
         &self,
         record: &SinkRecord,
@@ -200,7 +200,8 @@ impl RemoteSink {
         Ok(fault)
     }
 
-    /// Offers a leaf as it is, and then as one of now: some receivers refuse what is old. Whether one of them was taken.
+    /// Sends a leaf unchanged, then with the current time, since some receivers reject old records. Returns true if
+    /// either was accepted.
     async fn insist(&mut self, leaf: &SinkRecord, times: usize) -> Result<bool, SinkError> {
         let late = leaf.with_send_time(self.clock.now());
         for (record, times) in [(leaf, 1), (&late, times.saturating_sub(1))] {
@@ -212,9 +213,9 @@ impl RemoteSink {
         Ok(false)
     }
 
-    /// Hands records over. Those that the receiver finds fault with are found by halves, and put aside.
+    /// Sends records, bisecting a rejected batch to find the offending ones and set them aside.
     async fn hand_over(&mut self, records: &[SinkRecord]) -> Result<(), SinkError> {
-        // Parts that are still to be sent, the first one on top.
+        // A stack of the parts that remain to be sent, with the earliest on top.
         let mut parts = vec![records];
         let (mut refused, mut last_error) = (Vec::new(), None);
         let (mut refusals, mut takes_others) = (0, false);
@@ -228,7 +229,7 @@ impl RemoteSink {
                 Err(DeliveryError::RejectedRecords(error)) => error,
             };
             refusals = usize::saturating_add(refusals, 1);
-            // A receiver that also refuses what it took before is broken, and the leaves are not to blame.
+            // If the receiver also rejects a record that it accepted before, it is at fault, not the leaves.
             takes_others = takes_others || self.takes_sample().await?;
             if !takes_others && refusals >= CONSECUTIVE_REJECTIONS_MAX {
                 return Err(error);
@@ -251,7 +252,8 @@ impl RemoteSink {
         }
     }
 
-    /// Whether the receiver takes what it took before; false if that was nothing, or is too old for it by now.
+    /// Returns true if the receiver accepts the sample again. Returns false if there is none, or it is now rejected as
+    /// too old.
     async fn takes_sample(&mut self) -> Result<bool, SinkError> {
         let Some(sample) = &self.progress.sample else {
             return Ok(false);
@@ -274,13 +276,13 @@ impl RemoteSink {
         });
     }
 
-    /// Counts that the receiver refused these, and took others.
+    /// Counts a rejection of these leaves while others were accepted.
     fn count(&mut self, refused: &[u64]) {
         for index in refused {
             let Some(refused) = self.progress.refused.get_mut(index) else {
                 continue;
             };
-            // Once may be chance.
+            // Warn on the second rejection; the first may be a fluke.
             if refused.times == 1 {
                 tracing::warn!(
                     sink = self.name,
@@ -293,7 +295,7 @@ impl RemoteSink {
         }
     }
 
-    /// Tries the refused leaves again, and gives up those that were refused often enough.
+    /// Retries the rejected leaves, and gives up those that have reached the limit.
     async fn retry(&mut self) -> Result<(), SinkError> {
         self.progress.tried_at = Some(Instant::now());
         let refused = self.progress.refused.values();
@@ -308,8 +310,7 @@ impl RemoteSink {
         self.save_position().await
     }
 
-    /// Gives up the oldest refused leaves early, so that others can be sent, but only if the receiver takes the
-    /// newest of those.
+    /// Gives up the oldest rejected leaves early to make room, but only if the receiver accepts `newest`.
     async fn make_room(&mut self, newest: &SinkRecord) -> Result<(), SinkError> {
         if !self.insist(newest, 2).await? {
             return Err(SinkError::Failed {
@@ -329,7 +330,7 @@ impl RemoteSink {
         Ok(())
     }
 
-    /// Sends a placeholder for a leaf, unless the receiver takes the leaf after all.
+    /// Sends a placeholder for a leaf, unless a final attempt succeeds.
     async fn give_up(&mut self, record: &SinkRecord) -> Result<(), SinkError> {
         if self.insist(record, LAST_ATTEMPTS).await? {
             return Ok(());
@@ -404,7 +405,7 @@ impl AuditSink for RemoteSink {
             return Ok(());
         };
         let mut records = self.formatter.format_records(leaves, &self.origin)?;
-        // After an error the same leaves come again.
+        // After an error, the same leaves are delivered again.
         let (taken, refused) = (&self.progress.taken, &self.progress.refused);
         records.retain(|record| {
             !taken.contains(&record.index) && !refused.contains_key(&record.index)

@@ -1,10 +1,7 @@
-//! Leaves as messages of syslog (RFC 5424) over TLS (RFC 5425).
+//! A receiver that sends each event's document as a syslog message (RFC 5424) over TLS (RFC 5425).
 //!
-//! Always: each batch has a connection of its own. Syslog has no acknowledgements, but a receiver that closes a connection
-//! after we have, and whose machine got everything, has read all of it; short of that, the batch is sent again. The text
-//! of a message is the leaf's document.
-//!
-//! Not here: what the receiver does with a message that it has read.
+//! Syslog has no acknowledgements, so each batch uses its own connection. The batch counts as read if the receiver
+//! closes the connection after this side does, and its host has acknowledged all data. Otherwise it is sent again.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,14 +23,14 @@ use super::remote::{DeliveryError, RecordReceiver};
 use super::view::SinkRecord;
 use super::{SinkError, failed};
 
-/// For one batch, from connecting to the receiver's end of it.
+/// Timeout per batch, from connecting until the receiver closes the connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Facility `log audit`, times eight.
+/// The `log audit` facility, shifted into place for the priority value.
 const AUDIT: u8 = 13 * 8;
 /// Severities (RFC 5424 section 6.2.1).
 const NOTICE: u8 = 5;
 const WARNING: u8 = 4;
-/// Longest MSGID.
+/// Maximum length of MSGID.
 const MESSAGE_ID_MAX: usize = 32;
 
 /// Sends leaves to a syslog server over TLS.
@@ -41,20 +38,20 @@ const MESSAGE_ID_MAX: usize = 32;
 pub struct SyslogReceiver {
     pub host: Host,
     pub address: Address,
-    /// What the receiver's certificate has to be for.
+    /// The name that the receiver's certificate must be valid for.
     pub tls_server_name: ServerName<'static>,
-    /// PEM: who vouches for it.
+    /// PEM file with the CAs that the receiver is verified against.
     pub ca_file: PathBuf,
-    /// The server's own SVID, if it is shown.
+    /// The server's SVID, if it is presented as a client certificate.
     pub client_svid: Option<Arc<dyn SvidSource>>,
-    /// What this server is called.
+    /// The HOSTNAME field of each message.
     pub sender_hostname: String,
 }
 
 #[async_trait]
 impl RecordReceiver for SyslogReceiver {
     async fn deliver(&self, _log: &str, records: &[SinkRecord]) -> Result<(), DeliveryError> {
-        // Nothing that a message says makes a receiver refuse it.
+        // Syslog cannot reject individual messages, so every error is temporary.
         let config = self.tls().map_err(DeliveryError::Temporary)?;
         let messages: String = records.iter().map(|record| self.frame(record)).collect();
         let sending = tokio::time::timeout(TIMEOUT, self.send(config, messages.as_bytes()));
@@ -97,7 +94,7 @@ impl SyslogReceiver {
         stream.shutdown().await?;
         match stream.read(&mut [0; 1]).await {
             Ok(0) => {}
-            // Some close the connection without closing TLS.
+            // Some receivers close the connection without a TLS close_notify.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Ok(_) => {
                 let message = "it answers, which no receiver of syslog does";
@@ -108,7 +105,7 @@ impl SyslogReceiver {
         arrival.wait_until_delivered().await
     }
 
-    /// A message, with its length before it.
+    /// Formats a message with its length prefix.
     fn frame(&self, record: &SinkRecord) -> String {
         let severity = if record.is_denied { WARNING } else { NOTICE };
         let priority = AUDIT.saturating_add(severity);

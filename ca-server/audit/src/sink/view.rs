@@ -1,9 +1,8 @@
-//! What a sink shows of the log: all actions or some, SPIFFE IDs or commitments to them.
+//! Formats records for a sink, optionally filtering by action and replacing SPIFFE IDs with commitments.
 //!
-//! Always: a record names the log and the leaf, so that whoever gets it twice can tell; a hidden SPIFFE ID is the same text
-//! in every record of one log, whichever server wrote it; whatever else would tell of a hidden ID is hidden with it.
-//!
-//! Not here: what that is in a leaf's document (`crate::document`).
+//! Each record carries its log origin and index, so that receivers can deduplicate. A hidden SPIFFE ID has the same
+//! replacement throughout a log, whichever server sends it. Other fields that could reveal the ID are hidden too
+//! (`crate::document`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,26 +17,26 @@ use serde::Serialize;
 use super::{SinkError, SinkLeaf};
 use crate::document::LeafDocument;
 
-/// What the key of the commitments is derived for.
+/// Domain separator for deriving the commitment key.
 const PURPOSE: &[u8] = b"mintmark: SPIFFE IDs hidden in copies of the audit log";
-/// Begins what stands for a name.
+/// Prefix of a hidden name.
 pub const HIDDEN_ID_PREFIX: &str = "hidden:";
-/// Digits of a commitment: 128 bits.
+/// Hex digits in a commitment (128 bits).
 const HIDDEN_DIGITS: usize = 32;
-/// What begins a name in a leaf: a SPIFFE ID, or the hash of one that was too long.
+/// Prefixes of the names to hide: a SPIFFE ID, or the hash of an overlong one.
 const ID_PREFIXES: [&str; 2] = ["spiffe://", "sha256:"];
 
-/// Which leaves a sink gets, by their action. `entry.*` stands for all actions that begin with `entry.`.
+/// Selects events by action. `entry.*` matches all actions that start with `entry.`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ActionFilter {
-    /// Only these; all if the list is empty.
+    /// Actions to include; all if empty.
     pub only: Vec<String>,
-    /// But not these.
+    /// Actions to exclude.
     pub except: Vec<String>,
 }
 
 impl ActionFilter {
-    /// Whether leaves of this action pass.
+    /// Returns true if events with this action pass the filter.
     #[must_use]
     pub fn allows(&self, action: &str) -> bool {
         let is_in = |list: &[String]| {
@@ -48,7 +47,7 @@ impl ActionFilter {
     }
 }
 
-/// Whether an action is meant by its name, or by the beginning of some with a star.
+/// Returns true if the pattern equals the action, or ends in `*` and is a prefix of it.
 #[must_use]
 pub fn matches_action_pattern(pattern: &str, action: &str) -> bool {
     match pattern.strip_suffix('*') {
@@ -57,12 +56,12 @@ pub fn matches_action_pattern(pattern: &str, action: &str) -> bool {
     }
 }
 
-/// Gives a secret that all servers have and nobody else, as long as the log has its name.
+/// Provides a secret that only the servers share, and that is stable for as long as the log's origin is.
 #[derive(Clone)]
 pub struct IdHidingSecret(Arc<dyn Fn() -> Result<SecretBytes, KeyringError> + Send + Sync>);
 
 impl IdHidingSecret {
-    /// Reads the secret with `read` whenever it is needed.
+    /// Wraps `read`, which is called whenever the secret is needed.
     #[must_use]
     pub fn new(
         read: impl Fn() -> Result<SecretBytes, KeyringError> + Send + Sync + 'static,
@@ -77,30 +76,30 @@ impl fmt::Debug for IdHidingSecret {
     }
 }
 
-/// What a sink shows.
+/// A sink's filtering and redaction settings.
 #[derive(Debug, Clone, Default)]
 pub struct SinkRecordFormatter {
-    /// Actions whose leaves are sent.
+    /// The actions whose events are sent.
     pub actions: ActionFilter,
-    /// Hides SPIFFE IDs with this.
+    /// If set, SPIFFE IDs are hidden using this secret.
     pub id_hiding_secret: Option<IdHidingSecret>,
 }
 
-/// A leaf as it goes out.
+/// An event formatted for delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkRecord {
-    /// Where the leaf stands.
+    /// The leaf's index in the log.
     pub index: u64,
-    /// When it happened, as the protocol has it: RFC 3339.
+    /// The RFC 3339 timestamp for the transport protocol.
     pub time: String,
     pub action: String,
-    /// Whether it was refused.
+    /// Whether the event records a denial.
     pub is_denied: bool,
-    /// The document, JSON on one line.
+    /// The JSON document, on one line.
     pub json: String,
 }
 
-/// A document with the name of its log.
+/// A document together with its log's origin.
 #[derive(Serialize)]
 struct NamedDocument<'a> {
     log: &'a str,
@@ -108,7 +107,7 @@ struct NamedDocument<'a> {
     leaf: &'a LeafDocument,
 }
 
-/// What goes out in the place of a leaf that a receiver refuses.
+/// The document sent in place of an event that the receiver rejects.
 #[derive(Serialize)]
 struct Placeholder<'a> {
     log: &'a str,
@@ -120,10 +119,10 @@ struct Placeholder<'a> {
 }
 
 impl SinkRecordFormatter {
-    /// The records of those leaves of `log_origin` that the sink gets.
+    /// Formats the leaves that pass the filter.
     ///
     /// # Errors
-    /// When names are to be hidden and this server does not have the key.
+    /// If IDs must be hidden and this server cannot read the key.
     pub fn format_records(
         &self,
         leaves: Vec<SinkLeaf>,
@@ -151,7 +150,7 @@ fn record(
     commitments: Option<&IdHider>,
 ) -> Result<SinkRecord, SinkError> {
     if let Some(commitments) = commitments {
-        // The log is called after the trust domain.
+        // The origin starts with the trust domain.
         let trust_domain = log.split('/').next().unwrap_or_default();
         document.hide_spiffe_ids(
             trust_domain,
@@ -180,8 +179,8 @@ fn record(
 }
 
 impl SinkRecord {
-    /// The same as if it had happened when it is sent, for a receiver that refuses what is old. The document still has the
-    /// leaf's time.
+    /// Returns a copy with `now` as its transport timestamp, for receivers that reject old records. The document keeps
+    /// the original time.
     #[must_use]
     pub fn with_send_time(&self, now: Timestamp) -> Self {
         Self {
@@ -190,7 +189,7 @@ impl SinkRecord {
         }
     }
 
-    /// Says only that there is such a leaf, in words of ours, for a receiver that does not take the leaf itself.
+    /// Returns a placeholder with only server-generated fields, for a receiver that rejects the event itself.
     #[must_use]
     pub fn placeholder(&self, log_origin: &str, now: Timestamp) -> Self {
         let placeholder = Placeholder {
@@ -206,14 +205,14 @@ impl SinkRecord {
             omitted: "the receiver refused the whole leaf",
         };
         Self {
-            // Texts and a number: this cannot fail.
+            // Serializing strings and a number cannot fail.
             json: serde_json::to_string(&placeholder).unwrap_or_default(),
             ..self.with_send_time(now)
         }
     }
 }
 
-/// Makes what stands for names.
+/// Computes keyed commitments to names.
 struct IdHider(hmac::Key);
 
 impl IdHider {
@@ -227,12 +226,12 @@ impl IdHider {
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, key.as_ref())))
     }
 
-    /// As long as a SHA-256 in hexadecimal digits.
+    /// Returns a commitment with the length of a hex SHA-256 hash.
     fn digits(&self, text: &str) -> String {
         hex::encode(hmac::sign(&self.0, text.as_bytes()))
     }
 
-    /// What stands for a name.
+    /// Returns the replacement for a name.
     fn name(&self, name: &str) -> String {
         let digits = self.digits(name);
         format!(
@@ -241,7 +240,7 @@ impl IdHider {
         )
     }
 
-    /// A JSON text with all names replaced. A name ends where its string does, or before other words in it.
+    /// Replaces all names in a JSON text. A name ends at a quote, backslash, space or comma.
     fn hide(&self, json: &str) -> String {
         let mut hidden = String::with_capacity(json.len());
         let mut rest = json;

@@ -1,9 +1,7 @@
-//! Asking one witness to cosign a checkpoint (C2SP tlog-witness).
+//! A client for one witness (C2SP tlog-witness).
 //!
-//! Always: an answer counts only with a right cosignature by the witness's key, whoever gave it; so it may come over
-//! plain HTTP. What a witness says instead is told in words that an operator can act on.
-//!
-//! Not here: when to ask, and how many witnesses it takes (`super`).
+//! A response is accepted only if it has a valid cosignature from the witness's key, so plain HTTP is safe. Other
+//! responses are mapped to errors that an operator can act on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,55 +19,55 @@ use thiserror::Error;
 
 use crate::hashes::{HashStore, HashesError};
 
-/// For one request, from connecting to the last byte of the answer.
+/// Timeout per request, from connecting to the last byte of the response.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests for one cosignature: the second begins where the witness says that it is, the third where it is then, if
-/// another server asked it in between.
+/// Maximum number of requests per cosignature. The second uses the size that the witness reports, and the third allows
+/// for another server updating it in between.
 const TRIES: usize = 3;
-/// Characters of an answer that are repeated.
+/// Number of response characters quoted in an error.
 const RESPONSE_EXCERPT_MAX: usize = 100;
 
-/// Why a witness did not cosign.
+/// An error requesting a cosignature.
 #[derive(Debug, Error)]
 pub enum CosignError {
-    /// Its URL cannot be used.
+    /// The witness's URL is invalid.
     #[error("its URL {0}")]
     InvalidUrl(#[from] BaseUrlError),
-    /// There are no roots for its certificate.
+    /// The TLS configuration could not be built.
     #[error("TLS cannot be spoken with it")]
     Tls(#[source] rustls::Error),
-    /// The witness did not answer.
+    /// The witness did not respond.
     #[error("it does not answer")]
     Http(#[source] HttpError),
-    /// The log's own hashes are not there.
+    /// This server lacks the hashes for a consistency proof.
     #[error("this server has no proof for it yet")]
     Proof(#[source] HashesError),
-    /// The witness does not know the log: its operator has to add it.
+    /// The witness does not know the log; its operator has to add it.
     #[error("it does not know this log; its operator has to add the key of the log")]
     UnknownLog,
-    /// It has the key of an earlier log, or of another.
+    /// The witness has a different key for this log.
     #[error("it knows another key of this log")]
     LogKeyMismatch,
-    /// It has seen what is not here.
+    /// The witness has cosigned a history that is inconsistent with this log.
     #[error(
         "it has cosigned another history of this log, with {0} leaves; find out which servers signed that before anything \
          else"
     )]
     Fork(u64),
-    /// It is too slow.
+    /// The witness did not cosign in time.
     #[error("it has not cosigned in time")]
     TimedOut,
-    /// Other checkpoints reach the witness at the same time, again and again.
+    /// Every attempt conflicted with a concurrent update.
     #[error("it got other checkpoints at the same time")]
     ConcurrentUpdates,
-    /// Its answer cannot be used.
+    /// The response has no valid cosignature.
     #[error("it answers without a right cosignature")]
     InvalidResponse(#[source] WitnessResponseError),
-    /// It said no in another way.
+    /// The witness returned another error status.
     #[error("it answers {status}: {response_excerpt:?}")]
     Refused {
         status: StatusCode,
-        /// The first words.
+        /// The start of the response body.
         response_excerpt: String,
     },
 }
@@ -82,12 +80,12 @@ pub struct WitnessClient {
 }
 
 impl WitnessClient {
-    /// The witness with this key at this URL. Certificates are checked with the roots that the machine trusts.
+    /// Creates a client that verifies TLS against the system roots.
     ///
     /// # Errors
-    /// When the URL or TLS cannot be used.
+    /// If the URL is invalid, or TLS cannot be configured.
     pub fn new(host: &Host, key: WitnessKey, url: &str) -> Result<Self, CosignError> {
-        // The submission prefix of its specification.
+        // The specification calls this the submission prefix.
         let prefix: BaseUrl = url.parse()?;
         let trust = prefix.is_https().then(|| system_web_trust(host));
         Ok(Self {
@@ -103,11 +101,11 @@ impl WitnessClient {
         })
     }
 
-    /// Has a checkpoint of `size` leaves cosigned, and returns it with the cosignature. `old_size` is the size that the
-    /// witness saw last, as far as anybody here knows.
+    /// Requests a cosignature for a checkpoint of `size` leaves, and returns the cosigned note. `old_size` is the last
+    /// size that the witness is known to have seen.
     ///
     /// # Errors
-    /// Why it did not.
+    /// See [`CosignError`].
     pub async fn cosign(
         &self,
         hashes: &HashStore,
@@ -131,7 +129,7 @@ impl WitnessClient {
                     return added.map(|_| note).map_err(CosignError::InvalidResponse);
                 }
                 StatusCode::CONFLICT => match known_size(&answer) {
-                    // It has seen more than there is, or objects to the very size that it names.
+                    // The witness is ahead of the log, or rejects the very size that it reports.
                     Some(known) if known > size || known == old_size => {
                         return Err(CosignError::Fork(known));
                     }
@@ -140,7 +138,7 @@ impl WitnessClient {
                 },
                 StatusCode::NOT_FOUND => return Err(CosignError::UnknownLog),
                 StatusCode::FORBIDDEN => return Err(CosignError::LogKeyMismatch),
-                // The proof does not lead from what it has seen to this checkpoint.
+                // The proof does not connect the witness's last checkpoint to this one.
                 StatusCode::UNPROCESSABLE_ENTITY => return Err(CosignError::Fork(old_size)),
                 status => {
                     let response_excerpt = body.chars().take(RESPONSE_EXCERPT_MAX).collect();
@@ -157,7 +155,7 @@ impl WitnessClient {
     async fn send(&self, asked: &AddCheckpoint) -> Result<Response<Bytes>, HttpError> {
         let mut request = Request::new(Bytes::from(asked.to_string()));
         *request.method_mut() = http::Method::POST;
-        // It was part of a URL.
+        // The path came from a valid URL, so it parses.
         if let Ok(path) = self.path.parse() {
             *request.uri_mut() = path;
         }
@@ -165,7 +163,7 @@ impl WitnessClient {
     }
 }
 
-/// How far the witness says that it has seen the log.
+/// Parses the tree size from a conflict response.
 fn known_size(answer: &Response<Bytes>) -> Option<u64> {
     let kind = answer.headers().get(header::CONTENT_TYPE)?;
     let kind = kind.to_str().ok()?.split(';').next()?.trim();

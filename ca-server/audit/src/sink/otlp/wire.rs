@@ -1,7 +1,7 @@
-//! The messages of OTLP that logs need, by the numbers of `opentelemetry/proto`, version 1.
+//! The OTLP messages needed for logs, with the field numbers of `opentelemetry/proto` version 1.
 //!
-//! Always: a field that is not here is unknown to both sides, which protobuf passes over. The crate that has all of them
-//! brings the whole SDK with it.
+//! Omitted fields are never sent, and protobuf skips them when decoding. The crate with the full definitions would pull
+//! in the whole SDK.
 
 use prost::{Message, Oneof};
 
