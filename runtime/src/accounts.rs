@@ -1,8 +1,7 @@
-//! The accounts of this machine.
+//! Looks up users and groups by ID or name. All calls block.
 //!
-//! Responsible for: finding users and groups by number and by name. Always holds: an account that the machine's C library knows
-//! is found, also by a static binary. That one reads `/etc/passwd` and `/etc/group` itself, and asks the program `getent` about
-//! the rest, which may be in LDAP. Not here: which process runs under which account. All calls block.
+//! Any account known to the host's C library is found, even from a static binary. Such a binary reads `/etc/passwd` and
+//! `/etc/group` itself, and runs `getent` for other sources such as LDAP.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,17 +9,17 @@ use std::process::{Command, Stdio};
 
 use nix::unistd::{Gid, Group, Uid, User};
 
-/// Asks the machine's C library. It is absent where there is none, as in our own image.
+/// Queries the host's C library. It is absent on systems without one, such as Mintmark's container image.
 const GETENT: &str = "/usr/bin/getent";
 
-/// A user, as programs see one.
+/// A user account.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UserAccount {
-    /// Name to sign in with.
+    /// The login name.
     pub name: String,
-    /// Number of the user.
+    /// The user ID.
     pub uid: u32,
-    /// Number of the primary group.
+    /// The ID of the primary group.
     pub gid: u32,
 }
 
@@ -34,10 +33,10 @@ impl From<User> for UserAccount {
     }
 }
 
-/// The account of a user ID, if it has one.
+/// Looks up a user by ID.
 ///
 /// # Errors
-/// When the accounts cannot be read.
+/// If the user database cannot be read.
 pub fn user_by_id(uid: u32) -> io::Result<Option<UserAccount>> {
     if let Some(user) = User::from_uid(Uid::from_raw(uid))? {
         return Ok(Some(user.into()));
@@ -47,10 +46,10 @@ pub fn user_by_id(uid: u32) -> io::Result<Option<UserAccount>> {
     Ok(others.find(|user| user.uid == uid))
 }
 
-/// The account with this name, if there is one.
+/// Looks up a user by name.
 ///
 /// # Errors
-/// When the accounts cannot be read.
+/// If the user database cannot be read.
 pub fn user_by_name(name: &str) -> io::Result<Option<UserAccount>> {
     if let Some(user) = User::from_name(name)? {
         return Ok(Some(user.into()));
@@ -60,10 +59,10 @@ pub fn user_by_name(name: &str) -> io::Result<Option<UserAccount>> {
     Ok(others.find(|user| user.name == name))
 }
 
-/// The names of those group IDs that have one.
+/// Looks up group names, omitting IDs that have none.
 ///
 /// # Errors
-/// When the groups cannot be read.
+/// If the group database cannot be read.
 pub fn group_names(gids: &[u32]) -> io::Result<BTreeMap<u32, String>> {
     let mut names = BTreeMap::new();
     let mut unknown = Vec::new();
@@ -73,7 +72,7 @@ pub fn group_names(gids: &[u32]) -> io::Result<BTreeMap<u32, String>> {
             None => unknown.push(gid.to_string()),
         }
     }
-    // A process may have thousands of groups, so they are asked for together.
+    // A process may have thousands of groups, so query them in one call.
     if !unknown.is_empty() {
         let others = ask_machine("group", &unknown)?;
         let others = others.lines().filter_map(parse_group);
@@ -82,10 +81,10 @@ pub fn group_names(gids: &[u32]) -> io::Result<BTreeMap<u32, String>> {
     Ok(names)
 }
 
-/// The number of the group with this name, if there is one.
+/// Looks up a group ID by name.
 ///
 /// # Errors
-/// When the groups cannot be read.
+/// If the group database cannot be read.
 pub fn group_id(name: &str) -> io::Result<Option<u32>> {
     if let Some(group) = Group::from_name(name)? {
         return Ok(Some(group.gid.as_raw()));
@@ -95,7 +94,7 @@ pub fn group_id(name: &str) -> io::Result<Option<u32>> {
     Ok(others.find(|(_, found)| found == name).map(|(gid, _)| gid))
 }
 
-/// What the machine's C library knows and ours does not: nothing, if they are the same one.
+/// Queries the host's C library if this is a musl build. Other builds already use it directly.
 fn ask_machine(database: &str, keys: &[String]) -> io::Result<String> {
     if cfg!(target_env = "musl") {
         ask_getent(database, keys)
@@ -104,7 +103,7 @@ fn ask_machine(database: &str, keys: &[String]) -> io::Result<String> {
     }
 }
 
-/// Lines of `getent`, for those keys that it finds.
+/// Runs `getent`, which prints one line per key that it finds.
 fn ask_getent(database: &str, keys: &[String]) -> io::Result<String> {
     let mut getent = Command::new(GETENT);
     getent.arg(database).args(keys).env_clear();

@@ -1,12 +1,11 @@
-//! How long to wait before trying again.
+//! Exponential backoff with jitter.
 //!
-//! Responsible for exponential delays with jitter. Always holds: pure arithmetic; the random
-//! draw is passed in once per delay, so a schedule can be replayed. Not here: sleeping.
+//! This module only computes delays. The caller supplies the randomness for each one, so a schedule can be replayed.
 
 use std::time::Duration;
 
-/// An exponential schedule: `initial`, doubled each time up to `max`, each delay shortened by
-/// up to half so that many clients do not come back together.
+/// A schedule that starts at `initial` and doubles up to `max`. Each delay is shortened by up to half, so that clients
+/// do not retry in lockstep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     initial: Duration,
@@ -15,7 +14,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// A schedule that has not been used yet.
+    /// Creates a schedule with no failures.
     #[must_use]
     pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
@@ -25,7 +24,7 @@ impl Backoff {
         }
     }
 
-    /// The next delay: between half of the current step and the whole step, chosen by `draw`.
+    /// Returns the next delay, between half of the current step and the full step, as selected by `jitter_seed`.
     #[must_use]
     pub fn next_delay(&mut self, jitter_seed: u64) -> Duration {
         let step = self
@@ -37,19 +36,19 @@ impl Backoff {
         half.saturating_add(random_fraction(step.saturating_sub(half), jitter_seed))
     }
 
-    /// How often in a row it failed.
+    /// Returns the number of consecutive failures.
     #[must_use]
     pub const fn consecutive_failures(&self) -> u32 {
         self.failures
     }
 
-    /// Start over after a success.
+    /// Resets the schedule after a success.
     pub const fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// `max_duration · jitter_seed / 2⁶⁴`: a part of a duration, chosen evenly by a random draw.
+/// Returns `max_duration · jitter_seed / 2⁶⁴`, a uniformly distributed fraction of the duration.
 #[must_use]
 pub fn random_fraction(max_duration: Duration, jitter_seed: u64) -> Duration {
     let nanos = max_duration.as_nanos().min(u128::from(u64::MAX));

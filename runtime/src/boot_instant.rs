@@ -1,9 +1,8 @@
-//! Monotonic time that includes suspend.
+//! Monotonic time that includes system suspend.
 //!
-//! Responsible for [`BootInstant`], from which ages are counted that must not stand still in a suspend, and the
-//! machine's clock, which tells how long it slept. Always holds: between two moments lies all the time that
-//! passed; a change of the wall clock does not touch it. Not here: timers. They are `tokio::time`, which
-//! stands still while the machine sleeps, so whoever waits for a date looks at the clock now and then.
+//! The difference between two [`BootInstant`]s covers all elapsed time, and is unaffected by changes to the wall clock.
+//! Timers use `tokio::time`, which stops during suspend, so code that waits for a point in time must recheck the clock
+//! periodically.
 
 use std::time::Duration;
 
@@ -11,32 +10,32 @@ use mintmark_identity::clock::{Clock, SystemClock, Timestamp};
 use nix::time::ClockId;
 use tokio::time::Instant;
 
-/// An instant from which an age is counted.
+/// An instant for measuring ages across suspend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootInstant(Instant);
 
 impl BootInstant {
-    /// The present, on the machine of this clock.
+    /// Returns the current instant on the host of this clock.
     #[must_use]
     pub fn now(clock: &dyn Clock) -> Self {
         let awake = Instant::now();
         Self(awake.checked_add(clock.time_suspended()).unwrap_or(awake))
     }
 
-    /// How long after `earlier` this is; zero when it is not after.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_duration_since(earlier.0)
     }
 
-    /// This moment moved into the future, if there is such a one.
+    /// Adds a duration, returning `None` on overflow.
     #[must_use]
     pub fn checked_add(self, duration: Duration) -> Option<Self> {
         self.0.checked_add(duration).map(Self)
     }
 }
 
-/// The clock of the machine we run on.
+/// The operating system's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsClock;
 
@@ -46,7 +45,7 @@ impl Clock for OsClock {
     }
 
     fn time_suspended(&self) -> Duration {
-        // Linux counts both from its start, and only the second while it sleeps.
+        // Linux counts both from boot, but only the second one during suspend.
         let (awake, all) = (
             ClockId::CLOCK_MONOTONIC.now(),
             ClockId::CLOCK_BOOTTIME.now(),

@@ -1,32 +1,30 @@
-//! Limits how many log lines callers can cause.
+//! Rate-limits log messages that callers can trigger.
 //!
-//! Always: the log grows by few lines a second, whatever callers do, and says how many were left out; one caller does
-//! not use up what others may cause.
-//!
-//! Not here: who calls, and what is worth a line.
+//! Callers can cause only a few lines per second in total, and one caller cannot use up the others' budget. The number
+//! of suppressed lines is logged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::rate::{Rate, RateLimiter};
 
-/// Lines about one caller.
+/// Limit per caller.
 const PER_CALLER_RATE: Rate = Rate {
     burst: 20,
     per_second: 1,
 };
-/// Lines about all callers together.
+/// Limit for all callers together.
 const TOTAL_RATE: Rate = Rate {
     burst: 100,
     per_second: 10,
 };
-/// Lines that say the same.
+/// Limit for identical messages.
 const REPEATED_LINE_RATE: Rate = Rate {
     burst: 1,
     per_second: 1,
 };
 
-/// Decides which lines about callers are written. A clone counts the same ones.
+/// A rate limiter for log messages about callers. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct CallerLogLimiter(Arc<Inner>);
 
@@ -50,8 +48,7 @@ impl Default for CallerLogLimiter {
 }
 
 impl CallerLogLimiter {
-    /// Whether a line about this caller may be written now. The first one after some that may not is preceded by their
-    /// number.
+    /// Returns true if a message about this caller may be logged now. If any were suppressed, first logs how many.
     #[must_use]
     pub fn may_log(&self, caller: &str) -> bool {
         let inner = &self.0;
@@ -68,8 +65,8 @@ impl CallerLogLimiter {
         true
     }
 
-    /// The same for `message` callers cause again and again in the same words: once a second, and the rest is not worth a
-    /// number.
+    /// Like `may_log`, but allows an identical `message` only once per second. Such repeats are not counted as
+    /// suppressed.
     #[must_use]
     pub fn may_log_deduplicated(&self, caller: &str, message: &str) -> bool {
         let same = format!("{caller} {message}");

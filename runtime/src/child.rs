@@ -1,8 +1,7 @@
-//! A short piece of work in a process of its own.
+//! Runs a short task in a child process.
 //!
-//! Responsible for asking a child process one question. Always holds: it inherits neither files nor variables, is ended when
-//! its time is over, and gives a bounded answer; so whatever it does costs its parent nothing. Not here: what bounds its memory
-//! ([`crate::hardening::limit_memory_and_cpu`], which the child calls).
+//! The child inherits no files or environment variables, is killed on timeout, and has its output capped, so it cannot
+//! harm the parent. The child limits its own memory with [`crate::hardening::limit_memory_and_cpu`].
 
 use std::io;
 use std::path::Path;
@@ -12,13 +11,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-/// The longest answer in bytes.
+/// Maximum output in bytes.
 const ANSWER_MAX: u64 = 4 * 1024 * 1024;
 
-/// Gives a program this input, and returns what it prints.
+/// Runs a program with the given standard input, and returns its standard output.
 ///
 /// # Errors
-/// When it does not start, fails, or takes longer than `timeout`.
+/// If it cannot be started, exits with a failure, or exceeds `timeout`.
 pub async fn run_with_input(
     program: &Path,
     arguments: &[&str],
@@ -27,7 +26,7 @@ pub async fn run_with_input(
 ) -> io::Result<Vec<u8>> {
     let mut command = Command::new(program);
     command.args(arguments).env_clear().kill_on_drop(true);
-    // Otherwise mimalloc maps a gigabyte at the start. The child could fill it without reaching its limit.
+    // Otherwise mimalloc reserves a gigabyte at startup, which the child could fill without hitting its limit.
     command.env("MIMALLOC_ARENA_RESERVE", "0");
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.stderr(Stdio::null()).spawn()?;

@@ -1,18 +1,15 @@
-//! Stable error codes, such as `MM-1203`.
+//! Stable error codes, such as `MM-1203`, which the `code` modules of `ca-server` and `node-agent` define.
 //!
-//! Always: a code is never reused, and each has a line in `docs/errors.md`; a test of each crate that defines some
-//! compares them.
-//!
-//! Not here: which codes there are (`code` in `ca-server` and `node-agent`), and the texts of errors.
+//! A code is never reused. Each is documented in `docs/errors.md`, which a test in each defining crate checks.
 
 use std::fmt;
 
-/// A stable error code; prints as `MM-1203`.
+/// A stable error code, displayed as `MM-1203`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Code(u16);
 
 impl Code {
-    /// The code with this number. [`codes`](crate::codes) calls it.
+    /// Creates the code with this number. Used by [`codes`](crate::codes).
     #[must_use]
     pub const fn new(number: u16) -> Self {
         Self(number)
@@ -25,12 +22,12 @@ impl fmt::Display for Code {
     }
 }
 
-/// Defines codes as constants, and `ALL` with every one of them in order.
+/// Defines error codes as constants, plus an `ALL` slice that lists them in order.
 #[macro_export]
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {
         $($(#[$doc])* pub const $name: $crate::code::Code = $crate::code::Code::new($number);)*
-        /// Every code, in order.
+        /// All codes, in order.
         pub const ALL: &[$crate::code::Code] = &[$($name),*];
     };
 }

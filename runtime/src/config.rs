@@ -1,9 +1,7 @@
-//! Configuration files.
+//! Loads TOML and YAML configuration files, with errors that name the file, line and key.
 //!
-//! Responsible for reading a TOML file (or YAML, by its extension) into a struct and for saying
-//! exactly what is wrong with it: file, line, key. Always holds: an unknown key is an error (the
-//! struct says `#[serde(deny_unknown_fields)]`) with the key that was probably meant. Not here:
-//! checking that values make sense together; a daemon's `config/checked.rs` does that.
+//! An unknown key is an error (the struct must use `#[serde(deny_unknown_fields)]`), and is reported with the closest
+//! valid key. Each daemon validates the values in its own `config/checked.rs`.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -26,20 +24,20 @@ mod unknown_keys;
 pub use self::suggest::closest_word;
 pub use mintmark_identity::duration::DurationText;
 
-/// Longest configuration file; far beyond any that a person writes.
+/// Maximum size of a configuration file, far above anything written by hand.
 const FILE_LEN_MAX: usize = 1024 * 1024;
 
-/// The language of a configuration file.
+/// The format of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigFormat {
-    /// TOML, as in the documentation.
+    /// TOML, which the documentation uses.
     Toml,
-    /// YAML, for files that other tools write.
+    /// YAML, for generated files.
     Yaml,
 }
 
 impl ConfigFormat {
-    /// By extension: `.yaml` and `.yml` are YAML, everything else is TOML.
+    /// Detects the format from the extension: `.yaml` and `.yml` are YAML, and everything else is TOML.
     #[must_use]
     pub fn from_path(path: &Path) -> Self {
         let is = |wanted| {
@@ -54,12 +52,12 @@ impl ConfigFormat {
     }
 }
 
-/// Where in a file something is wrong.
+/// The location of an error in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigLocation {
     /// The configuration file that has the error.
     pub path: PathBuf,
-    /// The line, counted from 1, where it is known.
+    /// The line number starting at 1, if known.
     pub line: Option<u64>,
 }
 
@@ -73,7 +71,7 @@ impl fmt::Display for ConfigLocation {
     }
 }
 
-/// What is wrong with a configuration file.
+/// An error loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -82,42 +80,42 @@ pub enum ConfigError {
     Read {
         /// The file that cannot be read.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file is not text, or too long to be a configuration.
+    /// The file is not text, or is too large.
     #[error("{} is not a configuration file: {reason}", path.display())]
     NotText {
-        /// The file whose content is refused.
+        /// The rejected file.
         path: PathBuf,
-        /// What makes it unusable.
+        /// The reason why it was rejected.
         reason: String,
     },
-    /// Keys that do not exist, in the order of their lines.
+    /// Unknown keys, ordered by line.
     #[error("{}", UnknownKeyLines(.0))]
     UnknownKeys(Vec<UnknownKey>),
-    /// A value that does not fit, a key that is missing, or a syntax error.
+    /// An invalid value, a missing key or a syntax error.
     #[error("{location}: {}{message}", KeyPrefix(key.as_deref()))]
     Invalid {
-        /// Where it is.
+        /// The location of the error.
         location: ConfigLocation,
-        /// The key with the path to it, where it is known.
+        /// The full path of the key, if known.
         key: Option<String>,
-        /// What is wrong.
+        /// A description of the error.
         message: String,
     },
 }
 
-/// A key that does not exist.
+/// An unknown key in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownKey {
-    /// Where it is.
+    /// The location of the key.
     pub location: ConfigLocation,
-    /// The key with the path to it: `server.listen`.
+    /// The full path of the key, such as `server.listen`.
     pub key: String,
-    /// The existing key that is spelt most alike, if any is.
+    /// The closest valid key, if one is similar.
     pub suggestion: Option<String>,
-    /// The keys that exist there.
+    /// The keys that are valid in this position.
     pub valid_keys: Vec<String>,
 }
 
@@ -162,10 +160,10 @@ impl fmt::Display for KeyPrefix<'_> {
     }
 }
 
-/// Reads a configuration file.
+/// Loads a configuration file.
 ///
 /// # Errors
-/// [`ConfigError`] names file, line and key where it can.
+/// [`ConfigError`], with the file, line and key where they are known.
 pub fn load<T: DeserializeOwned>(disk: &dyn Disk, path: &Path) -> Result<T, ConfigError> {
     let content = disk.read(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
@@ -174,10 +172,10 @@ pub fn load<T: DeserializeOwned>(disk: &dyn Disk, path: &Path) -> Result<T, Conf
     parse_file_content(&content, path)
 }
 
-/// Reads the content of a configuration file. `path` tells its language, and is named in errors.
+/// Parses the contents of a configuration file. `path` determines the format and appears in errors.
 ///
 /// # Errors
-/// As [`load`].
+/// As for [`load`].
 pub fn parse_file_content<T: DeserializeOwned>(
     content: &[u8],
     path: &Path,
@@ -193,16 +191,16 @@ pub fn parse_file_content<T: DeserializeOwned>(
     parse(&text, ConfigFormat::from_path(path), path)
 }
 
-/// Reads a configuration from text; `path` is only named in errors.
+/// Parses a configuration from text. `path` is only used in errors.
 ///
 /// # Errors
-/// As [`load`].
+/// As for [`load`].
 pub fn parse<T: DeserializeOwned>(
     text: &str,
     format: ConfigFormat,
     path: &Path,
 ) -> Result<T, ConfigError> {
-    // The line ends of an old Macintosh, which some editors still write.
+    // Accept classic Mac OS line endings, which some editors still write.
     let is_old = format == ConfigFormat::Toml && text.contains('\r') && !text.contains('\n');
     let text = &*if is_old {
         Cow::Owned(text.replace('\r', "\n"))
@@ -221,7 +219,7 @@ pub fn parse<T: DeserializeOwned>(
         let further = unknown_keys::find_other_unknown_keys::<T>(text, format, &fault);
         let further = further.iter().filter_map(|fault| fault.unknown_key(path));
         let mut keys: Vec<UnknownKey> = iter::once(first).chain(further).collect();
-        // They are found in another order.
+        // The keys are not found in file order.
         keys.sort_by_key(|key| key.location.line);
         return Err(ConfigError::UnknownKeys(keys));
     }
@@ -237,15 +235,15 @@ pub fn parse<T: DeserializeOwned>(
     })
 }
 
-/// An error of either language.
+/// A TOML or YAML parse error.
 struct ConfigParseError {
     line: Option<u64>,
-    /// Which bytes are wrong, in TOML only.
+    /// The byte range of the error; TOML only.
     span: Option<Range<usize>>,
     /// Path to the key or value.
     path: Option<serde_path_to_error::Path>,
     message: String,
-    /// A key that does not exist, and those that do.
+    /// An unknown key and the valid ones.
     unknown: Option<Box<(String, Vec<String>)>>,
 }
 
@@ -257,14 +255,14 @@ impl ConfigParseError {
         }
     }
 
-    /// The key with the path to it.
+    /// Returns the full path of the key.
     fn key(&self) -> Option<String> {
         let key = self.path.as_ref().map(ToString::to_string);
-        // A path of no segments is written as a dot.
+        // An empty path is displayed as a dot.
         key.filter(|key| key != "." && key != "?")
     }
 
-    /// The existing key that was probably meant by one that does not exist.
+    /// Returns the valid key that is closest to the unknown one.
     fn meant(&self) -> Option<&str> {
         let (field, valid_keys) = self.unknown.as_deref()?;
         closest_word(field, valid_keys)
@@ -292,7 +290,7 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
     read_table(table, text)
 }
 
-/// Reads what was parsed already from `text`.
+/// Deserializes a table that was parsed from `text`.
 fn read_table<T: DeserializeOwned>(
     table: Spanned<DeTable<'_>>,
     text: &str,
@@ -343,8 +341,8 @@ fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
     })
 }
 
-/// Takes serde's own message for an unknown field apart, which is all that parsers of TOML and JSON keep of it:
-/// ``unknown field `a`, expected one of `b`, `c` ``.
+/// Parses serde's message for an unknown field, which is all that the TOML and JSON parsers preserve: ``unknown field
+/// `a`, expected one of `b`, `c` ``.
 #[must_use]
 pub fn parse_unknown_field_error(message: &str) -> Option<(String, Vec<String>)> {
     let rest = message.strip_prefix("unknown field ")?;

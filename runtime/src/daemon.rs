@@ -1,9 +1,7 @@
-//! What every daemon does around its work.
+//! Process-level setup shared by all daemons: logging, memory hardening, signals, parent monitoring, service manager
+//! notifications, reloading on `SIGHUP`, and exit codes.
 //!
-//! Responsible for: logging, which comes first; memory that nobody else reads; signals, and the parent process if it
-//! holds our standard input; what the service manager is told; reading the configuration again at `SIGHUP`; the exit code. Always holds: a configuration
-//! that cannot be used changes nothing in a daemon that runs; the error that ends a daemon is written as its log is.
-//! Not here: the work itself.
+//! An invalid configuration never affects a running daemon. A fatal error is written in the daemon's log format.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -28,45 +26,45 @@ use crate::task::Tasks;
 use crate::task::periodic::LoopWaker;
 use crate::telemetry::{LogControl, LogFormat, LoggingError, init_logging, log_panics};
 
-/// `EX_USAGE` of sysexits: service managers do not restart a daemon that ends with it.
+/// `EX_USAGE` from sysexits. Service managers do not restart a daemon that exits with it.
 pub const EXIT_USAGE: u8 = 64;
 
-/// What a configuration says about the process of its daemon.
+/// The process-level settings of a daemon's configuration.
 pub trait DaemonConfig {
-    /// How log messages are written.
+    /// Returns the log format.
     fn log_format(&self) -> LogFormat;
-    /// Which log messages are written; the one thing that every daemon changes without a restart.
+    /// Returns the log filter, which every daemon can change without a restart.
     fn log_filter(&self) -> &str;
-    /// How long work may go on once a signal has asked the daemon to end.
+    /// Returns how long work may continue after a shutdown signal.
     fn drain_grace(&self) -> Duration;
 }
 
-/// Why a process cannot run a daemon.
+/// An error setting up a daemon process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
     /// Logging cannot be set up.
     #[error(transparent)]
     Logging(#[from] LoggingError),
-    /// Signals cannot be handled.
+    /// The signal handlers cannot be installed.
     #[error("signals cannot be handled")]
     Signals(#[source] io::Error),
 }
 
-/// The parent process, which holds the other end of our standard input.
+/// The parent process, which holds the other end of standard input.
 #[derive(Debug)]
 pub struct ParentProcess(pipe::Receiver);
 
 impl ParentProcess {
-    /// The process that gave us a pipe as standard input.
+    /// Monitors the parent through the pipe on standard input.
     ///
     /// # Errors
-    /// When it is something else.
+    /// If standard input is not a pipe.
     pub fn from_stdin() -> io::Result<Self> {
         let stdin = io::stdin().as_fd().try_clone_to_owned()?;
         Ok(Self(pipe::Receiver::from_owned_fd(stdin)?))
     }
 
-    /// Waits until it is gone; what it writes means nothing.
+    /// Waits until the pipe is closed, discarding any data.
     async fn gone(&self) {
         let mut buffer = [0; 64];
         loop {
@@ -93,7 +91,7 @@ pub struct DaemonProcess {
 }
 
 impl DaemonProcess {
-    /// Prepares this process. With a `parent`, the daemon ends when the parent does.
+    /// Sets up this process. With a `parent_process`, the daemon shuts down when the parent exits.
     ///
     /// # Errors
     /// See [`ProcessError`].
@@ -124,19 +122,19 @@ impl DaemonProcess {
         })
     }
 
-    /// The daemon has started, and is ready whenever `readiness` says so.
+    /// Reports to the service manager that the daemon has started, and follows `readiness` from then on.
     pub fn report_started(&self, readiness: &Readiness) {
         self.manager
             .report_readiness(readiness, &self.drain, &self.tasks);
     }
 
-    /// Says when the daemon has to end.
+    /// Returns the watch that signals shutdown.
     #[must_use]
     pub fn drain(&self) -> &DrainWatch {
         &self.drain
     }
 
-    /// Waits for the next `SIGHUP` at which the configuration can be read. Its log filter holds from then on.
+    /// Waits for the next `SIGHUP` at which the configuration loads, applies its log filter, and returns it.
     pub async fn wait_for_reload<C: DaemonConfig, E: std::error::Error + 'static>(
         &self,
         load_config: impl Fn() -> Result<C, E>,
@@ -159,7 +157,7 @@ impl DaemonProcess {
         }
     }
 
-    /// Ends what [`Self::prepare`] began.
+    /// Stops the tasks that [`Self::prepare`] started.
     pub async fn finish(self) {
         self.tasks.shutdown(Duration::from_secs(1)).await;
     }
@@ -175,11 +173,11 @@ fn follow(parent_process: ParentProcess, trigger: DrainTrigger, grace: Duration,
     });
 }
 
-/// How a configuration file wants the log to be written, as far as that can be told: for the error that ended a daemon,
-/// perhaps before there was a log. Called only then, for a pipe can be read just once.
+/// Reads the log format from a configuration file on a best-effort basis, for a fatal error that may precede logging
+/// setup. Call it only then, because a pipe can be read only once.
 #[must_use]
 pub fn log_format_from_file(disk: &dyn Disk, path: &Path) -> LogFormat {
-    /// What all daemons' files have in common.
+    /// The part that all daemons' configurations share.
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct File {
@@ -197,7 +195,7 @@ pub fn log_format_from_file(disk: &dyn Disk, path: &Path) -> LogFormat {
     file.unwrap_or_default().log.format
 }
 
-/// The error that ends a daemon, as a line of its log in JSON: what happened, its stable code, and what to do next.
+/// Formats a fatal error as a JSON log line with its message, stable code and next step.
 #[must_use]
 pub fn error_log_line(now: Timestamp, code: &str, message: &str, next_step: &str) -> String {
     let line = serde_json::json!({

@@ -1,7 +1,7 @@
-//! Opening a connection: the network's part, then TLS where the target has it.
+//! Opens outgoing connections, optionally with TLS, for [`crate::grpc`] and [`crate::http`].
 //!
-//! Always holds: both parts are bounded in time; the TLS configuration is asked for again each time, so that a rotated
-//! certificate is used from the next connection on. Not here: what is spoken then ([`crate::grpc`], [`crate::http`]).
+//! Connecting and the handshake each have a timeout. The TLS configuration is fetched for each connection, so a rotated
+//! certificate takes effect with the next one.
 
 use std::fmt;
 use std::io;
@@ -15,14 +15,14 @@ use rustls_pki_types::ServerName;
 use crate::network::{Address, BoxStream, Network};
 use crate::tls::{self, ClientConfigSource, TlsClientStream};
 
-/// Where a connection leads.
+/// The destination of a connection.
 #[derive(Clone)]
 pub enum DialTarget {
-    /// A TCP address, with TLS if there is a configuration.
+    /// A TCP address, optionally with TLS.
     Tcp {
-        /// The address; its host is the name in TLS.
+        /// The address, whose host is also the TLS server name.
         address: Address,
-        /// Asked for each connection.
+        /// Provides the TLS configuration for each connection.
         tls: Option<ClientConfigSource>,
     },
     /// A Unix socket.
@@ -30,7 +30,7 @@ pub enum DialTarget {
 }
 
 impl DialTarget {
-    /// A TCP address, with this configuration for TLS if there is one.
+    /// Creates a TCP target with an optional fixed TLS configuration.
     #[must_use]
     pub fn tcp(address: Address, tls: Option<ClientConfig>) -> Self {
         let tls = tls.map(Arc::new);
@@ -56,10 +56,10 @@ impl fmt::Display for DialTarget {
     }
 }
 
-/// Connects, and speaks TLS there if the target has it. Each of the two may take `timeout`.
+/// Connects, and performs the TLS handshake if the target uses TLS. `timeout` applies to each step.
 ///
 /// # Errors
-/// `TimedOut`, `InvalidInput` for a host that cannot be a name in TLS, or what the system or rustls said.
+/// `TimedOut`, `InvalidInput` if the host is not a valid TLS server name, or an error from the OS or rustls.
 pub(crate) async fn dial(
     network: &dyn Network,
     target: &DialTarget,

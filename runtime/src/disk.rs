@@ -1,9 +1,8 @@
-//! The disk seam: whole files, and the backend of a `redb` store.
+//! The disk abstraction: the whole-file operations that daemons need, and the backend of a `redb` store.
 //!
-//! Responsible for the few file operations that daemons need. Always holds: what
-//! [`Disk::write_atomic`] and [`Disk::append`] acknowledged survives a power cut; a reader of an
-//! atomically written file sees the old or the new content, never a part. A simulated disk may
-//! lose or tear whatever was *not* acknowledged, and nothing else. Not here: what the files mean.
+//! Data acknowledged by [`Disk::write_atomic`] or [`Disk::append`] survives a power loss. A reader of an atomically
+//! written file sees the old or the new contents, never a mix. A simulated disk may lose or tear writes that were *not*
+//! acknowledged, and nothing else.
 
 use std::error::Error;
 use std::fmt;
@@ -19,61 +18,60 @@ pub(crate) mod os;
 
 pub use self::os::OsDisk;
 
-/// Mode of a file that only its owner may read: keys, sealed state.
+/// Mode of a file that only its owner may read, such as keys and sealed state.
 pub const MODE_SECRET: u32 = 0o600;
-/// Mode of a file that everybody may read: bundles, certificates.
+/// Mode of a world-readable file, such as bundles and certificates.
 pub const MODE_PUBLIC: u32 = 0o644;
-/// Mode of a folder that only its owner may enter.
+/// Mode of a directory that only its owner may access.
 pub const MODE_DIRECTORY: u32 = 0o700;
-/// Mode of folders on the way to one: something else below them may be for everybody.
+/// Mode of intermediate directories, which may also contain public files.
 pub const MODE_PARENT_DIRECTORY: u32 = 0o755;
-/// Bits of a mode that let others than the owner in.
+/// The permission bits for group and others.
 const MODE_GROUP_AND_OTHERS: u32 = 0o077;
-/// The one of them that lets a group read.
+/// The group's read permission.
 const MODE_GROUP_READ: u32 = 0o040;
 
-/// Longest file [`Disk::read`] returns, so that a wrong path (a device, a core dump) cannot
-/// exhaust memory. State lives in stores, so files read whole are small.
+/// Maximum file size for [`Disk::read`], so that a wrong path (a device, a core dump) cannot exhaust memory. State is
+/// kept in stores, so files that are read whole are small.
 pub const READ_LEN_MAX: u64 = 256 * 1024 * 1024;
 
 /// The owner of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileOwner {
-    /// Numeric user id.
+    /// The user ID.
     pub uid: u32,
-    /// Numeric group id.
+    /// The group ID.
     pub gid: u32,
 }
 
-/// A folder that others can change.
+/// A directory that other users can modify.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InsecureFolder {
-    /// Where it is.
+    /// The directory's path.
     pub path: PathBuf,
-    /// Whether it belongs to another user. If not, others than its owner may write to it.
+    /// Whether another user owns it. If not, it is writable by its group or by others.
     pub is_owned_by_other_user: bool,
 }
 
-/// A file that another user may have made.
+/// A file that another user may have created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UntrustedFile {
-    /// What it holds.
+    /// The file's contents.
     pub content: Vec<u8>,
-    /// The number of the user that owns it.
+    /// The user ID of the file's owner.
     pub owner_uid: u32,
 }
 
-/// How large a file system is.
+/// The capacity of a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Bytes that can still be written without special rights.
+    /// Bytes available to unprivileged users.
     pub free_bytes: u64,
-    /// Bytes in all, used or not.
+    /// Total size in bytes.
     pub total_bytes: u64,
 }
 
-/// Whether an error, or one of its causes, says that there is no room on the disk. What was written before is whole then:
-/// nothing is damaged.
+/// Returns true if an error or one of its causes means that the disk is full. Earlier writes are intact in that case.
 #[must_use]
 pub fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
@@ -86,7 +84,7 @@ pub fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// What the system said. `redb` does not name it as the cause of its own errors.
+/// Extracts the I/O error, which `redb` does not expose as the source of its own errors.
 fn system_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> {
     let shared = error.downcast_ref::<Arc<redb::Error>>();
     let of_store = shared.map_or_else(|| error.downcast_ref(), |shared| Some(&**shared));
@@ -96,33 +94,33 @@ fn system_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> {
     }
 }
 
-/// Whole-file operations, locks and stores. The calls block; they are short, or are made from
+/// Whole-file operations, locks and stores. The calls block, so they must either be short or run in
 /// [`Disk::run_blocking`].
 #[async_trait]
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// The whole content.
+    /// Reads a whole file.
     ///
     /// # Errors
-    /// `NotFound`, `PermissionDenied`, `FileTooLarge` beyond [`READ_LEN_MAX`].
+    /// `NotFound`, `PermissionDenied`, or `FileTooLarge` beyond [`READ_LEN_MAX`].
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// Opens a file to read it piece by piece (a workload's executable, say).
+    /// Opens a file for streaming reads, such as a workload's executable.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
     fn open_read(&self, path: &Path) -> io::Result<Box<dyn io::Read + Send>>;
 
-    /// Replaces the content in one step and makes it durable, with exactly this mode.
+    /// Replaces a file atomically and durably, with exactly this mode.
     ///
     /// # Errors
-    /// The old content is there then, or the new one if only making it durable failed; never a
-    /// part. Temporary files never stay behind a running process.
+    /// After an error, the file has its old contents, or the new ones if only the sync failed, but never a mix. A
+    /// running process leaves no temporary files behind.
     fn write_atomic(&self, path: &Path, content: &[u8], mode: u32) -> io::Result<()>;
 
-    /// The same for a file that belongs to another user. Simulated disks have one user.
+    /// Like `write_atomic`, for a file owned by another user. Simulated disks have a single user.
     ///
     /// # Errors
-    /// As [`Self::write_atomic`]; `PermissionDenied` when this process may not give files away.
+    /// As for [`Self::write_atomic`], and `PermissionDenied` if this process may not change a file's owner.
     fn write_atomic_with_owner(
         &self,
         owner: FileOwner,
@@ -134,13 +132,13 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.write_atomic(path, content, mode)
     }
 
-    /// Appends and makes it durable; creates the file with [`MODE_SECRET`].
+    /// Appends durably, creating the file with [`MODE_SECRET`] if necessary.
     ///
     /// # Errors
-    /// The file may then end with a part of `content`.
+    /// After an error, the file may end with a part of `content`.
     fn append(&self, path: &Path, content: &[u8]) -> io::Result<()>;
 
-    /// Number of bytes of a file, of any size.
+    /// Returns the length of a file of any size.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
@@ -148,7 +146,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         io::copy(&mut self.open_read(path)?, &mut io::sink())
     }
 
-    /// At most `length_max` bytes of a file of any size, from `offset` on: fewer where it ends.
+    /// Reads up to `length_max` bytes at `offset` from a file of any size.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
@@ -160,7 +158,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(content)
     }
 
-    /// Cuts a file down to `length` bytes, durably; a shorter one is left as it is.
+    /// Durably truncates a file to `length` bytes. A shorter file is left unchanged.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
@@ -172,7 +170,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.write_atomic(path, &kept, self.permission_bits(path)?)
     }
 
-    /// Gives a file another name in the same file system, durably; what had that name is gone. Simulated disks do not.
+    /// Durably renames a file within a file system, replacing the destination. Unsupported on simulated disks.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
@@ -181,16 +179,17 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Makes `path` a link to `target`, in one step also where something lies there already. Simulated disks have none.
+    /// Atomically makes `path` a symbolic link to `target`, replacing any existing file. Unsupported on simulated
+    /// disks.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     fn replace_with_link(&self, path: &Path, target: &Path) -> io::Result<()> {
         let _ = (path, target);
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Where a link leads; None for everything that is not a link.
+    /// Returns the target of a symbolic link, or `None` if the path is not one.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
@@ -198,24 +197,25 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.permission_bits(path).map(|_| None)
     }
 
-    /// A folder, at the path or on the way to it, that others than root and this process's user can change: they can put
-    /// links there that lead anywhere.
+    /// Finds a directory at or above `path` that users other than root and this process's user can modify. Such a user
+    /// could plant symbolic links there.
     fn find_insecure_folder(&self, path: &Path) -> Option<InsecureFolder> {
         let _ = path;
         None
     }
 
-    /// Whether a folder is the root of a volume, as containers get them.
+    /// Returns true if the directory is the root of a mounted volume, as in a container.
     fn is_volume_root(&self, folder: &Path) -> bool {
         let _ = folder;
         false
     }
 
-    /// Reads a small file that another user may have made, and tells who owns it. Waits for nobody, and takes regular files
-    /// with one name only; a link at the path itself is followed only if `follow_symlinks` says so. Simulated disks have one user.
+    /// Reads a small file that another user may have created, along with its owner. It never waits for a writer, and
+    /// accepts only regular files with a single hard link. A symbolic link at `path` itself is followed only if
+    /// `follow_symlinks` is set. Simulated disks have a single user.
     ///
     /// # Errors
-    /// As [`Self::read`]; `InvalidInput` for what is no such file.
+    /// As for [`Self::read`], and `InvalidInput` for any other kind of file.
     fn read_untrusted_file(
         &self,
         path: &Path,
@@ -230,7 +230,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         })
     }
 
-    /// The owner of a file or folder. Simulated disks do not know.
+    /// Returns the owner of a file or directory. Unsupported on simulated disks.
     ///
     /// # Errors
     /// `NotFound`, `Unsupported`.
@@ -239,8 +239,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Gives a folder and all that lies in it to another user. Links stay as they are, and so do files that have another
-    /// name elsewhere: what they lead to is not the folder's.
+    /// Recursively changes the owner of a directory. Symbolic links and files with other hard links are skipped,
+    /// because their targets may be outside the directory.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`, `Unsupported`.
@@ -249,8 +249,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Lets containers use what is made in a folder from now on, where SELinux would forbid it. Other machines, and
-    /// simulated disks, have no such labels.
+    /// Sets a directory's SELinux label so that containers can use the files that are later created in it. Does nothing
+    /// without SELinux or on simulated disks.
     ///
     /// # Errors
     /// `NotFound`, `PermissionDenied`.
@@ -259,20 +259,20 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Creates a folder with `mode`, and what is missing of the way to it with [`MODE_PARENT_DIRECTORY`]; what exists is left as it
-    /// is.
+    /// Creates a directory with `mode`, and any missing parents with [`MODE_PARENT_DIRECTORY`]. Existing directories
+    /// are left unchanged.
     ///
     /// # Errors
-    /// `AlreadyExists` (or `NotADirectory`) when a file is in the way.
+    /// `AlreadyExists` or `NotADirectory` if a file is in the way.
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()>;
 
-    /// True if something is at the path.
+    /// Returns true if the path exists.
     ///
     /// # Errors
-    /// When the system cannot tell, for example without permission on the folder.
+    /// If that cannot be determined, for example without permission on the parent directory.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// Removes an empty folder. Simulated disks keep theirs.
+    /// Removes an empty directory. Unsupported on simulated disks.
     ///
     /// # Errors
     /// `NotFound`, `DirectoryNotEmpty`.
@@ -281,51 +281,51 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Whether the path is a file that gives the same content each time it is read; a pipe gives it once.
+    /// Returns true if the path is a file that can be read repeatedly, unlike a pipe.
     fn is_file(&self, path: &Path) -> bool {
         self.exists(path).unwrap_or(false)
     }
 
-    /// Removes a file, durably.
+    /// Durably removes a file.
     ///
     /// # Errors
-    /// `NotFound` when there is none.
+    /// `NotFound` if it does not exist.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// The names in a folder, sorted; names that are not UTF-8 are not ours and are left out.
+    /// Lists the names in a directory, sorted. Names that are not UTF-8 are omitted, since Mintmark creates none.
     ///
     /// # Errors
     /// `NotFound`, `NotADirectory`.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
 
-    /// The permission bits.
+    /// Returns a file's permission bits.
     ///
     /// # Errors
     /// `NotFound`.
     fn permission_bits(&self, path: &Path) -> io::Result<u32>;
 
-    /// The mode of a file that others than its owner may use. None if it is private, as a secret has to be.
+    /// Returns a file's mode if its group or others have access, or `None` if it is private, as a secret must be.
     ///
     /// # Errors
-    /// As [`Self::permission_bits`].
+    /// As for [`Self::permission_bits`].
     fn mode_if_exposed(&self, path: &Path) -> io::Result<Option<u32>> {
         let mode = self.permission_bits(path)?;
         Ok((mode & MODE_GROUP_AND_OTHERS != 0).then_some(mode))
     }
 
-    /// Whether a file belongs to root or to this process's user. Simulated disks have one user.
+    /// Returns true if root or this process's user owns the file. Simulated disks have a single user.
     ///
     /// # Errors
-    /// As [`Self::permission_bits`].
+    /// As for [`Self::permission_bits`].
     fn has_trusted_owner(&self, path: &Path) -> io::Result<bool> {
         self.permission_bits(path).map(|_| true)
     }
 
-    /// As [`Self::mode_if_exposed`], for a key that several services share: its owner may let a group read it, as Debian does
-    /// with `ssl-cert`. Another user's group may have any members.
+    /// Like [`Self::mode_if_exposed`], for a key that several services share. Group read access is allowed, as with
+    /// Debian's `ssl-cert`, but only if the owner is trusted: another user's group could have any members.
     ///
     /// # Errors
-    /// As [`Self::permission_bits`].
+    /// As for [`Self::permission_bits`].
     fn shared_key_mode_if_exposed(&self, path: &Path) -> io::Result<Option<u32>> {
         let Some(mode) = self.mode_if_exposed(path)? else {
             return Ok(None);
@@ -335,8 +335,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Ok((!is_for_group).then_some(mode))
     }
 
-    /// Warns when others may read a secret that is used once or replaced soon. Anything that has to stay secret for longer
-    /// is refused instead.
+    /// Warns if other users can read a single-use or short-lived secret. Exposed long-lived secrets are rejected
+    /// instead.
     fn warn_if_exposed(&self, path: &Path) {
         if let Ok(Some(mode)) = self.mode_if_exposed(path) {
             let path = path.display();
@@ -346,7 +346,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         }
     }
 
-    /// How much room the file system of a path has. Simulated disks do not tell.
+    /// Returns the capacity of the file system that contains `path`. Unsupported on simulated disks.
     ///
     /// # Errors
     /// `NotFound`, `Unsupported`.
@@ -355,22 +355,20 @@ pub trait Disk: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Takes the exclusive lock of a file (created if missing) until the returned value is
-    /// dropped or the process ends.
+    /// Locks a file exclusively, creating it if necessary, until the returned value is dropped or the process exits.
     ///
     /// # Errors
-    /// `WouldBlock` when another process, or this one, holds it.
+    /// `WouldBlock` if this or another process holds the lock.
     fn lock_exclusive(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
 
-    /// Opens (or creates, mode [`MODE_SECRET`]) the file of a store, for
-    /// `redb::Builder::create_with_backend`.
+    /// Opens a store's file for `redb::Builder::create_with_backend`, creating it with [`MODE_SECRET`] if necessary.
     ///
     /// # Errors
-    /// As for opening a file for reading and writing.
+    /// Any error from opening the file for reading and writing.
     fn open_store(&self, path: &Path) -> io::Result<Box<dyn StoreBackend>>;
 
-    /// Runs work that may block. The machine's disk uses a thread for it, a simulated one runs
-    /// it in place. Prefer [`run`](trait.Disk.html#method.run), which returns a value.
+    /// Runs work that may block: on a thread for the OS disk, or inline for a simulated one. Prefer
+    /// [`run`](trait.Disk.html#method.run), which returns a value.
     async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>);
 }
 
@@ -378,7 +376,7 @@ impl dyn Disk + '_ {
     /// Runs blocking work (see [`Disk::run_blocking`]) and returns its value.
     ///
     /// # Errors
-    /// When the work panicked or the runtime is going away.
+    /// If the work panicked or the runtime is shutting down.
     pub async fn run<R, F>(&self, work: F) -> io::Result<R>
     where
         R: Send + 'static,
@@ -386,7 +384,7 @@ impl dyn Disk + '_ {
     {
         let (send, receive) = tokio::sync::oneshot::channel();
         self.run_blocking(Box::new(move || {
-            // The receiver is gone only if this call was cancelled; nobody wants the value then.
+            // The receiver is gone only if this call was cancelled, so the value is not needed.
             let _ = send.send(work());
         }))
         .await;
@@ -399,12 +397,12 @@ impl dyn Disk + '_ {
 /// An exclusive lock; dropping it releases the lock.
 pub trait DiskLock: Send + Sync + fmt::Debug {}
 
-/// A `redb` storage backend behind a box, so that a simulated disk can provide it.
+/// A `redb` storage backend that can be boxed, so that a simulated disk can provide one.
 pub trait StoreBackend: StorageBackend {}
 
 impl<T: StorageBackend> StoreBackend for T {}
 
-// Explicit delegation: a default body here would silently turn locking off.
+// Delegate every method explicitly: a default implementation would silently disable locking.
 impl StorageBackend for Box<dyn StoreBackend> {
     fn len(&self) -> io::Result<u64> {
         (**self).len()

@@ -1,9 +1,7 @@
-//! Graceful shutdown: stop accepting work, finish what runs, abort at a deadline.
+//! Graceful shutdown: stop accepting work, finish what is running, and abort at a deadline.
 //!
-//! Responsible for telling every part of a daemon that it is time to finish and for waiting until
-//! they have. Always holds: a drain is started once and never taken back; its deadline only moves
-//! closer. Not here: what starts it ([`crate::signals`]) and ending the tasks
-//! ([`crate::task::Tasks`]).
+//! A drain cannot be cancelled once it has started, and its deadline can only move closer. [`crate::signals`] starts
+//! it, and [`crate::task::Tasks`] stops the remaining tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,25 +11,25 @@ use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
 struct State {
-    /// Set when draining began.
+    /// Set once the drain has started.
     deadline: Option<Instant>,
-    /// Pieces of work that asked to be waited for.
+    /// The number of live guards.
     guards: usize,
 }
 
-/// Starts the drain; kept by whoever decides that the process ends.
+/// Starts a drain. Held by the code that decides when to shut down.
 #[derive(Clone, Debug)]
 pub struct DrainTrigger(Arc<watch::Sender<State>>);
 
-/// Learns of the drain; kept by every part that takes work.
+/// Observes a drain. Held by every component that accepts work.
 #[derive(Clone, Debug)]
 pub struct DrainWatch(Arc<watch::Sender<State>>);
 
-/// Work in progress: the drain waits for it, until its deadline.
+/// Marks work in progress, which the drain waits for until its deadline.
 #[derive(Debug)]
 pub struct DrainGuard(Arc<watch::Sender<State>>);
 
-/// A drain that has not begun.
+/// Creates a drain that has not started.
 #[must_use]
 pub fn drain() -> (DrainTrigger, DrainWatch) {
     let state = Arc::new(watch::Sender::new(State {
@@ -42,8 +40,8 @@ pub fn drain() -> (DrainTrigger, DrainWatch) {
 }
 
 impl DrainTrigger {
-    /// Begins the drain, which ends in `grace` at the latest. A second call can only shorten it;
-    /// zero means "now".
+    /// Starts the drain with a deadline of `grace` from now. Later calls can only shorten it, and zero means
+    /// immediately.
     pub fn start(&self, grace: Duration) {
         let now = Instant::now();
         let asked = now.checked_add(grace).unwrap_or(now);
@@ -52,8 +50,8 @@ impl DrainTrigger {
         });
     }
 
-    /// Waits until the drain has begun and all guards are dropped or the deadline has passed.
-    /// True if nothing was left.
+    /// Waits until the drain has started, and either all guards are dropped or the deadline has passed. Returns true if
+    /// no guards remain.
     pub async fn wait_until_finished(&self) -> bool {
         let mut changes = self.0.subscribe();
         loop {
@@ -62,10 +60,10 @@ impl DrainTrigger {
                 Some(_) if state.guards == 0 => return true,
                 Some(deadline) if deadline <= Instant::now() => return false,
                 Some(deadline) => {
-                    // Either way the loop looks again; only the state decides.
+                    // The result does not matter, since the loop rechecks the state.
                     let _ = tokio::time::timeout_at(deadline, changes.changed()).await;
                 }
-                // The sender is `self`, so waiting for it cannot fail.
+                // `self` holds the sender, so this cannot fail.
                 None => {
                     let _ = changes.changed().await;
                 }
@@ -73,8 +71,8 @@ impl DrainTrigger {
         }
     }
 
-    /// Does `work`, which ends in this drain; when the time of the `outer` drain is up first, so is that
-    /// of this one.
+    /// Runs `work`, which shuts down through this drain. If the `outer` drain's deadline passes first, this drain's
+    /// deadline passes too.
     pub async fn run_within_outer_drain(&self, outer: &DrainWatch, work: impl Future<Output = ()>) {
         let mut work = std::pin::pin!(work);
         tokio::select! {
@@ -84,7 +82,7 @@ impl DrainTrigger {
         work.await;
     }
 
-    /// A watch of this drain.
+    /// Returns a watch for this drain.
     #[must_use]
     pub fn watch(&self) -> DrainWatch {
         DrainWatch(Arc::clone(&self.0))
@@ -92,21 +90,20 @@ impl DrainTrigger {
 }
 
 impl DrainWatch {
-    /// Waits until the drain begins. Cancel safe.
+    /// Waits until the drain starts. Cancel safe.
     pub async fn wait_for_start(&self) {
         let mut changes = self.0.subscribe();
-        // The sender is `self`, so waiting for it cannot fail.
+        // `self` holds the sender, so this cannot fail.
         let _ = changes.wait_for(|state| state.deadline.is_some()).await;
     }
 
-    /// True once the drain has begun.
+    /// Returns true once the drain has started.
     #[must_use]
     pub fn is_started(&self) -> bool {
         self.0.borrow().deadline.is_some()
     }
 
-    /// Waits until the deadline of a drain has passed: what still runs must stop at once.
-    /// Cancel safe.
+    /// Waits until the drain's deadline has passed, at which point remaining work must stop. Cancel safe.
     pub async fn wait_for_deadline(&self) {
         let mut changes = self.0.subscribe();
         loop {
@@ -123,10 +120,10 @@ impl DrainWatch {
         }
     }
 
-    /// Marks work that the drain waits for.
+    /// Returns a guard that the drain waits for.
     #[must_use]
     pub fn guard(&self) -> DrainGuard {
-        // Before the drain begins nobody waits for guards, and there is a watch in every connection.
+        // Notify only during a drain: nothing waits for guards before then, and every connection holds a watch.
         self.0.send_if_modified(|state| {
             state.guards = state.guards.saturating_add(1);
             state.deadline.is_some()

@@ -1,17 +1,15 @@
-//! Errors as a person reads them: with their causes.
+//! Formats errors with their causes, and extracts stable error codes.
 //!
-//! Responsible for the one line that an error and its sources make, and for finding the stable code in it. Always
-//! holds: each layer says its own words once; a cause whose words stand there already is not said again. Not here:
-//! what codes mean, and who is told.
+//! A cause is omitted if its message already appears in the text.
 
 use std::error::Error;
 
-/// What the stable code of an error begins with, and the digits after it.
+/// The prefix of a stable error code, and the number of digits after it.
 const CODE_PREFIX_AND_DIGITS: (&str, usize) = ("MM-", 4);
-/// What stands between an error and its cause.
+/// The separator between an error and its cause.
 const CAUSE_SEPARATOR: &str = ": ";
 
-/// The first stable code (`MM-1203`) in the words of an error.
+/// Returns the first stable code, such as `MM-1203`, in an error message.
 #[must_use]
 pub fn find_error_code(text: &str) -> Option<&str> {
     let (prefix, digits) = CODE_PREFIX_AND_DIGITS;
@@ -22,19 +20,19 @@ pub fn find_error_code(text: &str) -> Option<&str> {
     })
 }
 
-/// An error with all its causes, in one line.
+/// Formats an error and all its causes as one line.
 #[must_use]
 pub fn describe_with_causes(error: &dyn Error) -> String {
     append_causes(error.to_string(), error)
 }
 
-/// `text`, which already speaks for `error`, with all of the error's causes.
+/// Appends the causes of `error` to `text`, which already describes the error itself.
 #[must_use]
 pub fn append_causes(text: String, error: &dyn Error) -> String {
     cause_lines(text, error).join(CAUSE_SEPARATOR)
 }
 
-/// The same, each cause on its own.
+/// Like `append_causes`, with each cause as a separate string.
 #[must_use]
 pub fn cause_lines(text: String, error: &dyn Error) -> Vec<String> {
     let mut lines = vec![text];

@@ -1,8 +1,7 @@
-//! Serving HTTP/1.1: probes, metrics, and whatever else is an axum router.
+//! Serves an axum router over HTTP/1.1 on a [`Listener`], and provides `/live`, `/ready` and `/metrics`.
 //!
-//! Responsible for running a router on a [`Listener`] and for `/live`, `/ready`, `/metrics`.
-//! Always holds: a slow peer is given up, headers and requests have time limits, and requests
-//! carry [`ConnectionInfo`]. Not here: limits of bodies, which extractors set.
+//! Headers and requests have timeouts, slow peers are disconnected, and every request carries [`ConnectionInfo`]. Body
+//! limits are set by the extractors.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,17 +33,17 @@ pub mod address;
 pub mod client;
 pub mod web;
 
-/// A router, ready to be served on a listener.
+/// A router and the options for serving it.
 pub struct HttpServer {
-    /// What is served.
+    /// The routes to serve.
     pub router: Router,
-    /// Bounds on connections.
+    /// Connection limits.
     pub limits: ConnectionLimits,
-    /// Time for a response to begin.
+    /// Timeout for the start of a response.
     pub request_timeout: Duration,
-    /// TLS; without it, plain text.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<ServerConfigSource>,
-    /// Counts connections.
+    /// Connection metrics.
     pub metrics: ListenerMetrics,
 }
 
@@ -57,33 +56,32 @@ impl std::fmt::Debug for HttpServer {
     }
 }
 
-/// ALPN name of HTTP/1.1.
+/// The ALPN identifier of HTTP/1.1.
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// What scrapers name in `Accept` that read OpenMetrics.
+/// The media type with which scrapers request OpenMetrics.
 const OPEN_METRICS: &str = "application/openmetrics-text";
 
-/// Time for a response to begin, unless a server sets another.
+/// Default timeout for the start of a response.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Most headers of one request; hyper's own default, stated.
+/// Maximum number of request headers. This makes hyper's default explicit.
 const HEADERS_MAX: usize = 100;
 
-/// Bytes of a request's head, and of what is read ahead. hyper would take 400 KiB.
+/// Maximum size of a request head, and of the read buffer. hyper's default is 400 KiB.
 const HEAD_MAX: usize = 16 * 1024;
 
 impl HttpServer {
-    /// A router with default limits and without TLS.
+    /// Creates a plaintext server with default limits.
     #[must_use]
     pub fn new(router: Router) -> Self {
         Self {
             router,
             limits: ConnectionLimits {
-                // Probes, scrapers, bundle readers: far fewer than API clients, and none has a
-                // certificate.
+                // Probes, scrapers and bundle readers are far fewer than API clients, and none has a certificate.
                 max_connections: 1024,
                 max_anonymous_connections: 1024,
-                // So that who does not read an answer holds no place for ever.
+                // Stops a client that never reads its response from holding a slot forever.
                 max_connection_age: Some(Duration::from_secs(10 * 60)),
                 ..ConnectionLimits::default()
             },
@@ -93,8 +91,8 @@ impl HttpServer {
         }
     }
 
-    /// Serves until the drain begins. Returns when no further connection is taken; those that are
-    /// open run on in `tasks`, hold a guard of the drain, and end with it.
+    /// Accepts connections until the drain starts. Open connections continue in `tasks`, each holding a drain guard,
+    /// and end with the drain.
     pub async fn serve(self, mut listener: Box<dyn Listener>, tasks: &Tasks, drain: DrainWatch) {
         let admission = ConnectionAdmission::new(&self.limits, self.metrics.clone());
         let handshake = self.tls.is_some();
@@ -147,12 +145,12 @@ impl HttpServer {
     }
 }
 
-/// What is served on one connection, whose client speaks HTTP/1.1.
+/// Serves HTTP/1.1 on one connection.
 pub(crate) struct Http1Service {
     pub(crate) router: Router,
-    /// Time for a response to begin.
+    /// Timeout for the start of a response.
     pub(crate) request_timeout: Duration,
-    /// Time for the head of a request, from the end of the one before.
+    /// Timeout for a request head, measured from the end of the previous request.
     pub(crate) header_read_timeout: Duration,
 }
 
@@ -175,7 +173,7 @@ impl Http1Service {
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEAD_MAX)
             .serve_connection(TokioIo::new(stream), service);
-        // One without a request is closed by the time limit for heads.
+        // An idle connection is closed by the header timeout.
         let ceased = std::future::pending();
         let shutdown = http1::Connection::graceful_shutdown;
         match serve_connection(connection, shutdown, ceased, lifetime).await {
@@ -188,7 +186,7 @@ impl Http1Service {
                 );
             }
         }
-        // The client has its place until the connection has ended.
+        // Hold the client's slot until the connection has closed.
         drop(slot);
     }
 
@@ -201,8 +199,8 @@ impl Http1Service {
     }
 }
 
-/// `/live` (the process runs), `/ready` (it takes work; otherwise 503 and what is missing) and
-/// `/metrics` (in OpenMetrics for who asks for it).
+/// Returns a router for `/live` (the process is running), `/ready` (it accepts work, or else 503 with the pending
+/// conditions) and `/metrics` (in OpenMetrics if the client accepts it).
 pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -> Router {
     let ready = move || {
         let mut pending = readiness.pending_conditions();

@@ -1,9 +1,7 @@
-//! Asking a Kubernetes API.
+//! A minimal Kubernetes API client with JSON requests and watches, configured in-cluster or from a kubeconfig.
 //!
-//! Responsible for: how a cluster is reached from inside a pod or with a kubeconfig file, requests in JSON, and following
-//! objects as they change.
-//! Always holds: files are read again for each request, so that tokens and certificates rotate; the cluster's own root is
-//! the only one trusted; no program is run to get a credential. Not here: what the objects mean.
+//! Credential files are reread for each request, so tokens and certificates can rotate. Only the cluster's own CA is
+//! trusted, and credential plugins are never executed.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -31,18 +29,18 @@ mod watch;
 
 pub use self::watch::{ObjectChange, ObjectWatch};
 
-/// What Kubernetes puts into each pod that may ask its API.
+/// The directory in which Kubernetes mounts a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// For one request.
+/// Timeout per request.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of one answer: a node with the most pods that Kubernetes supports answers with about 2 MiB.
+/// Maximum response size. A node with the maximum supported number of pods returns about 2 MiB.
 const ANSWER_MAX: usize = 32 * 1024 * 1024;
-/// Kubernetes allows no longer names of objects.
+/// Maximum length of a Kubernetes object name.
 pub const OBJECT_NAME_LEN_MAX: usize = 253;
-/// Bytes of a message that are repeated in an error.
+/// Number of characters of a message that an error quotes.
 const MESSAGE_MAX: usize = 300;
 
-/// Where a cluster's API is, and who asks.
+/// A client for one cluster's API.
 #[derive(Clone)]
 pub struct KubernetesClient {
     host: Host,
@@ -55,79 +53,79 @@ impl fmt::Debug for KubernetesClient {
     }
 }
 
-/// Where the address and the credentials are.
+/// The source of the API's address and credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KubernetesAccess {
-    /// In the pod that this process runs in.
+    /// The service account of this process's pod.
     InCluster,
-    /// In a kubeconfig file.
+    /// A kubeconfig file.
     Kubeconfig(PathBuf),
-    /// As given: for a kubelet, which has no configuration of its own.
+    /// Explicit settings, as needed for a kubelet.
     Direct(KubernetesEndpoint),
 }
 
-/// An address, and the files that belong to it.
+/// An explicit address and its credential files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubernetesEndpoint {
-    /// Where it listens.
+    /// The server's address.
     pub address: Address,
-    /// PEM: whoever vouches for it. Without a file, what vouches for the API in the own pod.
+    /// PEM file with the CAs to trust. Defaults to the CA of the pod's service account.
     pub ca_file: Option<PathBuf>,
-    /// What is checked with them.
+    /// How the server's certificate is verified.
     pub checks: CertificateChecks,
-    /// What shows who asks. Without a file, the token of the own pod.
+    /// File with the bearer token. Defaults to the pod's service account token.
     pub token_file: Option<PathBuf>,
 }
 
-/// Why a request was not answered as hoped.
+/// An error from a Kubernetes API request.
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
-    /// This process is in no pod, or in one without a token.
+    /// This process is not running in a pod, or the pod has no token.
     #[error("this process is in no Kubernetes pod that may ask the API: {0}")]
     NotInCluster(String),
-    /// A file is missing or damaged.
+    /// A file is missing or invalid.
     #[error("{} cannot be used: {problem}", path.display())]
     File {
         /// The file that cannot be used.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason why it cannot be used.
         problem: String,
     },
-    /// The kubeconfig file is none.
+    /// The kubeconfig file is invalid.
     #[error("the kubeconfig file cannot be read")]
     Config(#[from] ConfigError),
-    /// The API server did not answer.
+    /// The API server did not respond.
     #[error("the Kubernetes API does not answer")]
     Http(#[from] HttpError),
-    /// The API server refused the request.
+    /// The API server rejected the request.
     #[error("the Kubernetes API answers {status}: {message}")]
     Status {
-        /// The HTTP status of the API server's answer.
+        /// The HTTP status of the response.
         status: StatusCode,
-        /// Its own words.
+        /// The API server's error message.
         message: String,
     },
-    /// Its answer is not what was asked for.
+    /// The response is not in the expected format.
     #[error("the Kubernetes API gives an answer that makes no sense: {0}")]
     UnexpectedResponse(String),
 }
 
 impl KubernetesError {
-    /// Whether the object that was asked for does not exist.
+    /// Returns true if the requested object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Status { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 }
 
-/// Everything for one connection.
+/// The address, trust and token for one connection.
 struct ConnectionSettings {
     address: Address,
     trust: WebTrust,
     token: Option<String>,
 }
 
-/// What the API says when it refuses.
+/// The body of an error response.
 #[derive(serde::Deserialize)]
 struct ErrorResponse {
     #[serde(default)]
@@ -135,24 +133,24 @@ struct ErrorResponse {
 }
 
 impl KubernetesClient {
-    /// The cluster that `access` leads to. Nothing is read yet.
+    /// Creates a client without doing any I/O.
     #[must_use]
     pub fn new(host: Host, access: KubernetesAccess) -> Self {
         Self { host, access }
     }
 
-    /// An object, or a list of them.
+    /// Gets an object or a list.
     ///
     /// # Errors
-    /// [`KubernetesError`].
+    /// See [`KubernetesError`].
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, KubernetesError> {
         self.ask(Method::GET, path, None, Bytes::new()).await
     }
 
-    /// Makes an object, and returns it as the API completed it.
+    /// Creates an object, and returns it as stored.
     ///
     /// # Errors
-    /// [`KubernetesError`].
+    /// See [`KubernetesError`].
     pub async fn create<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -163,10 +161,10 @@ impl KubernetesClient {
             .await
     }
 
-    /// Makes those fields of an object so that `object` has, whether it exists or not; others' fields stay.
+    /// Creates or updates an object with server-side apply, leaving other managers' fields unchanged.
     ///
     /// # Errors
-    /// [`KubernetesError`].
+    /// See [`KubernetesError`].
     pub async fn apply<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -178,10 +176,10 @@ impl KubernetesClient {
         self.ask(Method::PATCH, &path, Some(kind), body).await
     }
 
-    /// Replaces an object by one with the same version, and returns it as the API completed it.
+    /// Replaces an object if its resource version matches, and returns it as stored.
     ///
     /// # Errors
-    /// [`KubernetesError`], also when somebody else has changed the object.
+    /// See [`KubernetesError`]. A concurrent change is an error too.
     pub async fn replace<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -192,10 +190,10 @@ impl KubernetesClient {
             .await
     }
 
-    /// Deletes an object, whether it exists or not.
+    /// Deletes an object. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// [`KubernetesError`].
+    /// See [`KubernetesError`].
     pub async fn delete(&self, path: &str) -> Result<(), KubernetesError> {
         let deleted = self.ask(Method::DELETE, path, None, Bytes::new()).await;
         match deleted {
@@ -204,10 +202,10 @@ impl KubernetesClient {
         }
     }
 
-    /// The namespace of the own pod.
+    /// Returns the namespace of this process's pod.
     ///
     /// # Errors
-    /// [`KubernetesError::NotInCluster`].
+    /// [`KubernetesError::NotInCluster`] outside a pod.
     pub fn own_namespace(&self) -> Result<String, KubernetesError> {
         self.read_own("namespace")
     }
@@ -229,7 +227,7 @@ impl KubernetesClient {
             .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))
     }
 
-    /// A request with its credentials, and the client that sends it.
+    /// Builds an authenticated request and the client to send it with.
     fn prepare(
         &self,
         method: Method,
@@ -330,7 +328,7 @@ impl KubernetesClient {
     }
 }
 
-/// Whether Kubernetes takes this as the name of an object. Such a name can be a part of a path.
+/// Returns true for a valid Kubernetes object name, which is also safe to use in a URL path.
 #[must_use]
 pub fn is_object_name(name: &str) -> bool {
     let is_inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -340,7 +338,7 @@ pub fn is_object_name(name: &str) -> bool {
         && name.chars().all(|c| is_inner(c) || "-.".contains(c))
 }
 
-/// What an answer means that is no success.
+/// Converts an error response.
 fn refusal(status: StatusCode, body: &[u8]) -> KubernetesError {
     let said = serde_json::from_slice(body).map(|refusal: ErrorResponse| refusal.message);
     let said = said.unwrap_or_else(|_| String::from_utf8_lossy(body).into_owned());
@@ -348,7 +346,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> KubernetesError {
     KubernetesError::Status { status, message }
 }
 
-/// Where a pod finds the API of its cluster.
+/// Reads the API server's address from the pod's environment.
 #[expect(
     clippy::disallowed_methods,
     reason = "this is how Kubernetes tells a pod where its API is"

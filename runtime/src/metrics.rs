@@ -1,8 +1,7 @@
-//! Numbers for operators, in Prometheus' text format and in OpenMetrics.
+//! The process's metrics registry, rendered in OpenMetrics or the Prometheus text format.
 //!
-//! Responsible for one registry per process. Always holds: every metric of a daemon carries the
-//! same prefix, and rendering blocks no counting. Not here: the metrics themselves; each crate
-//! keeps its own, named in one file.
+//! All metrics of a daemon share one prefix, and rendering does not block updates. Each crate defines its own metrics
+//! in one file.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,32 +11,32 @@ use prometheus_client::registry::Registry;
 
 pub mod svids;
 
-/// The `Content-Type` of `Metrics::text`.
+/// The `Content-Type` of [`Metrics::open_metrics_text`].
 pub const OPEN_METRICS_CONTENT_TYPE: &str =
     "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The `Content-Type` of [`Metrics::prometheus_text`].
 pub const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The metrics of one process. A clone shares them.
+/// The metrics of one process. Clones share the registry.
 #[derive(Clone)]
 pub struct Metrics(Arc<Mutex<Registry>>);
 
 impl Metrics {
-    /// An empty registry whose metrics all begin with `prefix` and an underscore.
+    /// Creates an empty registry whose metric names start with `prefix` and an underscore.
     #[must_use]
     pub fn new(prefix: &str) -> Self {
         Self(Arc::new(Mutex::new(Registry::with_prefix(prefix))))
     }
 
-    /// Adds metrics, usually once, at start.
+    /// Registers metrics, usually once at startup.
     pub fn register<R>(&self, add_metrics: impl FnOnce(&mut Registry) -> R) -> R {
         add_metrics(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// All metrics in OpenMetrics.
+    /// Renders all metrics in OpenMetrics.
     ///
     /// # Errors
-    /// When one of them cannot be encoded, which is a fault in its definition.
+    /// If a metric cannot be encoded, which indicates a bug in its definition.
     pub fn open_metrics_text(&self) -> Result<String, fmt::Error> {
         let registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut text = String::new();
@@ -45,16 +44,17 @@ impl Metrics {
         Ok(text)
     }
 
-    /// All metrics in Prometheus' own text format, which scripts and `promtool` read.
+    /// Renders all metrics in the Prometheus text format, which scripts and `promtool` read.
     ///
     /// # Errors
-    /// As `Self::text`.
+    /// As for [`Self::open_metrics_text`].
     pub fn prometheus_text(&self) -> Result<String, fmt::Error> {
         self.open_metrics_text().map(|text| plain(&text))
     }
 }
 
-/// OpenMetrics in the older format: there a description names its samples in full, and a build's version is a gauge.
+/// Converts OpenMetrics to the Prometheus format, in which metadata uses the full sample name and info metrics are
+/// gauges.
 fn plain(open_metrics: &str) -> String {
     let mut plain = String::with_capacity(open_metrics.len());
     let mut help = "";

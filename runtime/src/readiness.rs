@@ -1,26 +1,24 @@
-//! Readiness: the named conditions that must hold before a daemon takes work.
+//! Named conditions that must hold before a daemon accepts work, as reported by [`crate::http::probe_router`].
 //!
-//! Responsible for collecting what is still missing. Always holds: ready means that no gate is
-//! closed; a gate whose owner is gone is not left behind. Not here: the HTTP probe
-//! ([`crate::http::probe_router`]).
+//! The daemon is ready when no condition is pending. A condition is removed when its owner drops it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
 
-/// The set of gates of one process. A clone shares them.
+/// The pending conditions of one process. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(Arc<PendingConditions>);
 
 #[derive(Debug, Default)]
 struct PendingConditions {
-    /// How many closed gates have this name.
+    /// The number of pending conditions with each name.
     closed: Mutex<BTreeMap<&'static str, usize>>,
     changed: watch::Sender<()>,
 }
 
-/// One closed gate; dropping it opens it.
+/// A pending condition, which is completed when dropped.
 #[derive(Debug)]
 #[must_use = "the gate is open as soon as it is dropped"]
 pub struct PendingCondition {
@@ -29,13 +27,13 @@ pub struct PendingCondition {
 }
 
 impl Readiness {
-    /// No gates: ready.
+    /// Creates a set with no conditions, which is ready.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Closes a gate: not ready until it is dropped (or `PendingCondition::open`ed).
+    /// Adds a condition that blocks readiness until it is dropped or completed.
     pub fn add_condition(&self, name: &'static str) -> PendingCondition {
         {
             let mut closed = self.0.closed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -49,20 +47,20 @@ impl Readiness {
         }
     }
 
-    /// True when no gate is closed.
+    /// Returns true if no condition is pending.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.pending_conditions().is_empty()
     }
 
-    /// The names of the closed gates, sorted.
+    /// Returns the names of the pending conditions, sorted.
     #[must_use]
     pub fn pending_conditions(&self) -> Vec<&'static str> {
         let closed = self.0.closed.lock().unwrap_or_else(PoisonError::into_inner);
         closed.keys().copied().collect()
     }
 
-    /// Waits until it is ready. Cancel safe.
+    /// Waits until ready. Cancel safe.
     pub async fn wait_until_ready(&self) {
         let mut changes = self.0.changed.subscribe();
         loop {
@@ -70,14 +68,14 @@ impl Readiness {
             if self.is_ready() {
                 return;
             }
-            // The sender is `self`, so waiting for it cannot fail.
+            // `self` holds the sender, so this cannot fail.
             let _ = changes.changed().await;
         }
     }
 }
 
 impl Readiness {
-    /// Closes a gate whenever `is_satisfied` says false, until its sender is gone.
+    /// Keeps a condition pending whenever `is_satisfied` is false, until its sender is dropped.
     pub async fn follow_condition(
         self,
         name: &'static str,
@@ -97,8 +95,7 @@ impl Readiness {
         }
     }
 
-    /// Tells whether it is ready: at once, at every change, and for the last time at the `shutdown`, when it is not ready
-    /// any more.
+    /// Calls `on_change` with the current readiness, again on every change, and finally with `false` at `shutdown`.
     pub async fn report_changes(
         self,
         shutdown: impl Future<Output = ()>,
@@ -122,7 +119,7 @@ impl Readiness {
         on_change(false).await;
     }
 
-    /// Waits until other gates are closed than these, and returns their names. Cancel safe.
+    /// Waits until the pending conditions differ from `pending`, and returns their names. Cancel safe.
     pub async fn wait_for_pending_change(&self, pending: &[&'static str]) -> Vec<&'static str> {
         let mut changes = self.0.changed.subscribe();
         loop {
@@ -131,12 +128,12 @@ impl Readiness {
             if now != pending {
                 return now;
             }
-            // The sender is `self`, so waiting for it cannot fail.
+            // `self` holds the sender, so this cannot fail.
             let _ = changes.changed().await;
         }
     }
 
-    /// Waits until it is not ready, or not any more. Cancel safe.
+    /// Waits until not ready. Cancel safe.
     pub async fn wait_until_not_ready(&self) {
         let mut changes = self.0.changed.subscribe();
         loop {
@@ -144,14 +141,14 @@ impl Readiness {
             if !self.is_ready() {
                 return;
             }
-            // The sender is `self`, so waiting for it cannot fail.
+            // `self` holds the sender, so this cannot fail.
             let _ = changes.changed().await;
         }
     }
 }
 
 impl PendingCondition {
-    /// The condition holds now.
+    /// Marks the condition as satisfied.
     pub fn complete(self) {}
 }
 

@@ -1,8 +1,7 @@
-//! The name of one request, by which its lines are found in the logs of every daemon that it passed.
+//! Request IDs, which are propagated as metadata to correlate log lines across daemons.
 //!
-//! Responsible for drawing names, and for taking them along as metadata. Always holds: a name is 16 hexadecimal
-//! digits, and whatever else arrives is ignored; it is a text in logs and errors, and decides nothing. Not here:
-//! who draws names.
+//! An ID is 16 hex digits, and any other value is ignored. It appears only in logs and errors, and never affects a
+//! decision.
 
 use std::fmt;
 
@@ -11,22 +10,22 @@ use mintmark_identity::entropy::{Entropy, draw_u64};
 use tonic::Request;
 use tracing::Span;
 
-/// Metadata that carries the name.
+/// The metadata key that carries the ID.
 const HEADER: &str = "mintmark-request-id";
 const DIGITS: usize = 16;
 
-/// The name of one request.
+/// The ID of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestId(u64);
 
 impl RequestId {
-    /// A new name.
+    /// Generates a random ID.
     #[must_use]
     pub fn draw(entropy: &dyn Entropy) -> Self {
         Self(draw_u64(entropy))
     }
 
-    /// The name that a request brings, if it is one.
+    /// Reads the ID from a request's headers, if it is present and valid.
     #[must_use]
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let text = headers.get(HEADER)?.to_str().ok()?;
@@ -36,11 +35,11 @@ impl RequestId {
         number?.ok().map(Self)
     }
 
-    /// A request that has this name.
+    /// Wraps a message in a request that carries this ID.
     #[must_use]
     pub fn attach_to<T>(self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        // Digits are always a valid value.
+        // Hex digits are always a valid header value.
         if let Ok(value) = HeaderValue::from_str(&self.to_string()) {
             let mut headers = HeaderMap::new();
             headers.insert(HEADER, value);
@@ -49,7 +48,7 @@ impl RequestId {
         request
     }
 
-    /// The span in which the request is worked on: each of its lines shows the name, whatever the filter is.
+    /// Returns a span that adds the ID to every log line of the request, regardless of the log level.
     #[must_use]
     pub fn span(self) -> Span {
         tracing::error_span!("request", request_id = %self)

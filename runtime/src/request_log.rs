@@ -1,9 +1,7 @@
-//! What the log says about requests.
+//! The logging context of a request.
 //!
-//! Always: whatever callers do, the log grows slowly (`CallerLogLimiter`), and strangers do not use up the lines of others; a
-//! request is told by its name only if its caller showed who it is, because anybody can send a name.
-//!
-//! Not here: what is said.
+//! Log lines that callers trigger are rate-limited (`CallerLogLimiter`), with a separate budget for unauthenticated
+//! callers. A request ID is logged only for an authenticated caller, because any client can send one.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -22,26 +20,26 @@ use crate::grpc::ConnectionInfo;
 use crate::request_id::RequestId;
 
 tokio::task_local! {
-    /// The request that is worked on.
+    /// The context of the current request.
     static REQUEST: RequestLogContext;
 }
 
-/// The lines that requests to one server cause. A clone counts the same ones.
+/// The log rate limiters of one server. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct RequestLog {
     known: CallerLogLimiter,
     strangers: CallerLogLimiter,
 }
 
-/// What the log may say of one request.
+/// The limiter and connection that apply to one request.
 #[derive(Debug, Clone)]
 struct RequestLogContext {
     lines: CallerLogLimiter,
     connection: Option<ConnectionInfo>,
 }
 
-/// Works on a request where the log knows whose it is, until its answer was sent. One that has a name shows it in all of
-/// its lines.
+/// Middleware that sets a request's logging context until its response is sent, and adds the request ID, if any, to all
+/// its log lines.
 pub async fn with_request_log(
     State(request_log): State<RequestLog>,
     request: Request,
@@ -68,7 +66,7 @@ pub async fn with_request_log(
     answer.map(|body| Body::new(Answer { body, told }))
 }
 
-/// Whether the log may have a line about the caller of this request. What no caller causes always may.
+/// Returns true if a line about the current caller may be logged. Always true outside a request.
 #[must_use]
 pub fn may_log_about_caller() -> bool {
     let may_tell = REQUEST.try_with(|told| {
@@ -78,14 +76,14 @@ pub fn may_log_about_caller() -> bool {
     may_tell.unwrap_or(true)
 }
 
-/// The same for `message` this server says to everybody for as long as it is so.
+/// Like `may_log_about_caller`, for a `message` about this server's state that every caller would trigger.
 #[must_use]
 pub fn may_log_server_state(message: &str) -> bool {
     let may_tell = REQUEST.try_with(|told| told.lines.may_log_deduplicated("", message));
     may_tell.unwrap_or(true)
 }
 
-/// An answer that is made where the log knows whose it is.
+/// A response body that is polled within the request's logging context.
 struct Answer {
     body: Body,
     told: RequestLogContext,

@@ -1,9 +1,7 @@
-//! The service manager that started this process, such as systemd.
+//! Notifies a service manager, such as systemd, of readiness, reloads and shutdown, and sends watchdog pings.
 //!
-//! Responsible for telling it how the daemon is: ready, reloading, stopping, and alive as long as the watchdog asks.
-//! Always holds: a daemon is called ready only once all its gates are open; the signs of life come from a task, so they
-//! stop when the runtime hangs; without `NOTIFY_SOCKET` nothing is said. Not here: what makes a daemon ready
-//! ([`crate::readiness`]).
+//! The daemon is reported ready only once no [`crate::readiness`] condition is pending. The pings come from a task, so
+//! they stop if the runtime hangs. Nothing is sent unless `NOTIFY_SOCKET` is set.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,28 +16,28 @@ use crate::drain::DrainWatch;
 use crate::readiness::Readiness;
 use crate::task::Tasks;
 
-/// How long a message to the service manager may take. No daemon waits longer for one that hangs.
+/// Timeout for a notification, so that a hung service manager cannot block the daemon.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether systemd runs this machine.
+/// Returns true if the host was booted with systemd.
 #[must_use]
 pub fn is_booted_with_systemd() -> bool {
     sd_notify::booted().unwrap_or(false)
 }
 
-/// Tells the service manager about one process. A clone speaks for the same one.
+/// Sends notifications for one process. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceManager {
-    /// Set once it was told that the daemon is ready: from then on the service counts as started.
+    /// Set once readiness has been reported, after which the service counts as started.
     started: Arc<OnceLock<Readiness>>,
 }
 
 impl ServiceManager {
-    /// Begins with the signs of life, if the watchdog wants any, and tells when the `drain` begins.
+    /// Starts the watchdog pings if they are enabled, and reports when the `drain` starts.
     #[must_use]
     pub fn new(tasks: &Tasks, drain: &DrainWatch) -> Self {
         if let Some(period) = sd_notify::watchdog_enabled() {
-            // Half of it, as sd_watchdog_enabled(3) recommends.
+            // Use half the period, as sd_watchdog_enabled(3) recommends.
             tasks.spawn(
                 "watchdog",
                 signs_of_life(period / 2, tasks.cancellation_token()),
@@ -48,7 +46,7 @@ impl ServiceManager {
         let (drain, stop) = (drain.clone(), tasks.cancellation_token());
         tasks.spawn("service manager", async move {
             tokio::select! {
-                // A daemon with little to drain stops its tasks at once; it still says that it stops.
+                // An idle daemon cancels its tasks immediately, but must still report that it is stopping.
                 biased;
                 () = drain.wait_for_start() => {
                     tell(&[NotifyState::Stopping, NotifyState::Status("stopping")]).await;
@@ -59,7 +57,7 @@ impl ServiceManager {
         Self::default()
     }
 
-    /// Follows whether the daemon is ready.
+    /// Reports changes in the daemon's readiness.
     pub fn report_readiness(&self, readiness: &Readiness, drain: &DrainWatch, tasks: &Tasks) {
         let (manager, readiness, drain) = (self.clone(), readiness.clone(), drain.clone());
         let stop = tasks.cancellation_token();
@@ -85,7 +83,7 @@ impl ServiceManager {
         }
     }
 
-    /// The configuration is read again. Before the service counts as started, its manager does not want to know.
+    /// Reports the start of a reload. This is skipped until the service counts as started.
     pub(crate) async fn report_reloading(&self) {
         if self.started.get().is_some()
             && let Ok(now) = NotifyState::monotonic_usec_now()
@@ -94,14 +92,14 @@ impl ServiceManager {
         }
     }
 
-    /// It was read; with the `problem`, if it cannot be used.
+    /// Reports the end of a reload, with the `problem` if the configuration was rejected.
     pub(crate) async fn report_reloaded(&self, problem: Option<&str>) {
         let Some(readiness) = self.started.get() else {
             return;
         };
         let status = match problem {
             None => status(&readiness.pending_conditions()),
-            // One line is one message.
+            // A newline would start a new message.
             Some(problem) => {
                 let problem = problem.replace('\n', " ");
                 format!("running with the old configuration: {problem}")
@@ -111,7 +109,7 @@ impl ServiceManager {
     }
 }
 
-/// What `systemctl status` shows.
+/// Formats the status that `systemctl status` shows.
 fn status(pending: &[&str]) -> String {
     if pending.is_empty() {
         "ready".to_owned()
@@ -138,7 +136,7 @@ async fn tell(state: &[NotifyState<'_>]) {
     }
 }
 
-/// The library would block a thread of the runtime while the service manager is busy.
+/// Sends asynchronously, because the library would block a runtime thread while the service manager is busy.
 async fn send(path: &Path, state: &[NotifyState<'_>]) -> io::Result<()> {
     let lines: String = state.iter().map(|line| format!("{line}\n")).collect();
     let socket = UnixDatagram::unbound()?;

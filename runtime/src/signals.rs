@@ -1,8 +1,6 @@
-//! Signals of the operating system.
+//! Signal handling: `SIGTERM` and `SIGINT` start a drain, a second one stops immediately, and `SIGHUP` wakes a loop.
 //!
-//! Responsible for turning `SIGTERM` and `SIGINT` into a drain, a second one into an immediate
-//! end, and `SIGHUP` into a wake-up. Always holds: from the call on, none of them kills the
-//! process by default. Not here: what draining means.
+//! Once the handlers are installed, none of these signals has its default action.
 
 use std::io;
 use std::time::Duration;
@@ -13,11 +11,11 @@ use crate::drain::DrainTrigger;
 use crate::task::Tasks;
 use crate::task::periodic::LoopWaker;
 
-/// Starts listening. The first `SIGTERM` or `SIGINT` drains with `grace`, the next one without.
-/// `SIGHUP` wakes the returned [`LoopWaker`] (re-read the configuration, re-open files).
+/// Installs the handlers. The first `SIGTERM` or `SIGINT` starts a drain with `grace`, and the next one ends it.
+/// `SIGHUP` wakes the returned [`LoopWaker`], to reload the configuration or reopen files.
 ///
 /// # Errors
-/// When the handlers cannot be installed.
+/// If the handlers cannot be installed.
 pub fn listen_for_signals(
     tasks: &Tasks,
     drain: DrainTrigger,
@@ -52,7 +50,7 @@ pub fn listen_for_signals(
 
 async fn received(signal: &mut Signal) {
     if signal.recv().await.is_none() {
-        // The runtime's signal driver is gone; there is nothing left to wait for.
+        // The runtime's signal driver is gone, so no more signals can arrive.
         std::future::pending().await
     }
 }

@@ -1,10 +1,10 @@
-//! Sleeping where there may be nothing to wait for, as in a branch of `select!`.
+//! Sleeping with an optional deadline, as needed in a `select!` branch.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Sleeps for this time; without one, for ever.
+/// Sleeps for the duration, or forever if there is none.
 pub async fn sleep_or_forever(duration: Option<Duration>) {
     match duration {
         Some(duration) => tokio::time::sleep(duration).await,
@@ -12,7 +12,7 @@ pub async fn sleep_or_forever(duration: Option<Duration>) {
     }
 }
 
-/// Sleeps until this moment; without one, for ever.
+/// Sleeps until the instant, or forever if there is none.
 pub async fn sleep_until_or_forever(moment: Option<Instant>) {
     match moment {
         Some(moment) => tokio::time::sleep_until(moment).await,

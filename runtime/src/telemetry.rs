@@ -1,9 +1,7 @@
-//! Logging.
+//! Sets up the process's logging to standard error, as text or JSON.
 //!
-//! Responsible for one subscriber per process: text for people, JSON for machines, on standard
-//! error. Always holds: time stamps come from the injected clock, colour appears only on a
-//! terminal that wants it, a misspelt filter is refused, the level can be changed while running.
-//! Not here: what is logged.
+//! Timestamps come from the injected clock, and color is used only on a terminal without `NO_COLOR`. An invalid filter
+//! is rejected, and the filter can be changed at run time.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
@@ -19,18 +17,18 @@ use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::{Layer, Registry, reload};
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Lines for people to read.
+    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// Why logging could not be set up or changed.
+/// An error setting up or reconfiguring logging.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoggingError {
@@ -39,18 +37,18 @@ pub enum LoggingError {
         "{directive:?} is not a log filter: give a level (error, warn, info, debug, trace, off) or target=level, separated by commas"
     )]
     InvalidFilter {
-        /// The part that is wrong.
+        /// The invalid directive.
         directive: String,
     },
-    /// A subscriber was installed before.
+    /// A subscriber is already installed.
     #[error("logging is already set up")]
     AlreadySet,
-    /// The subscriber is gone.
+    /// The subscriber has been dropped.
     #[error("logging is no longer set up")]
     SubscriberDropped,
 }
 
-/// Changes the filter while the process runs.
+/// A handle for changing the log filter at run time.
 #[derive(Clone, Debug)]
 pub struct LogControl {
     handle: reload::Handle<Targets, Registry>,
@@ -58,24 +56,24 @@ pub struct LogControl {
     first: Arc<str>,
 }
 
-/// The one of this process: there is one log, whoever writes into it.
+/// The handle of the process-wide subscriber.
 static PROCESS_LOG: OnceLock<LogControl> = OnceLock::new();
 
 impl LogControl {
-    /// What changes the log of this process; `None` before there is one.
+    /// Returns this process's handle, or `None` before logging is set up.
     #[must_use]
     pub fn global() -> Option<&'static Self> {
         PROCESS_LOG.get()
     }
 
-    /// The level that holds for most messages now.
+    /// Returns the current default level.
     #[must_use]
     pub fn level(&self) -> LevelFilter {
         let level = self.handle.with_current(Targets::default_level);
         level.ok().flatten().unwrap_or(LevelFilter::OFF)
     }
 
-    /// The level that the process started with.
+    /// Returns the default level that the process started with.
     #[must_use]
     pub fn initial_level(&self) -> LevelFilter {
         let first = parse_filter(&self.first).ok();
@@ -83,7 +81,7 @@ impl LogControl {
         level.unwrap_or(LevelFilter::OFF)
     }
 
-    /// Goes back to the filter that the process started with.
+    /// Restores the filter that the process started with.
     ///
     /// # Errors
     /// [`LoggingError::SubscriberDropped`].
@@ -91,10 +89,10 @@ impl LogControl {
         self.set_filter(&self.first)
     }
 
-    /// Replaces the filter: `info`, or `info,openraft=warn`.
+    /// Replaces the filter with one such as `info` or `info,openraft=warn`.
     ///
     /// # Errors
-    /// [`LoggingError::InvalidFilter`]; the old filter stays then.
+    /// [`LoggingError::InvalidFilter`], in which case the old filter stays in effect.
     pub fn set_filter(&self, filter: &str) -> Result<(), LoggingError> {
         let filter = parse_filter(filter)?;
         self.handle
@@ -118,7 +116,7 @@ pub fn init_logging(
     Ok(PROCESS_LOG.get_or_init(|| control).clone())
 }
 
-/// Sends panics to the log, so that they are not lost between JSON lines.
+/// Routes panics to the log, so that they are not lost among JSON lines.
 pub fn log_panics() {
     std::panic::set_hook(Box::new(|info| {
         let message = crate::task::panic_message(info.payload());
@@ -165,7 +163,7 @@ fn dispatch(subscriber: impl Subscriber + Send + Sync + 'static) -> Dispatch {
     Dispatch::new(subscriber)
 }
 
-/// Time stamps from the injected clock, RFC 3339 in UTC.
+/// Formats timestamps from the injected clock as RFC 3339 in UTC.
 struct ClockTime(Arc<dyn Clock>);
 
 impl FormatTime for ClockTime {
@@ -174,14 +172,15 @@ impl FormatTime for ClockTime {
     }
 }
 
-/// The consensus library. It reports its inner life at every level, errors that are none to an operator included;
-/// what matters of it is told by the server itself. So its lines begin at `debug`, unless a filter names it.
+/// The log target of the consensus library. It logs internal details at every level, including errors that are
+/// irrelevant to operators, and the server reports what matters itself. It is therefore silenced unless the level is at
+/// least `debug` or a filter names it.
 const CONSENSUS_LOG_TARGET: &str = "openraft";
 
-/// What a directive without a target may say.
+/// The valid values of a directive without a target.
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 
-/// Whether this is a filter of log messages.
+/// Validates a log filter.
 ///
 /// # Errors
 /// [`LoggingError::InvalidFilter`].
@@ -189,8 +188,8 @@ pub fn check_filter(filter: &str) -> Result<(), LoggingError> {
     parse_filter(filter).map(drop)
 }
 
-/// Reads a filter. The library takes a bare word for the name of a target, so that `inof` would
-/// silence everything; a bare word must be a level here.
+/// Parses a filter, requiring a bare word to be a level. The library would treat it as a target name, so a typo such as
+/// `inof` would silence everything.
 fn parse_filter(text: &str) -> Result<Targets, LoggingError> {
     let bad = |directive: &str| LoggingError::InvalidFilter {
         directive: directive.to_owned(),
@@ -204,7 +203,7 @@ fn parse_filter(text: &str) -> Result<Targets, LoggingError> {
         if is_bare && !is_level {
             return Err(bad(directive));
         }
-        // The first release took directives for spans, `[name]=debug`. The daemons make none.
+        // Ignore span directives such as `[name]=debug`, which the first release accepted.
         if !directive.contains('[') {
             directives.push(directive);
         }

@@ -1,9 +1,7 @@
-//! Unix sockets: binding them safely, and who is on the other side.
+//! Binds Unix sockets safely, and identifies their peers as a [`UnixPeer`].
 //!
-//! Always holds: binding never destroys anything but a socket on which nobody answers, and a
-//! dropped listener removes its socket only while it is still the one it made. A socket that is
-//! removed while somebody accepts on it is made again. Not here: what a peer may do; callers
-//! decide that from [`UnixPeer`].
+//! Binding never removes anything but a socket with no listener, and a dropped listener removes its socket file only if
+//! that is still the one it created. A socket file that is removed while in use is recreated.
 
 use std::fmt;
 use std::io;
@@ -25,64 +23,64 @@ pub mod peer;
 
 pub use self::peer::{ProcessLiveness, UnixPeer};
 
-/// Longest path of a Unix socket on Linux: `sun_path` has 108 bytes, the last one is zero.
+/// Maximum length of a Unix socket path on Linux: `sun_path` has 108 bytes, including the terminating NUL.
 pub const SOCKET_PATH_LEN_MAX: usize = 107;
 
-/// Connections that may wait for `accept`; the system's own maximum (4096) caps it.
+/// The listen backlog, which the system caps at its own maximum (4096).
 const BACKLOG: u32 = 1024;
 
-/// Why a Unix socket could not be bound. The path is part of every message.
+/// An error binding a Unix socket. Every message includes the path.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// The path does not fit into a socket address: choose a shorter one.
+    /// The path is too long for a socket address.
     #[error("socket path has {length} bytes, at most {SOCKET_PATH_LEN_MAX} are possible: {}", path.display())]
     PathTooLong {
-        /// The path that was asked for.
+        /// The requested path.
         path: PathBuf,
         /// Its length in bytes.
         length: usize,
     },
-    /// The folder could not be made.
+    /// The socket's directory could not be created.
     #[error("cannot create the socket directory {}", path.display())]
     CreateDirectory {
-        /// The folder that should contain the socket.
+        /// The directory that should contain the socket.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Something that is not a socket lies at the path; it is left alone.
+    /// The path exists and is not a socket, so it is left alone.
     #[error("a file that is not a socket is in the way at {}", path.display())]
     NotASocket {
-        /// The path that was asked for.
+        /// The requested path.
         path: PathBuf,
     },
-    /// Another process listens there.
+    /// Another process is listening on the path.
     #[error("another process listens on {}", path.display())]
     InUse {
-        /// The path that was asked for.
+        /// The requested path.
         path: PathBuf,
     },
     /// A stale socket could not be examined or removed.
     #[error("cannot replace the socket {}", path.display())]
     RemoveStaleSocket {
-        /// The path that was asked for.
+        /// The requested path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The socket could not be bound or its mode could not be set.
     #[error("cannot listen on the socket {}", path.display())]
     Bind {
-        /// The path that was asked for.
+        /// The requested path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl BindError {
-    /// The nearest [`io::ErrorKind`], for callers that only map kinds.
+    /// Returns the closest [`io::ErrorKind`].
     #[must_use]
     pub fn kind(&self) -> io::ErrorKind {
         match self {
@@ -96,28 +94,27 @@ impl BindError {
     }
 }
 
-/// A bound Unix socket that names its peers.
+/// A Unix socket listener that reports the credentials of its peers.
 pub struct UnixListener {
     #[expect(clippy::disallowed_types, reason = "this is where Unix sockets enter")]
     listener: tokio::net::UnixListener,
     file: SocketFile,
     mode: SocketPermissions,
-    /// When to look whether the socket is still there.
+    /// The timer for checking that the socket file still exists.
     look: Interval,
     reachable: watch::Sender<bool>,
     /// Whether it was bound by [`UnixListener::bind_in_existing_directory`].
     is_in_volume: bool,
 }
 
-/// How often a listener looks whether its socket is still there.
+/// How often a listener checks that its socket file still exists.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl UnixListener {
-    /// Binds `path`, creating missing parent folders, and sets the socket's mode.
+    /// Binds `path` and sets the socket's mode, creating missing parent directories.
     ///
     /// # Errors
-    /// One [`BindError`] per cause. Nothing was changed except, possibly, created folders and a
-    /// removed stale socket.
+    /// See [`BindError`]. Directories may have been created and a stale socket removed, but nothing else is changed.
     pub async fn bind(path: &Path, mode: SocketPermissions) -> Result<Self, BindError> {
         let length = path.as_os_str().len();
         if length > SOCKET_PATH_LEN_MAX {
@@ -126,16 +123,16 @@ impl UnixListener {
                 length,
             });
         }
-        // The folder may have been there with another mode, and others may need it: their sockets lie below it.
+        // Remember an existing directory's actual mode, which other users may need for their own sockets under it.
         let directory = create_parent(path, mode.directory)?;
         Self::bind_address(path, path, SocketPermissions { directory, ..mode }).await
     }
 
-    /// Binds a socket whose clients reach its folder by another path, because it is a volume of theirs. The path may be
-    /// longer than a socket address here. The folder must exist, and is never made again.
+    /// Binds a socket in a directory that clients mount as a volume at another path, so `path` may exceed the length of
+    /// a socket address. The directory must exist and is never recreated.
     ///
     /// # Errors
-    /// As [`Self::bind`].
+    /// As for [`Self::bind`].
     pub async fn bind_in_existing_directory(
         path: &Path,
         mode: SocketPermissions,
@@ -151,14 +148,14 @@ impl UnixListener {
         let mut options = std::fs::OpenOptions::new();
         let folder = options.read(true).custom_flags(flags.bits()).open(folder);
         let folder = folder.map_err(failed)?;
-        // The kernel goes from here to the folder, however long its path is.
+        // This short path resolves to the directory, however long its real path is.
         let address = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name);
         let mut listener = Self::bind_address(path, &address, mode).await?;
         listener.is_in_volume = true;
         Ok(listener)
     }
 
-    /// Binds the socket at `path`, to which `address` leads too.
+    /// Binds the socket at `path`, using `address` as an equivalent path for the socket calls.
     async fn bind_address(
         path: &Path,
         address: &Path,
@@ -169,7 +166,7 @@ impl UnixListener {
             path: path.to_owned(),
             source,
         };
-        // Bound, then restricted, then listening: nobody can connect before the mode holds.
+        // Set the mode between `bind` and `listen`, so that no client can connect before it applies.
         let socket = tokio::net::UnixSocket::new_stream().map_err(failed)?;
         socket.bind(address).map_err(|source| {
             if source.kind() == io::ErrorKind::AddrInUse {
@@ -194,11 +191,11 @@ impl UnixListener {
         })
     }
 
-    /// Makes the socket again if somebody has removed it: a program that cleans `/tmp`, or a service manager whose
-    /// units share a folder.
+    /// Recreates the socket if it was removed, for example by a `/tmp` cleaner or by a service manager whose units
+    /// share a directory.
     async fn keep_reachable(&mut self) {
         if self.file.is_there() {
-            // It may have been out of reach for a while.
+            // It may have been unreachable for a while.
             self.reachable
                 .send_if_modified(|reachable| !std::mem::replace(reachable, true));
             return;
@@ -225,7 +222,7 @@ impl UnixListener {
     }
 }
 
-/// Makes the folder if it is missing, and returns the mode that it has.
+/// Creates the parent directory if it is missing, and returns its actual mode.
 fn create_parent(path: &Path, mode: u32) -> Result<u32, BindError> {
     let Some(parent) = path
         .parent()
@@ -248,13 +245,13 @@ fn create_parent(path: &Path, mode: u32) -> Result<u32, BindError> {
     Ok(mode)
 }
 
-/// Whether somebody else than we and root can put another socket in the place of one in such a folder.
+/// Returns true if users other than this one and root can replace a socket in such a directory.
 fn is_exposed(mode: u32, owner: u32, own: u32) -> bool {
     let foreign = owner != own && owner != 0;
     foreign || (mode & 0o022 != 0 && mode & 0o1000 == 0)
 }
 
-/// Removes a socket that nobody listens on. Only a refused connection proves that.
+/// Removes a socket with no listener, which only a refused connection proves.
 async fn remove_stale(path: &Path, address: &Path) -> Result<(), BindError> {
     let stale = |source| BindError::RemoveStaleSocket {
         path: path.to_owned(),
@@ -273,7 +270,7 @@ async fn remove_stale(path: &Path, address: &Path) -> Result<(), BindError> {
     #[expect(clippy::disallowed_types, reason = "this is where Unix sockets enter")]
     let answer = tokio::net::UnixStream::connect(address).await;
     match answer {
-        // A full backlog (`WouldBlock`) also means that somebody listens.
+        // A full backlog (`WouldBlock`) also means that there is a listener.
         Ok(_) => Err(in_use(path)),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(in_use(path)),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -311,9 +308,9 @@ impl Listener for UnixListener {
             };
             match peer::peer_of_socket(&stream) {
                 Ok(peer) => return Ok((Box::new(stream), network::ConnectionPeer::Unix(peer))),
-                // Out of descriptors is our condition, and the caller backs off from it.
+                // Resource exhaustion is a local problem, from which the caller backs off.
                 Err(error) if is_exhaustion(&error) => return Err(error),
-                // Anything else is the peer's: without credentials it is not served.
+                // Any other error is specific to this peer, which is not served without credentials.
                 Err(error) => tracing::debug!(%error, "peer credentials unavailable"),
             }
         }
@@ -346,7 +343,7 @@ impl fmt::Debug for UnixListener {
     }
 }
 
-/// The socket's directory entry; removed on drop if it is still the one we made.
+/// The socket's directory entry, which is removed on drop if it is still the original.
 struct SocketFile {
     path: PathBuf,
     device: u64,
@@ -368,7 +365,7 @@ impl SocketFile {
             .is_ok_and(|found| found.dev() == self.device && found.ino() == self.inode)
     }
 
-    /// Does not remove it on drop: another file may have its number by now.
+    /// Disables removal on drop, since another file may have reused the inode number.
     fn forget(mut self) {
         self.path = PathBuf::new();
     }
@@ -377,7 +374,7 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if self.is_there() {
-            // Best effort: a socket left behind is recognised as stale by the next bind.
+            // Best effort: the next bind detects a leftover socket as stale.
             let _ = remove_file(&self.path);
         }
     }

@@ -1,9 +1,8 @@
-//! The word that was probably meant.
+//! Spelling suggestions.
 //!
-//! Responsible for comparing a misspelt word with the ones that exist. Always holds: a suggestion
-//! is near enough to be a slip, never a random guess. Not here: where the words come from.
+//! A candidate is suggested only if it is close enough for the input to be a plausible typo.
 
-/// The candidate nearest to `word`, if it is near: one slip in three letters, at least one.
+/// Returns the candidate closest to `word`, allowing one edit per three characters, and at least one.
 pub fn closest_word<'a, S: AsRef<str>>(word: &str, candidates: &'a [S]) -> Option<&'a str> {
     let allowed = word.chars().count().checked_div(3).unwrap_or(0).max(1);
     candidates
@@ -14,12 +13,12 @@ pub fn closest_word<'a, S: AsRef<str>>(word: &str, candidates: &'a [S]) -> Optio
         .map(|(_, candidate)| candidate)
 }
 
-/// Letters to insert, delete, replace or swap with their neighbour.
+/// Counts insertions, deletions, substitutions and adjacent transpositions.
 fn distance(a: &str, b: &str) -> usize {
     strsim::osa_distance(&normal(a), &normal(b))
 }
 
-/// Case, and hyphens for underscores, are the commonest slips and cost nothing.
+/// Normalizes case and hyphens, the most common mistakes, so that they do not count as edits.
 fn normal(text: &str) -> String {
     text.chars()
         .map(|letter| {

@@ -1,8 +1,7 @@
-//! The other unknown keys of a file that has one, so that all are told at once.
+//! Finds the remaining unknown keys of a file, so that all of them can be reported at once.
 //!
-//! Responsible for reading the file again, each time as if the key that was found last were right or not there. Always
-//! holds: what is told stands in the file itself. Other errors are not, because they may only follow from the change.
-//! Not here: what an error says.
+//! The file is parsed repeatedly, each time with the last unknown key corrected or removed. Only unknown keys from the
+//! original file are reported; other errors could be artifacts of the edits.
 
 use std::borrow::Cow;
 use std::iter::zip;
@@ -14,10 +13,10 @@ use toml::de::{DeTable, DeValue};
 
 use super::{ConfigFormat, ConfigParseError, parse_yaml, read_table};
 
-/// Keys that are looked for. A file with more is another program's.
+/// Maximum number of keys to find. A file with more is probably meant for another program.
 const KEYS_MAX: usize = 20;
 
-/// The unknown keys besides the first that was found.
+/// Returns the unknown keys other than the one in `first_error`.
 pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
     text: &str,
     format: ConfigFormat,
@@ -38,7 +37,7 @@ pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
         ConfigFormat::Yaml => {
             let mut text = text.to_owned();
             collect(first_error, |last| {
-                // The right key may be there too, and none may be there twice.
+                // The suggested key may already be present, and duplicates are invalid, so fall back to removal.
                 let renamed = last.meant().and_then(|name| renamed(&text, last, name));
                 let changed = [renamed, without_key(&text, last)];
                 changed.into_iter().flatten().find_map(|changed| {
@@ -52,7 +51,7 @@ pub(super) fn find_other_unknown_keys<T: DeserializeOwned>(
     }
 }
 
-/// Reads again and again, each time with the key corrected that was found last.
+/// Parses repeatedly, correcting the last unknown key each time.
 fn collect(
     first: &ConfigParseError,
     mut read_corrected: impl FnMut(&ConfigParseError) -> Option<ConfigParseError>,
@@ -68,7 +67,7 @@ fn collect(
     found
 }
 
-/// Gives the key at this place its right name, or takes it out. Whether it was found.
+/// Renames the key at `place` to `meant`, or removes it. Returns true if it was found.
 fn correct_key(table: &mut DeTable<'_>, place: &Range<usize>, meant: Option<&str>) -> bool {
     let wrong = table.keys().find(|key| key.span() == *place).cloned();
     let Some(wrong) = wrong else {
@@ -95,7 +94,7 @@ fn correct_below(value: &mut DeValue<'_>, place: &Range<usize>, meant: Option<&s
     }
 }
 
-/// What stands before and after the key in its line of YAML, if the line begins with it.
+/// Returns the text before and after the key on its YAML line, if the line starts with the key.
 fn around_key<'a>(text: &'a str, fault: &ConfigParseError) -> Option<(&'a str, &'a str)> {
     let (key, _) = fault.unknown.as_deref()?;
     let index = usize::try_from(fault.line?).ok()?.checked_sub(1)?;
@@ -106,7 +105,7 @@ fn around_key<'a>(text: &'a str, fault: &ConfigParseError) -> Option<(&'a str, &
     after.starts_with(':').then_some((before, after))
 }
 
-/// The text with another name for this key.
+/// Returns the text with the key renamed.
 fn renamed(text: &str, fault: &ConfigParseError, name: &str) -> Option<String> {
     let (before, after) = around_key(text, fault)?;
     let lines = zip(1_u64.., text.lines()).map(|(number, line)| match fault.line {
@@ -116,7 +115,7 @@ fn renamed(text: &str, fault: &ConfigParseError, name: &str) -> Option<String> {
     Some(lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// The text without this key and what belongs to it. The other lines keep their numbers.
+/// Returns the text without the key and its value, preserving line numbers.
 fn without_key(text: &str, fault: &ConfigParseError) -> Option<String> {
     let (before, _) = around_key(text, fault)?;
     let mut is_inside = false;
@@ -127,7 +126,7 @@ fn without_key(text: &str, fault: &ConfigParseError) -> Option<String> {
         }
         let words = line.trim_start_matches(' ');
         let indent = line.len().saturating_sub(words.len());
-        // The items of a list need not be indented further than its key.
+        // List items may have the same indentation as their key.
         let is_item = indent == before.len() && words.starts_with("- ");
         let is_blank = words.is_empty() || words.starts_with('#');
         is_inside &= is_blank || is_item || indent > before.len();

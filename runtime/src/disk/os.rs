@@ -1,8 +1,8 @@
-//! The machine's disk.
+//! The operating system's disk.
 //!
-//! Always holds: an acknowledged write is on the device, directory entry included, because every
-//! call that creates, renames or removes syncs the folder too. Files are created with their mode
-//! (never readable first and restricted later). Not here: redb's own durability, which is its.
+//! An acknowledged write is on the device, including its directory entry, because every call that creates, renames or
+//! removes a file also syncs the directory. Files are created with their final mode, never readable first and
+//! restricted later. `redb` is responsible for its own durability.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
@@ -22,19 +22,19 @@ use super::{
     READ_LEN_MAX, StoreBackend, UntrustedFile,
 };
 
-/// Bits of a mode that let others than the owner write.
+/// The write permission bits for group and others.
 const MODE_WRITABLE: u32 = 0o022;
-/// The bit that keeps others from replacing what is not theirs in a folder that they may write to.
+/// The sticky bit, which stops users from replacing each other's files in a shared directory.
 const MODE_STICKY: u32 = 0o1000;
 
-/// Where a process finds the label that its security module gave it.
+/// The file that holds this process's security label.
 const OWN_LABEL: &str = "/proc/self/attr/current";
-/// The attribute in which SELinux keeps the label of a file.
+/// The extended attribute that holds a file's SELinux label.
 const LABEL_ATTRIBUTE: &str = "security.selinux";
-/// Every container may use files with this label, whatever its own level is. The kernel wants the zero.
+/// A label that containers of every level may access. The kernel requires the trailing NUL.
 const CONTAINER_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0\0";
 
-/// [`Disk`] of the machine we run on.
+/// The [`Disk`] of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsDisk;
 
@@ -43,7 +43,7 @@ impl Disk for OsDisk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = open(path)?;
         let mut content = Vec::new();
-        // One byte more than allowed tells "too large" from "exactly at the limit".
+        // Read one extra byte to distinguish "too large" from "exactly at the limit".
         file.take(READ_LEN_MAX.saturating_add(1))
             .read_to_end(&mut content)?;
         if u64::try_from(content.len()).unwrap_or(u64::MAX) > READ_LEN_MAX {
@@ -76,8 +76,7 @@ impl Disk for OsDisk {
             .create(true)
             .mode(MODE_SECRET)
             .open(path)?;
-        // Not only when it is new: an earlier append may have made it and failed before the folder
-        // was synced.
+        // Sync the directory whenever the file is empty: an earlier append may have created it and then failed.
         let was_empty = file.metadata()?.len() == 0;
         file.write_all(content)?;
         file.sync_data()?;
@@ -132,14 +131,14 @@ impl Disk for OsDisk {
     fn link_target(&self, path: &Path) -> io::Result<Option<PathBuf>> {
         match std::fs::read_link(path) {
             Ok(target) => Ok(Some(target)),
-            // What `readlink` says of a file that is not a link.
+            // This is how `readlink` reports a file that is not a symbolic link.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     fn find_insecure_folder(&self, path: &Path) -> Option<InsecureFolder> {
-        // The way as it was written has the owners of links, the real one those of what they lead to.
+        // The path as written covers the owners of symbolic links, and the canonical path those of their targets.
         let real = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut folders = path.ancestors().chain(real.ancestors());
         folders.find_map(|folder| foreign(folder, folder == path || folder == real))
@@ -157,7 +156,7 @@ impl Disk for OsDisk {
         length_max: u64,
         follow_symlinks: bool,
     ) -> io::Result<UntrustedFile> {
-        // Opening a pipe would wait for whoever writes to it.
+        // Opening a FIFO would otherwise block until it has a writer.
         let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
         let flags = if follow_symlinks {
             flags
@@ -268,23 +267,24 @@ impl Disk for OsDisk {
     }
 }
 
-/// Whether this is how SELinux calls a process: `user:role:type:level`. Other security modules write their own names there.
+/// Returns true for an SELinux context, `user:role:type:level`. Other security modules use the same file with other
+/// formats.
 fn is_selinux_label(label: &[u8]) -> bool {
     label.split(|byte| *byte == b':').count() >= 4
 }
 
-/// Whether a user is root or the one of this process.
+/// Returns true for root and this process's user.
 fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
 }
 
-/// What is foreign about a folder or a link. In one with the sticky bit, others cannot replace what is not theirs; that
-/// does not help if it is the last of the way.
+/// Checks whether other users can modify a directory or symbolic link. The sticky bit protects existing entries, so it
+/// is sufficient for ancestors but not for the last component.
 fn foreign(folder: &Path, is_last: bool) -> Option<InsecureFolder> {
     let found = std::fs::symlink_metadata(folder).ok()?;
     let is_owned_by_other_user = !is_trusted(found.uid());
     let is_sticky = found.mode() & MODE_STICKY != 0 && !is_last;
-    // Everybody may write to a link, by its mode, and nobody can.
+    // A symbolic link's mode is always world-writable and has no effect.
     let is_open = found.is_dir() && found.mode() & MODE_WRITABLE != 0 && !is_sticky;
     (is_owned_by_other_user || is_open).then(|| InsecureFolder {
         path: folder.to_owned(),
@@ -292,8 +292,8 @@ fn foreign(folder: &Path, is_last: bool) -> Option<InsecureFolder> {
     })
 }
 
-/// Each file is looked at and given away through the same handle: its new owner may already be able to put something else in
-/// its place.
+/// Changes ownership recursively. Each file is inspected and changed through the same handle, because its new owner may
+/// already be able to replace it.
 fn give(path: &Path, owner: FileOwner) -> io::Result<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
     let file = OpenOptions::new()
@@ -312,7 +312,7 @@ fn give(path: &Path, owner: FileOwner) -> io::Result<()> {
     std::os::unix::fs::chown(&itself, Some(owner.uid), Some(owner.gid))
 }
 
-/// Opens a file for this user only, and makes it if there is none.
+/// Opens a file, creating it with owner-only access if necessary.
 fn open_secret(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
@@ -323,9 +323,8 @@ fn open_secret(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Lets the system forget the clean pages of a file. After a failed sync they are what was written
-/// and not what is on the device, and a store that is opened again has to begin with the latter:
-/// a later sync does not write them.
+/// Evicts a file's clean pages from the page cache. After a failed sync they hold data that never reached the device
+/// and that no later sync will write, so a reopened store must read from the device.
 fn read_from_device(file: &File) {
     let all = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
     if let Err(error) = posix_fadvise(file, 0, 0, all) {
@@ -355,7 +354,7 @@ fn remove(path: &Path) -> io::Result<()> {
     std::fs::remove_file(path)
 }
 
-/// Creates a folder with exactly this mode, durably, and what is missing of the way to it.
+/// Durably creates a directory with exactly this mode, and any missing parents.
 pub(crate) fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
     let mut missing = Vec::new();
     for ancestor in path.ancestors() {
@@ -378,11 +377,11 @@ pub(crate) fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
         };
         match DirBuilder::new().mode(mode).create(directory) {
             Ok(()) => {
-                // The creation mode is masked by the umask; this is exact.
+                // The umask applies at creation, so set the exact mode.
                 std::fs::set_permissions(directory, Permissions::from_mode(mode))?;
                 sync_parent(directory)?;
             }
-            // Somebody else made it in the meantime.
+            // It was created concurrently.
             Err(_) if directory.is_dir() => {}
             Err(error) => return Err(error),
         }
@@ -395,7 +394,7 @@ fn replace(path: &Path, content: &[u8], mode: u32, owner: Option<FileOwner>) -> 
     let written =
         write_new(&temporary, content, mode, owner).and_then(|()| rename(&temporary, path));
     if let Err(error) = written {
-        // The write failed; that error matters, not whether the clean-up worked.
+        // Report the write error, regardless of whether the cleanup succeeds.
         let _ = remove(&temporary);
         return Err(error);
     }
@@ -409,17 +408,17 @@ fn write_new(path: &Path, content: &[u8], mode: u32, owner: Option<FileOwner>) -
         .mode(if owner.is_some() { MODE_SECRET } else { mode })
         .open(path)?;
     if let Some(FileOwner { uid, gid }) = owner {
-        // The open file, which nobody can put another one in the place of.
+        // Use the open handle, which cannot be swapped for another file.
         std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
     }
-    // The creation mode is masked by the umask; this is exact.
+    // The umask applies at creation, so set the exact mode.
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content)?;
     file.sync_all()
 }
 
-/// A name in the same folder (a rename must not cross file systems) that no other writer of
-/// this or another process uses: `.name.<pid>.<n>.tmp`.
+/// Returns a temporary path, `.name.<pid>.<n>.tmp`, that no other writer uses. It is in the same directory, because a
+/// rename cannot cross file systems.
 fn temporary_beside(path: &Path) -> io::Result<PathBuf> {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let Some(name) = path.file_name() else {
@@ -433,7 +432,7 @@ fn temporary_beside(path: &Path) -> io::Result<PathBuf> {
     temporary.push(name);
     temporary.push(format!(".{}.{count}.tmp", std::process::id()));
     let path = path.with_file_name(temporary);
-    // Left by a process of the same id that was killed; nobody else can own it.
+    // An existing file can only be left over from a killed process with the same PID.
     match remove(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(path),
@@ -462,7 +461,7 @@ mod tests {
         let folder = folder();
         let path = folder.path().join("in the way");
         OsDisk.create_dir_all(&path.join("x"), 0o700).unwrap();
-        // A folder cannot be replaced by a file, which shows only when renaming.
+        // A file cannot replace a directory, which only the rename detects.
         OsDisk.write_atomic(&path, b"new", MODE_SECRET).unwrap_err();
         assert_eq!(OsDisk.list(folder.path()).unwrap(), ["in the way"]);
     }

@@ -1,15 +1,13 @@
-//! Requests that name no host: what clients on Unix sockets send as `:authority`.
+//! Rewrites the invalid `:authority` headers that gRPC clients send on Unix sockets.
 //!
-//! gRPC's C core puts the percent-encoded path of the socket there, grpc-java the bare path. The
-//! HTTP/2 library takes only what [`http::uri::Authority`] takes and resets the stream otherwise,
-//! so those clients would get nothing (`docs/decisions/0022-a-filter-for-authorities.md`).
+//! gRPC's C core sends the percent-encoded socket path, and grpc-java the bare path. The HTTP/2 library resets any
+//! stream whose authority [`http::uri::Authority`] rejects, so those clients would not work
+//! (`docs/decisions/0022-a-filter-for-authorities.md`). This filter replaces such an authority with
+//! [`PLACEHOLDER_AUTHORITY`] before the library reads it.
 //!
-//! Responsible for replacing such an authority by [`PLACEHOLDER_AUTHORITY`] in the bytes a client sends,
-//! before the library reads them. Always holds: a connection whose authorities are all acceptable
-//! passes through byte by byte; what comes out does not depend on how the bytes were cut; of an
-//! unfinished header block no more is kept than the limits say; what cannot be a header block ends
-//! the connection. Not here: every other rule of HTTP/2, which the library applies to what comes
-//! out.
+//! A connection with only valid authorities passes through unchanged, and the output does not depend on how the input
+//! is chunked. Buffering of an incomplete header block is bounded, and a malformed block closes the connection. The
+//! library enforces all other HTTP/2 rules on the output.
 
 mod stream;
 
@@ -19,23 +17,23 @@ pub(super) use self::stream::filter_authority;
 use super::hpack::{DEFAULT_TABLE_SIZE, Decoder, HeaderField, HpackError};
 use super::preface::PREFACE;
 
-/// The authority of a request that names no host. Nothing on a Unix socket reads it.
+/// The replacement for an invalid authority. Nothing on a Unix socket reads it.
 pub const PLACEHOLDER_AUTHORITY: &str = "localhost";
 
-/// Largest payload of a frame, both of those taken and of those written: what RFC 9113 section
-/// 6.5.2 gives every endpoint, and the server here does not ask for more.
+/// Maximum payload of a frame, both read and written. This is the default of RFC 9113 section 6.5.2, which the server
+/// does not raise.
 pub(super) const FRAME_SIZE_MAX: u32 = 16_384;
 const PAYLOAD_MAX: usize = FRAME_SIZE_MAX as usize;
 
-/// How far beyond the limit of a header list a list is still decoded. The library answers those
-/// in between with a status; further ones end the connection. The same factor is the library's.
+/// Header lists of up to this multiple of the limit are still decoded, so that the library can reject them with a
+/// status. Larger ones close the connection. The library uses the same factor.
 const LIST_ABUSE_FACTOR: usize = 4;
 
-/// CONTINUATION frames of one block. One is enough for any list within the limit; the library
-/// takes six.
+/// Maximum number of CONTINUATION frames per block. One suffices for any list within the limit, and the library accepts
+/// six.
 const CONTINUATIONS_MAX: usize = 8;
 
-/// Memory that is kept from one header block to the next; few are larger.
+/// Buffer capacity retained between header blocks, few of which are larger.
 const RETAINED_BUFFER_MAX: usize = 4096;
 
 const HEAD_LEN: usize = 9;
@@ -55,34 +53,34 @@ mod flag {
     pub(super) const PRIORITY: u8 = 0x20;
 }
 
-/// Why a connection cannot go on.
+/// An error that closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityFilterError {
     /// A HEADERS or CONTINUATION frame larger than the server allows.
     #[error("a frame with headers is larger than {FRAME_SIZE_MAX} bytes")]
     FrameTooLarge,
-    /// Another frame, or one of another stream, within a header block.
+    /// A header block is interrupted by a frame of another type or stream.
     #[error("a header block is interrupted by another frame")]
     HeaderBlockInterrupted,
-    /// A CONTINUATION frame that continues nothing.
+    /// A CONTINUATION frame without a preceding HEADERS frame.
     #[error("a frame continues no header block")]
     UnexpectedContinuation,
-    /// A header block in more frames than any needs.
+    /// A header block has too many frames.
     #[error("a header block has more than {CONTINUATIONS_MAX} continuations")]
     TooManyContinuations,
-    /// The encoded header block is larger than any needs to be.
+    /// The encoded header block is too large.
     #[error("a header block is too large")]
     BlockTooLarge,
-    /// The decoded header block is far beyond the limit.
+    /// The decoded header list is far beyond the limit.
     #[error("a header list is far larger than allowed")]
     ListTooLarge,
-    /// Only servers promise.
+    /// A PUSH_PROMISE frame, which only servers may send.
     #[error("a client promises a push")]
     PushPromise,
     /// A HEADERS frame too short for its padding or its priority.
     #[error("a frame with headers is shorter than its padding and priority")]
     InvalidPadding,
-    /// The header block cannot be read.
+    /// The header block cannot be decoded.
     #[error("a header block cannot be read")]
     Hpack(#[source] HpackError),
 }
@@ -93,38 +91,37 @@ impl From<HpackError> for AuthorityFilterError {
     }
 }
 
-/// The filter for the bytes of one connection, from client to server.
+/// Filters the client-to-server bytes of one connection.
 ///
-/// It decodes every header block, because each may change how the next is read. As long as no
-/// authority was replaced it hands on the blocks as they came, and the reader's table follows the
-/// client's. From the first replacement on it writes all blocks itself, without any table, so what
-/// the reader still has in its own no longer matters.
+/// Every header block is decoded, because each can change the HPACK state. Until an authority is replaced, blocks are
+/// forwarded unchanged and the server's dynamic table tracks the client's. From then on, all blocks are re-encoded
+/// without any table, so the server's stale table no longer matters.
 #[derive(Debug)]
 pub struct AuthorityFilter {
     frame_position: FramePosition,
-    /// The block that is being gathered.
+    /// The header block being assembled.
     open: Option<HeaderBlock>,
     decoder: Decoder,
     list_max: usize,
-    /// Whether an authority was replaced before.
+    /// Whether any authority has been replaced.
     rewriting: bool,
-    /// The last block as it can be read without a table; kept for its memory.
+    /// The last block re-encoded without a table; kept to reuse the allocation.
     rewritten: Vec<u8>,
     error: Option<AuthorityFilterError>,
 }
 
-/// What the next byte belongs to.
+/// The parser's position in the byte stream.
 #[derive(Debug)]
 enum FramePosition {
-    /// The connection preface, of which this much was seen.
+    /// In the connection preface, with the number of bytes seen.
     Preface(usize),
-    /// The head of a frame, of which this much was seen.
+    /// In a frame header, with the number of bytes seen.
     Head([u8; HEAD_LEN], usize),
-    /// The payload of a frame without headers, of which this much is to come.
+    /// In the payload of a non-header frame, with the number of bytes remaining.
     Through(usize),
-    /// The payload of a frame with headers, of which this much is to come.
+    /// In the payload of a HEADERS or CONTINUATION frame, with the number of bytes remaining.
     Headers(FrameHead, usize),
-    /// Another protocol than HTTP/2, to the end.
+    /// The connection does not use HTTP/2, and is passed through.
     Foreign,
 }
 
@@ -132,7 +129,7 @@ impl FramePosition {
     const NEXT_FRAME: Self = Self::Head([0; HEAD_LEN], 0);
 }
 
-/// The head of a frame, RFC 9113 section 4.1.
+/// A frame header, RFC 9113 section 4.1.
 #[derive(Clone, Copy, Debug)]
 struct FrameHead {
     length: usize,
@@ -148,7 +145,7 @@ impl FrameHead {
             length: u32::from_be_bytes([0, l0, l1, l2]) as usize,
             kind,
             flags,
-            // The uppermost bit is reserved.
+            // The most significant bit is reserved.
             stream: u32::from_be_bytes([s0, s1, s2, s3]) & 0x7fff_ffff,
         }
     }
@@ -161,24 +158,24 @@ impl FrameHead {
     }
 }
 
-/// A header block that is being gathered.
+/// A header block being assembled.
 #[derive(Debug)]
 struct HeaderBlock {
-    /// Of its HEADERS frame.
+    /// The stream, flags and priority come from the HEADERS frame.
     stream: u32,
     flags: u8,
     priority: Option<[u8; PRIORITY_LEN]>,
     continuations: usize,
-    /// Its frames as they came.
+    /// The original frames.
     frames: Vec<u8>,
-    /// Where the payload of the last frame begins.
+    /// The offset of the last frame's payload.
     payload: usize,
-    /// Their fragments, joined.
+    /// The concatenated header block fragments.
     fragments: Vec<u8>,
 }
 
 impl AuthorityFilter {
-    /// A filter for a new connection to a server that takes header lists of this size.
+    /// Creates a filter for a new connection to a server with this header list limit.
     #[must_use]
     pub fn new(header_list_size_max: usize) -> Self {
         Self {
@@ -192,11 +189,11 @@ impl AuthorityFilter {
         }
     }
 
-    /// Takes the next bytes of the client and appends to `out` what the server may read by now.
+    /// Consumes the client's next bytes, and appends those that are ready for the server to `out`.
     ///
     /// # Errors
-    /// When the connection cannot go on; then `out` has everything that came before the offending
-    /// frame, and every further call fails as well.
+    /// If the connection must be closed. `out` then has everything before the offending frame, and all further calls
+    /// fail too.
     pub fn push(
         &mut self,
         mut bytes: &[u8],
@@ -214,14 +211,14 @@ impl AuthorityFilter {
         Ok(())
     }
 
-    /// Whether bytes were taken that did not come out, so that an end here cuts a frame.
+    /// Returns true if input is still buffered, in which case EOF would truncate a frame.
     #[must_use]
     pub const fn has_pending_bytes(&self) -> bool {
         let within_head = matches!(self.frame_position, FramePosition::Head(_, seen) if seen > 0);
         within_head || self.open.is_some()
     }
 
-    /// Takes some of the bytes, at least one, and returns the rest.
+    /// Consumes at least one byte and returns the rest.
     fn step<'a>(
         &mut self,
         bytes: &'a [u8],
@@ -306,7 +303,7 @@ impl AuthorityFilter {
         if head.length > PAYLOAD_MAX {
             return Err(AuthorityFilterError::FrameTooLarge);
         }
-        // A list that is written more loosely than it is counted still fits.
+        // Allow for a list whose encoding is larger than its accounted size.
         let block_max = self.list_max.saturating_add(PAYLOAD_MAX);
         if let Some(block) = &mut self.open {
             block.begin_frame(bytes, head.length, block_max)?;
@@ -397,7 +394,7 @@ impl HeaderBlock {
         Ok(())
     }
 
-    /// Takes the fragment out of the payload that is complete now.
+    /// Extracts the fragment from a completed payload.
     fn end_frame(&mut self, head: FrameHead) -> Result<(), AuthorityFilterError> {
         let mut rest = self.frames.get(self.payload..).unwrap_or_default();
         if head.kind == kind::HEADERS {
@@ -422,8 +419,7 @@ impl HeaderBlock {
         Ok(())
     }
 
-    /// Writes frames like the block's own with other fields: with its stream, its priority and
-    /// its flags, without its padding.
+    /// Writes `fields` as frames with the block's stream, priority and flags, but without padding.
     fn write(&self, mut fields: &[u8], out: &mut Vec<u8>) {
         let priority = self.priority.as_ref().map_or(&[][..], |bytes| &bytes[..]);
         let mut prefix = priority;

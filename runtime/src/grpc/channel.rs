@@ -1,9 +1,8 @@
-//! Calling gRPC.
+//! gRPC client channels over the [`Network`] abstraction.
 //!
-//! Responsible for channels over the [`Network`] seam. Always holds: connecting is bounded in
-//! time, TLS configuration is taken again for each connection (so a rotated certificate is used
-//! from the next one on), and every call has a deadline for its response to begin. Not here:
-//! retries, which only the caller can judge.
+//! Connecting has a timeout, and every call has a deadline for the start of its response. The TLS configuration is
+//! fetched for each connection, so a rotated certificate takes effect with the next one. Retries are left to the
+//! caller.
 
 use std::fmt;
 use std::io;
@@ -21,13 +20,12 @@ use crate::network::{BoxStream, Network};
 #[cfg(doc)]
 use crate::tls;
 
-/// What a new TLS connection established.
+/// Information about a newly established TLS connection.
 #[derive(Clone)]
 pub struct NewTlsConnection {
-    /// What the server presented, leaf first; accepted by the verifier.
+    /// The server's verified certificate chain, leaf first.
     pub peer_certificates: Arc<[CertificateDer<'static>]>,
-    /// A value that both ends of this connection share and nobody else; see
-    /// [`tls::EXPORTER_LABEL`].
+    /// A secret that only the two ends of this connection share; see [`tls::EXPORTER_LABEL`].
     pub tls_exporter: Option<[u8; 32]>,
 }
 
@@ -39,21 +37,21 @@ impl fmt::Debug for NewTlsConnection {
     }
 }
 
-/// How a channel behaves.
+/// Timeouts and hooks of a channel.
 #[derive(Clone)]
 pub struct ChannelOptions {
-    /// Time for connecting and, again, for the TLS handshake.
+    /// Timeout for connecting, and separately for the TLS handshake.
     pub connect_timeout: Duration,
-    /// Time for a response to begin; a call may set a shorter one. When it is over, tonic answers
-    /// `CANCELLED` with the message "Timeout expired".
+    /// Timeout for the start of a response; a call may set a shorter one. On expiry, tonic returns `CANCELLED` with the
+    /// message "Timeout expired".
     pub response_timeout: Duration,
-    /// How often the peer is probed while calls are open.
+    /// Interval between keepalive pings while calls are open.
     pub keep_alive_interval: Duration,
-    /// How long a probed peer may take to answer.
+    /// Timeout for a keepalive response.
     pub keep_alive_timeout: Duration,
-    /// Probe also without open calls, to notice a dead peer before the next one.
+    /// Whether to send keepalives while idle, to detect a dead peer before the next call.
     pub keep_alive_while_idle: bool,
-    /// Told about each new TLS connection.
+    /// Called for each new TLS connection.
     pub on_connected: Option<Arc<dyn Fn(NewTlsConnection) + Send + Sync>>,
 }
 
@@ -79,8 +77,8 @@ impl fmt::Debug for ChannelOptions {
     }
 }
 
-/// A channel that connects on first use and again whenever its connection is lost. To be called
-/// from inside a runtime: tonic runs a task for each channel, which ends with its last clone.
+/// Creates a channel that connects lazily and reconnects automatically. Must be called within a runtime, because tonic
+/// spawns a task that lives until the channel's last clone is dropped.
 #[must_use]
 pub fn create_channel(
     network: Arc<dyn Network>,
@@ -88,7 +86,7 @@ pub fn create_channel(
     options: ChannelOptions,
 ) -> Channel {
     let endpoint = endpoint(&target)
-        // The dialer bounds its two steps; this bounds HTTP/2's beginning as well.
+        // The dialer limits its own two steps; this also covers the HTTP/2 handshake.
         .connect_timeout(options.connect_timeout.saturating_mul(3))
         .timeout(options.response_timeout)
         .http2_keep_alive_interval(options.keep_alive_interval)
@@ -105,17 +103,17 @@ pub fn create_channel(
     }))
 }
 
-/// The endpoint only carries what requests say about their authority; the dialer ignores it.
+/// Builds the endpoint, which only determines the requests' authority. The dialer ignores it.
 fn endpoint(target: &DialTarget) -> Endpoint {
     let (authority, scheme) = match target {
         DialTarget::Tcp { address, tls } => {
             let scheme = if tls.is_some() { "https" } else { "http" };
             (address.to_string(), scheme)
         }
-        // As gRPC's own clients name a Unix target.
+        // The authority that gRPC's own clients use for a Unix target.
         DialTarget::Unix(_) => (String::from("localhost"), "http"),
     };
-    // An `Address` is a valid authority; were it not, the name in the request is all that is lost.
+    // An `Address` is always a valid authority. If it were not, only the request's authority would be affected.
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://localhost"));
     match format!("{scheme}://{authority}").parse() {

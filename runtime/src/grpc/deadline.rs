@@ -1,8 +1,7 @@
-//! Deadlines of gRPC calls.
+//! Server-side enforcement of the `grpc-timeout` header.
 //!
-//! Responsible for the `grpc-timeout` header. Always holds: a deadline that the caller set covers
-//! the whole call, streamed messages included; the server's own default only the time until the
-//! response begins, because streams may live long. Not here: the caller's side, which tonic does.
+//! A caller's deadline covers the whole call, including streamed messages. The server's default covers only the time
+//! until the response starts, because streams may be long-lived.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -20,20 +19,20 @@ use super::response_body::error_trailers;
 
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-/// Longest value in the header: at most 8 digits, by the gRPC protocol description.
+/// Maximum number of digits in the header, per the gRPC protocol specification.
 const TIMEOUT_DIGITS_MAX: usize = 8;
 
 /// The deadlines of one call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallDeadlines {
-    /// For the whole call, set by the caller.
+    /// The caller's deadline for the whole call.
     call: Option<Instant>,
-    /// For the beginning of the response.
+    /// The deadline for the start of the response.
     response: Option<Instant>,
 }
 
 impl CallDeadlines {
-    /// From a request's headers and the server's default.
+    /// Computes the deadlines from a request's headers and the server's default.
     pub(super) fn from_headers(
         headers: &HeaderMap,
         default_deadline: Option<Duration>,
@@ -53,7 +52,7 @@ impl CallDeadlines {
         })
     }
 
-    /// Waits for the response to begin.
+    /// Waits for the response to start.
     pub(super) async fn await_within_deadline<T>(
         &self,
         response: impl Future<Output = T>,
@@ -66,7 +65,7 @@ impl CallDeadlines {
         }
     }
 
-    /// Ends the messages of the response at the caller's deadline.
+    /// Ends the response body at the caller's deadline.
     pub(super) fn apply_deadline_to_body(&self, response: Response<Body>) -> Response<Body> {
         let Some(deadline) = self.call else {
             return response;
@@ -87,7 +86,7 @@ fn expired() -> Status {
     Status::deadline_exceeded("deadline exceeded")
 }
 
-/// `1*8DIGIT unit`, where unit is one of `H M S m u n`.
+/// Parses `1*8DIGIT unit`, where unit is one of `H M S m u n`.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let unit = text.chars().next_back()?;
     let digits = text.strip_suffix(unit)?;
@@ -109,9 +108,9 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     }
 }
 
-/// A response body that ends with `DEADLINE_EXCEEDED` when its time is up.
+/// A response body that ends with `DEADLINE_EXCEEDED` at the deadline.
 struct DeadlineBody {
-    /// Gone once the deadline has passed, so that the handler's work is dropped.
+    /// Dropped at the deadline, which cancels the handler's work.
     body: Option<Body>,
     sleep: Pin<Box<Sleep>>,
 }

@@ -1,6 +1,5 @@
-//! Connections whose reading side is changed.
-//!
-//! Always holds: writing is untouched. Not here: what is changed ([`super::preface`], [`super::authority_header`]).
+//! A stream wrapper that transforms reads and passes writes through, for [`super::preface`] and
+//! [`super::authority_header`].
 
 use std::io;
 use std::pin::Pin;
@@ -10,9 +9,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::network::BoxStream;
 
-/// What a server reads instead of the bytes that the peer sent.
+/// A transformation of the bytes that a peer sends.
 pub(super) trait ReadFilter: Send + Unpin + 'static {
-    /// Reads, as [`AsyncRead::poll_read`] does, what becomes of the bytes of `stream`.
+    /// Like [`AsyncRead::poll_read`], but yields the transformed bytes of `stream`.
     fn poll_read(
         &mut self,
         stream: &mut BoxStream,
@@ -21,7 +20,7 @@ pub(super) trait ReadFilter: Send + Unpin + 'static {
     ) -> Poll<io::Result<()>>;
 }
 
-/// A connection that is read through `reading`.
+/// A connection whose reads go through `read_filter`.
 pub(super) struct FilteredStream<R> {
     pub(super) stream: BoxStream,
     pub(super) read_filter: R,

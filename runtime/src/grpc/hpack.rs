@@ -1,10 +1,8 @@
-//! Reading header blocks (HPACK, RFC 7541).
+//! An HPACK (RFC 7541) decoder, and a stateless encoder for single fields.
 //!
-//! Responsible for turning the blocks of one connection, in order, into fields, and for writing a
-//! field so that it can be read without any state. Always holds: the dynamic table stays within
-//! the size it was made with; no bytes make it panic; a string never grows beyond eight fifths of
-//! its encoded length. After an error the decoder is of no more use: the block's later parts are
-//! lost, and with them the table. Not here: which fields are acceptable.
+//! The dynamic table never exceeds its initial size limit, no input causes a panic, and a string decodes to at most 8/5
+//! of its encoded length. A decoder is unusable after an error, because it has missed the table updates in the rest of
+//! the block.
 
 use self::table::HeaderTable;
 
@@ -13,25 +11,25 @@ pub(super) mod encoder;
 mod huffman;
 mod table;
 
-/// What a dynamic table holds where no SETTINGS frame says otherwise, RFC 9113 section 6.5.2.
+/// The default size of the dynamic table, RFC 9113 section 6.5.2.
 pub(super) const DEFAULT_TABLE_SIZE: usize = 4096;
 
-/// Why bytes are not a header block.
+/// An error decoding a header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HpackError {
-    /// The block ends within a field.
+    /// The block ends in the middle of a field.
     #[error("the header block ends within a field")]
     Truncated,
-    /// An integer of more octets than any length or index can need.
+    /// An integer is longer than any valid length or index.
     #[error("an integer in the header block is too large")]
     IntegerOverflow,
     /// An index beyond both tables.
     #[error("the header block refers to an entry that does not exist")]
     InvalidIndex,
-    /// A Huffman code that no symbol has, the end-of-string symbol, or wrong padding.
+    /// An invalid Huffman code, the end-of-string symbol, or invalid padding.
     #[error("a string in the header block is not Huffman code")]
     InvalidHuffmanCode,
-    /// A new size of the dynamic table that is too large, or not at the block's beginning.
+    /// A dynamic table size update that is too large, or not at the start of the block.
     #[error("the header block resizes the table where or as it must not")]
     InvalidTableSizeUpdate,
 }
@@ -41,18 +39,18 @@ pub enum HpackError {
 pub(super) struct HeaderField<'a> {
     pub(super) name: &'a [u8],
     pub(super) value: &'a [u8],
-    /// No intermediary may ever write it into a table, RFC 7541 section 6.2.3.
+    /// Whether intermediaries must never index the field, RFC 7541 section 6.2.3.
     pub(super) never_indexed: bool,
 }
 
 impl HeaderField<'_> {
-    /// Its part of the size of a header list, RFC 9113 section 6.5.2.
+    /// Returns the field's contribution to the header list size, RFC 9113 section 6.5.2.
     pub(super) const fn size(&self) -> usize {
         table::entry_size(self.name, self.value)
     }
 
-    /// Appends it as a literal with a new name, without Huffman code: no table is needed to read
-    /// it or changed by it. It takes fewer octets than [`Self::size`].
+    /// Appends the field as a literal with a new name and no Huffman coding, which neither uses nor changes a table.
+    /// The encoding is shorter than [`Self::size`].
     pub(super) fn encode_literal(&self, block: &mut Vec<u8>) {
         block.push(if self.never_indexed { 0x10 } else { 0 });
         for text in [self.name, self.value] {
@@ -62,7 +60,7 @@ impl HeaderField<'_> {
     }
 }
 
-/// RFC 7541 section 5.1, with `flags` in the bits above the prefix.
+/// Encodes an integer (RFC 7541 section 5.1), with `flags` in the bits above the prefix.
 fn write_integer(block: &mut Vec<u8>, prefix: u32, flags: u8, value: usize) {
     let prefix_max = (1_usize << prefix) - 1;
     let octet = |value: usize| value.to_le_bytes()[0];
@@ -79,17 +77,17 @@ fn write_integer(block: &mut Vec<u8>, prefix: u32, flags: u8, value: usize) {
     block.push(octet(rest));
 }
 
-/// Reads the header blocks of one direction of a connection.
+/// Decodes the header blocks of one direction of a connection.
 #[derive(Debug)]
 pub(super) struct Decoder {
     table: HeaderTable,
-    /// Name and value of the literal being read; kept for their memory.
+    /// Reusable buffers for the current literal.
     name: Vec<u8>,
     value: Vec<u8>,
 }
 
 impl Decoder {
-    /// A decoder whose table is empty and holds at most `table_size`.
+    /// Creates a decoder with an empty table limited to `table_size`.
     pub(super) fn new(table_size: usize) -> Self {
         Self {
             table: HeaderTable::new(table_size),
@@ -98,7 +96,7 @@ impl Decoder {
         }
     }
 
-    /// Hands the fields of the next block to `sink`, in order, until it refuses one.
+    /// Passes the fields of the next block to `sink` in order, stopping at the first error.
     pub(super) fn decode<E: From<HpackError>>(
         &mut self,
         block: &[u8],
@@ -152,13 +150,13 @@ impl Decoder {
     }
 }
 
-/// Memory for strings that a connection keeps; few need more.
+/// Buffer capacity retained for strings, few of which are larger.
 const RETAINED_STRING_MAX: usize = 1024;
 
-/// What is left of a block.
+/// The unread part of a block.
 struct BlockReader<'a>(&'a [u8]);
 
-/// Octets of an integer after its prefix: 28 bits, far more than any length or index here.
+/// Maximum number of octets after an integer's prefix: 28 bits, far more than any length or index here.
 const INTEGER_OCTETS_MAX: u32 = 4;
 
 impl<'a> BlockReader<'a> {
@@ -177,7 +175,7 @@ impl<'a> BlockReader<'a> {
         Ok(taken)
     }
 
-    /// RFC 7541 section 5.1.
+    /// Decodes an integer, RFC 7541 section 5.1.
     fn integer(&mut self, prefix: u32) -> Result<usize, HpackError> {
         let prefix_max = (1_usize << prefix) - 1;
         let mut value = usize::from(self.octet()?) & prefix_max;
@@ -194,7 +192,7 @@ impl<'a> BlockReader<'a> {
         Err(HpackError::IntegerOverflow)
     }
 
-    /// RFC 7541 section 5.2. The text replaces what is in `into`.
+    /// Decodes a string (RFC 7541 section 5.2), replacing the contents of `into`.
     fn string(&mut self, into: &mut Vec<u8>) -> Result<(), HpackError> {
         into.clear();
         into.shrink_to(RETAINED_STRING_MAX);

@@ -1,8 +1,7 @@
-//! What a gRPC listener says of itself: which services it has, and whether they can be used.
+//! The gRPC health and reflection services, which every listener has.
 //!
-//! Responsible for: health and reflection, which every listener has. Always holds: a listener cannot be used until it is
-//! told otherwise; of what the descriptor sets describe, only the services that it has are named. Not here: which those
-//! are, and when they are ready.
+//! A listener reports that it is not serving until told otherwise. Reflection lists only the services that the listener
+//! actually has.
 
 use futures_util::FutureExt as _;
 use tonic::service::Routes;
@@ -12,16 +11,16 @@ use tonic_health::server::HealthReporter;
 use tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME as REFLECTION_V1;
 use tonic_reflection::pb::v1alpha::server_reflection_server::SERVICE_NAME as REFLECTION_V1ALPHA;
 
-/// The largest question of reflection and health, which anybody may ask: the name of a service, a file or
-/// a symbol. Reflection repeats it in its answer.
+/// Maximum size of an unauthenticated health or reflection request, which holds the name of a service, file or symbol.
+/// Reflection echoes it in its response.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
-/// Reflection could not be set up: a descriptor set is damaged.
+/// Reflection could not be set up because a descriptor set is corrupt.
 #[derive(Debug, thiserror::Error)]
 #[error("the descriptions of the services cannot be read")]
 pub struct ReflectionError(#[from] tonic_reflection::server::Error);
 
-/// Tells whoever asks whether services can be used.
+/// Controls the status that the health service reports.
 #[derive(Clone, Debug)]
 pub struct ServiceHealth {
     reporter: HealthReporter,
@@ -29,36 +28,35 @@ pub struct ServiceHealth {
 }
 
 impl ServiceHealth {
-    /// Says of each service, and of the listener as a whole, whether it can be used.
+    /// Sets the status of each service and of the listener as a whole.
     pub async fn set_serving(&self, is_ready: bool) {
         let status = if is_ready {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
         };
-        // The empty name stands for the whole.
+        // The empty name refers to the whole listener.
         for name in self.services.iter().chain(&[""]) {
             self.reporter.set_service_status(name, status).await;
         }
     }
 }
 
-/// Adds the health service. At first it says that these services are not serving.
+/// Adds the health service, with all services initially not serving.
 #[must_use]
 pub fn with_health(routes: Routes, services: &'static [&'static str]) -> (Routes, ServiceHealth) {
     let (reporter, server) = tonic_health::server::health_reporter();
     let health = ServiceHealth { reporter, services };
-    // It begins as if all were well, and nobody else has it yet, so there is nothing to wait for.
+    // tonic's reporter starts as serving. It is not shared yet, so this completes immediately.
     health.set_serving(false).now_or_never();
     let server = server.max_decoding_message_size(REQUEST_BYTES_MAX);
     (routes.add_service(server), health)
 }
 
-/// Adds reflection, in the version that new clients ask for and in the one that old ones do. The descriptor sets may
-/// describe more services than are named.
+/// Adds both the v1 and v1alpha reflection services. The descriptor sets may describe more services than are listed.
 ///
 /// # Errors
-/// [`ReflectionError`].
+/// [`ReflectionError`] if a descriptor set is corrupt.
 pub fn with_reflection(
     routes: Routes,
     descriptor_sets: &[&'static [u8]],

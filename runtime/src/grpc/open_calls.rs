@@ -1,25 +1,24 @@
-//! Connections on which nothing is called.
+//! Detects idle gRPC connections, which [`crate::serve`] then closes.
 //!
-//! Responsible for telling when a connection has been without a call for too long. Always holds: a call
-//! counts until the last byte of its answer is handed on, so a stream that is silent for hours keeps its
-//! connection. Not here: ending the connection ([`crate::serve`]).
+//! A call is open until the last byte of its response is sent, so a stream keeps its connection alive even if it is
+//! silent for hours.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// The calls of one connection. A clone counts the same ones.
+/// Counts the open calls of one connection. Clones share the count.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenCalls(watch::Sender<Count>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Count {
     open: usize,
-    /// Whether there has been any.
+    /// Whether there has been any call.
     called: bool,
 }
 
-/// A call under way; dropping it ends the call.
+/// A guard for a call in progress.
 #[derive(Debug)]
 pub(super) struct OpenCall(OpenCalls);
 
@@ -32,8 +31,8 @@ impl OpenCalls {
         OpenCall(self.clone())
     }
 
-    /// Returns when no first call has come within `first_call_timeout`, or no other within `between_calls_timeout` of the end of the
-    /// last.
+    /// Returns once there is no first call within `first_call_timeout`, or no further call within
+    /// `between_calls_timeout` after the last one ended.
     pub(super) async fn wait_until_idle(
         &self,
         first_call_timeout: Duration,
@@ -47,7 +46,7 @@ impl OpenCalls {
             } else {
                 first_call_timeout
             };
-            // The sender is `self`, so waiting for a change cannot fail.
+            // `self` holds the sender, so waiting for a change cannot fail.
             if count.open > 0 {
                 let _ = changes.changed().await;
             } else if tokio::time::timeout(patience, changes.changed())
@@ -89,7 +88,7 @@ mod tests {
         let began = Instant::now();
         let caller = async {
             tokio::time::sleep(Duration::from_secs(9)).await;
-            // Between two looks of whoever waits.
+            // A call that starts and ends between two polls of the waiter.
             drop(calls.begin());
             tokio::time::sleep(Duration::from_secs(59)).await;
             let long = calls.begin();

@@ -1,8 +1,7 @@
-//! The first bytes of a connection, which tell HTTP/2 from HTTP/1.1.
+//! Distinguishes HTTP/2 from HTTP/1.1 by the first bytes of a connection.
 //!
-//! Responsible for waiting for them with a time limit, which hyper does not do, so that a peer
-//! that connects and says nothing does not hold its place forever. Always holds: the returned
-//! stream yields every byte again. Not here: the protocols themselves.
+//! Unlike hyper, this applies a timeout, so that a silent peer cannot hold a connection slot forever. The returned
+//! stream replays the bytes that were read.
 
 use std::io;
 use std::pin::Pin;
@@ -18,19 +17,19 @@ use crate::network::BoxStream;
 /// RFC 9113 section 3.4.
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// What a client speaks.
+/// The protocol that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HttpVersion {
-    /// It sent the connection preface.
+    /// The client sent the HTTP/2 connection preface.
     Http2,
-    /// It sent something else, which may be a request of HTTP/1.1.
+    /// The client sent something else, possibly an HTTP/1.1 request.
     Http1,
 }
 
-/// Waits until the client's first bytes tell what it speaks.
+/// Reads the client's first bytes to determine its protocol.
 ///
 /// # Errors
-/// `TimedOut`; `UnexpectedEof`.
+/// `TimedOut` or `UnexpectedEof`.
 pub(super) async fn detect_http_version(
     mut stream: BoxStream,
     timeout: Duration,
@@ -57,7 +56,7 @@ pub(super) async fn detect_http_version(
     ))
 }
 
-/// Reads the whole preface, or as much as shows that it is none: a short request has fewer bytes.
+/// Reads the whole preface, stopping at the first mismatch, since an HTTP/1.1 request may be shorter.
 async fn read_preface<'a>(
     stream: &mut BoxStream,
     bytes: &'a mut [u8; PREFACE.len()],
@@ -76,7 +75,7 @@ async fn read_preface<'a>(
     Ok(bytes.split_at(length).0)
 }
 
-/// These bytes were taken out, and are read again.
+/// Replays bytes that were already read from the stream.
 struct ReplayedBytes(Bytes);
 
 impl ReadFilter for ReplayedBytes {
@@ -103,7 +102,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(10);
 
-    /// What a server learns and reads from a client that sends this.
+    /// Returns the detected version and the replayed bytes for this client input.
     async fn receive(sent: &[u8]) -> io::Result<(HttpVersion, Vec<u8>)> {
         let (mut client, server) = tokio::io::duplex(256);
         client.write_all(sent).await.unwrap();

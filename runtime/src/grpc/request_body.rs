@@ -1,13 +1,13 @@
-//! Limits the memory of incoming requests.
+//! Limits the memory of incoming requests to [`crate::serve::ConnectionLimits`]. Individual services may have lower
+//! limits.
 //!
-//! hyper hands on every byte that it gets and opens the window again, and a service keeps the bytes of a
-//! message until it has all of them; it even makes room for the whole message when it sees its length. So
-//! requests are followed here, between the two. Always holds: a message is charged to its connection and
-//! its client before the service sees its length; what is beyond a bound is refused, not made to wait,
-//! because bytes that wait would fill the window that all calls of a connection share; a message that has
-//! begun has a deadline, and so has the first one of each call. Between messages a call may be silent for
-//! as long as it likes. Not here: the bounds ([`crate::serve::ConnectionLimits`]), and limits of single
-//! services, which may be narrower.
+//! hyper forwards every byte and reopens the flow-control window, while a service buffers a whole message, and
+//! allocates for it as soon as it sees the length. This layer sits between the two, and charges a message to its
+//! connection and client before the service sees its length.
+//!
+//! A message over the limit is rejected instead of delayed, because waiting bytes would fill the window that all calls
+//! on the connection share. The first message of a call, and any message that has started, must arrive within a
+//! deadline. A call may be idle between messages indefinitely.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,26 +23,26 @@ use tonic::Status;
 use super::open_calls::OpenCall;
 use crate::serve::{ConnectionSlot, ListenerMetrics, ReservedBytes};
 
-/// What a call takes before its first byte has come, mostly for the buffer in which tonic gathers it.
+/// Fixed memory cost of a call, mostly tonic's receive buffer.
 const CALL_OVERHEAD_BYTES: usize = 8 * 1024;
-/// What a header takes besides its text.
+/// Memory cost of a header in addition to its text.
 const HEADER_OVERHEAD_BYTES: usize = 128;
 
-/// A flag and the length, before each message of gRPC.
+/// Length of a gRPC message prefix: a flag and the message length.
 const PREFIX_LEN: usize = 5;
 
-/// Bounds on each message of a call.
+/// Limits on each message of a call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MessageLimits {
     pub(super) max_size: usize,
     pub(super) timeout: Duration,
 }
 
-/// What one call is charged, from its headers to the end of its answer.
+/// The memory charged to one call, from its headers until the end of its response.
 pub(super) struct CallMemoryReservation {
-    /// For its headers and itself.
+    /// The fixed cost of the call and its headers.
     own: usize,
-    /// Also for its largest message: the buffer that held it is not given back before.
+    /// The fixed cost plus the largest message, whose buffer is not released until the call ends.
     reserved_bytes: Mutex<ReservedBytes>,
     slot: Arc<ConnectionSlot>,
     limits: MessageLimits,
@@ -51,10 +51,10 @@ pub(super) struct CallMemoryReservation {
 }
 
 impl CallMemoryReservation {
-    /// Begins a call on the connection that has this place.
+    /// Starts a call on the connection that holds `slot`.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` when the client has too much under way already.
+    /// `RESOURCE_EXHAUSTED` if the client already has too much in flight.
     pub(super) fn begin(
         slot: &Arc<ConnectionSlot>,
         headers: &HeaderMap,
@@ -84,7 +84,7 @@ impl CallMemoryReservation {
         let limit = self.limits.max_size;
         if length > limit {
             self.metrics.count_refused_request("too_large");
-            // As tonic answers what is beyond the limit of a service.
+            // The same status that tonic returns for a message over a service's limit.
             let text =
                 format!("a message of {length} bytes is too large: the limit is {limit} bytes");
             return Err(Status::out_of_range(text));
@@ -97,10 +97,10 @@ impl CallMemoryReservation {
             .map_err(|whose| exhausted(&self.metrics, whose))
     }
 
-    /// Charges a part of the answer, for as long as what is returned exists.
+    /// Charges a part of the response until the returned reservation is dropped.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` when too much of what the client asked for waits for it already.
+    /// `RESOURCE_EXHAUSTED` if the client already has too much unread response data.
     pub(super) fn reserve_response_memory(&self, length: usize) -> Result<ReservedBytes, Status> {
         self.slot.reserve_bytes(length).map_err(|whose| {
             self.metrics.count_refused_request(whose);
@@ -114,21 +114,21 @@ fn exhausted(metrics: &ListenerMetrics, whose: &'static str) -> Status {
     Status::resource_exhausted("too many requests are under way: ask again when some are answered")
 }
 
-/// The body of a request, on its way from HTTP/2 to a service.
+/// A request body that enforces the limits between HTTP/2 and a service.
 pub(super) struct RequestBody<B> {
-    /// Gone after the end or an error, so that HTTP/2 drops what it still has.
+    /// Dropped at the end or on an error, so that HTTP/2 releases its buffered data.
     body: Option<B>,
     call: Arc<CallMemoryReservation>,
     place: MessagePosition,
     timer: MessageTimer,
 }
 
-/// What the next byte belongs to.
+/// The parser's position in the message stream.
 #[derive(Clone, Copy, Debug)]
 enum MessagePosition {
-    /// The prefix of a message, of which this much was seen.
+    /// In a message prefix, with the number of bytes seen.
     Prefix([u8; PREFIX_LEN], usize),
-    /// A message, of which this much is to come.
+    /// In a message, with the number of bytes remaining.
     Message(usize),
 }
 
@@ -145,7 +145,7 @@ impl<B> RequestBody<B> {
         }
     }
 
-    /// Follows the messages in the bytes that are about to be handed on.
+    /// Tracks message boundaries in the bytes that are about to be forwarded.
     fn follow(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while data.has_remaining() {
             match &mut self.place {
@@ -238,8 +238,8 @@ where
     }
 }
 
-/// When the message that is under way must have come. The runtime is asked only if it has to be waited
-/// for, which is rare.
+/// The deadline of the current message. A runtime timer is created only if the message has to be waited for, which is
+/// rare.
 #[derive(Debug)]
 struct MessageTimer {
     due: Option<Instant>,
@@ -254,7 +254,7 @@ impl MessageTimer {
         }
     }
 
-    /// Leaves a timer that runs already as it is.
+    /// Starts the timer unless it is already running.
     fn start(&mut self, timeout: Duration) {
         if self.due.is_none() {
             *self = Self::started(timeout);

@@ -1,10 +1,9 @@
 //! Limits the memory of responses that clients have not read yet.
 //!
-//! HTTP/2 takes an answer only as fast as the client reads it, and a client that never reads makes the server keep
-//! what it asked for. So answers are followed here, between a service and HTTP/2. Always holds: each part of an
-//! answer is charged to its connection and its client, under the same bounds as requests, until it was sent; the
-//! first part is made at once, so that nothing waits here uncounted; beyond a bound the call ends. Not here:
-//! requests, and what a call is charged from its beginning ([`super::request_body`]).
+//! HTTP/2 sends a response only as fast as the client reads it, so a client that never reads would make the server hold
+//! the data indefinitely. This layer charges each part of a response to its connection and client until it is sent,
+//! under the same limits as requests ([`super::request_body`]). The first part is produced eagerly, so that it cannot
+//! wait unaccounted. A call that exceeds a limit is ended.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,18 +19,18 @@ use tonic::body::Body;
 use super::request_body::CallMemoryReservation;
 use crate::serve::ReservedBytes;
 
-/// An answer whose parts are charged.
+/// A response body whose frames are charged to the call.
 struct MemoryAccountedBody {
-    /// Gone after a refusal, so that the handler's work is dropped.
+    /// Dropped after a rejection, which cancels the handler's work.
     body: Option<Body>,
-    /// Made before the client was ready for it.
+    /// The first frame, produced before the client was ready for it.
     first: Option<Result<Frame<Bytes>, Status>>,
-    /// Why it was broken off.
+    /// The status with which the response was aborted.
     refused: Option<Status>,
     call: Arc<CallMemoryReservation>,
 }
 
-/// Bytes that the client has not taken yet.
+/// Bytes that have not been sent yet, with their reservation.
 struct UnsentBytes {
     bytes: Bytes,
     _held: ReservedBytes,
@@ -43,7 +42,7 @@ impl AsRef<[u8]> for UnsentBytes {
     }
 }
 
-/// Charges an answer to its call, and keeps the call's own charges until the answer was handed on.
+/// Charges a response to its call, and holds the call's own reservation until the response is sent.
 pub(super) async fn reserve_response_memory(
     response: Response<Body>,
     call: Arc<CallMemoryReservation>,
@@ -58,13 +57,13 @@ pub(super) async fn reserve_response_memory(
         refused: None,
         call,
     };
-    // One look and no more: a stream may have nothing to say for hours.
+    // Poll only once: a stream may be idle for hours.
     let look = poll_fn(|cx| Poll::Ready(Pin::new(&mut answer).poll_frame(cx)));
     if let Poll::Ready(Some(first)) = look.await {
         answer.first = Some(first);
     }
     if let Some(refused) = answer.refused.take() {
-        // Nothing was sent yet, so headers that speak of another answer need not be either.
+        // Nothing has been sent yet, so replace the original response's headers too.
         return refused.into_http();
     }
     Response::from_parts(parts, Body::new(answer))
@@ -83,7 +82,7 @@ impl MemoryAccountedBody {
     }
 }
 
-/// The end of an answer that is broken off.
+/// Builds the trailers that abort a response.
 pub(super) fn error_trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;
@@ -123,7 +122,7 @@ impl http_body::Body for MemoryAccountedBody {
         self.first.is_none() && self.body.as_ref().is_none_or(is_over)
     }
 
-    /// Nothing is promised, since the answer may be broken off.
+    /// Gives no size, since the response may be aborted.
     fn size_hint(&self) -> SizeHint {
         SizeHint::default()
     }

@@ -1,8 +1,7 @@
-//! Web addresses: those that secrets may go to, and those of public things.
+//! Parses HTTP and HTTPS URLs for [`super::web`] and [`super::client`].
 //!
-//! Responsible for: reading `https://host/path` and `http://host/path`. Always holds: what goes to a [`WebAddress`] is
-//! encrypted, or does not leave the machine; its query, which may hold a secret, is never shown. Not here: calling it
-//! ([`super::web`], [`super::client`]).
+//! A [`WebAddress`] may receive secrets, so it must use TLS or loopback. Its query may contain a secret too, and is
+//! never displayed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,13 +10,13 @@ use ::http::Uri;
 
 use crate::network::Address;
 
-/// A web address: `https://…`, or `http://…` on this machine.
+/// A URL that is safe for secrets: `https://…`, or `http://…` on loopback.
 pub type WebAddress = WebLocation<PathWithQuery>;
 
-/// Where public things are that prove themselves, such as a log or a witness: `https://…` or `http://…`.
+/// The `https://…` or `http://…` base URL of public, self-authenticating data, such as a log or a witness.
 pub type BaseUrl = WebLocation<BasePath>;
 
-/// A web server, and a path there.
+/// A web server and a path on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebLocation<P> {
     address: Address,
@@ -25,24 +24,24 @@ pub struct WebLocation<P> {
     path: P,
 }
 
-/// A path with its query, which may hold a secret.
+/// A path with its query, which may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathWithQuery(String);
 
-/// A path without a slash at its end.
+/// A path without a trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasePath(String);
 
-/// Why a text is not a [`WebAddress`].
+/// An error parsing a [`WebAddress`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WebAddressError {
-    /// No address at all.
+    /// The text is not an HTTP or HTTPS URL.
     #[error("is not an address such as https://www.example.org/path")]
     Malformed,
-    /// There is a user name or a password in it.
+    /// The URL contains a user name or password.
     #[error("contains a user name; put credentials in a separate file")]
     ContainsCredentials,
-    /// Everybody on the way could read what is sent there.
+    /// The URL uses plaintext HTTP with a remote host.
     #[error("is not encrypted: use https://, or http:// with a loopback address")]
     InsecureScheme,
 }
@@ -64,7 +63,7 @@ impl FromStr for WebAddress {
     }
 }
 
-/// The address, its host and port, and whether it is encrypted.
+/// Parses a URL into its URI, its host and port, and whether it uses HTTPS.
 fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
     let uri: Uri = text.parse().map_err(|_| WebAddressError::Malformed)?;
     let authority = uri.authority().ok_or(WebAddressError::Malformed)?;
@@ -82,7 +81,7 @@ fn read(text: &str) -> Result<(Uri, Address, bool), WebAddressError> {
     Ok((uri, place, is_https))
 }
 
-/// A text that is not a [`BaseUrl`].
+/// An error parsing a [`BaseUrl`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("is not a URL such as https://www.example.org/path, without a user name or a query")]
 pub struct BaseUrlError;
@@ -104,13 +103,13 @@ impl FromStr for BaseUrl {
 }
 
 impl<P> WebLocation<P> {
-    /// Host and port.
+    /// Returns the host and port.
     #[must_use]
     pub const fn host_and_port(&self) -> &Address {
         &self.address
     }
 
-    /// Whether it needs roots.
+    /// Returns true if the scheme is `https`.
     #[must_use]
     pub const fn is_https(&self) -> bool {
         self.is_https
@@ -118,7 +117,7 @@ impl<P> WebLocation<P> {
 }
 
 impl BaseUrl {
-    /// The path of something in it.
+    /// Returns the path of `name` under this base URL.
     #[must_use]
     pub fn file_path(&self, name: &str) -> String {
         format!("{}/{name}", self.path.0)
@@ -134,7 +133,7 @@ impl fmt::Display for WebAddress {
 }
 
 impl WebAddress {
-    /// The path with the query, which may hold a secret.
+    /// Returns the path with its query, which may contain a secret.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.path.0

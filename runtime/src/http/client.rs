@@ -1,7 +1,6 @@
-//! Calling HTTP/1.1, one request on each connection.
+//! An HTTP/1.1 client that uses one connection per request.
 //!
-//! Responsible for: a request and its answer, whole or as it comes. Always holds: a whole answer that is too long or too
-//! slow is given up; redirects are answers, and are not followed. Not here: what an answer means, and trying again.
+//! A buffered response is limited in size and time. The client neither follows redirects nor retries.
 
 use std::fmt;
 use std::io;
@@ -23,19 +22,19 @@ mod streamed;
 
 pub use self::streamed::StreamedResponse;
 
-/// Does the work of a connection while it is polled.
+/// The future that drives a connection's I/O.
 type HttpConnection = BoxFuture<'static, hyper::Result<()>>;
 
-/// Who is called, and within which limits.
+/// A client for one target, with its limits.
 #[derive(Clone)]
 pub struct HttpClient {
     /// Network that the client connects through.
     pub network: Arc<dyn Network>,
-    /// Where to.
+    /// The server to connect to.
     pub target: DialTarget,
-    /// For everything, from connecting to the last byte of the answer.
+    /// Overall timeout, from connecting to the last byte of the response.
     pub timeout: Duration,
-    /// Bytes of an answer.
+    /// Maximum size of a response body.
     pub response_bytes_max: usize,
 }
 
@@ -45,48 +44,49 @@ impl fmt::Debug for HttpClient {
     }
 }
 
-/// Why there is no answer.
+/// An error that prevented a response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The connection could not be opened.
     #[error("{target} cannot be reached")]
     Connect {
-        /// Address that was called.
+        /// The target address.
         target: String,
-        /// What the system or TLS said.
+        /// The underlying I/O or TLS error.
         source: io::Error,
     },
-    /// The connection broke, or speaks something else.
+    /// The connection broke, or the server does not use HTTP.
     #[error("{target} does not answer in HTTP, or not to the end")]
     ConnectionBroken {
-        /// Address that was called.
+        /// The target address.
         target: String,
-        /// What went wrong.
+        /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// It took too long.
+    /// The request timed out.
     #[error("{target} has not answered within {} s", limit.as_secs_f32())]
     TimedOut {
-        /// Address that was called.
+        /// The target address.
         target: String,
-        /// How long it had.
+        /// The timeout.
         limit: Duration,
     },
-    /// It sent too much.
+    /// The response was too large.
     #[error("{target} answers with more than {limit} bytes")]
     TooLong {
-        /// Address that was called.
+        /// The target address.
         target: String,
-        /// How many it may send.
+        /// The size limit in bytes.
         limit: usize,
     },
 }
 
 impl HttpClient {
-    /// The answer to a request, whatever its status. The request's URI is the path alone; `Host` is added.
+    /// Sends a request and returns the response, whatever its status. The request's URI must be just the path; `Host`
+    /// is added.
     ///
     /// # Errors
-    /// [`HttpError`] when there is none.
+    /// [`HttpError`] if no complete response is received.
     pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         match tokio::time::timeout(self.timeout, self.exchange(request)).await {
             Ok(answer) => answer,
@@ -108,7 +108,7 @@ impl HttpClient {
             let body = body.map_err(|error| self.unread(error))?;
             Ok(Response::from_parts(head, body.to_bytes()))
         });
-        // The connection does the work. It may end before the last of its answer is taken.
+        // Drive the connection, which may finish before the response has been fully read.
         tokio::select! {
             answer = &mut answering => return answer,
             _ = &mut connection => {}
@@ -160,7 +160,8 @@ impl HttpClient {
     }
 }
 
-/// The authority of a URL, without the usual port: some servers make their own addresses of it (RFC 9110 section 7.2).
+/// Formats an authority without the default port (RFC 9110 section 7.2), since some servers derive their own URLs from
+/// it.
 fn authority(address: &Address, is_secure: bool) -> String {
     let text = address.to_string();
     let usual = if is_secure { ":443" } else { ":80" };

@@ -1,7 +1,6 @@
-//! Small requests to web servers that the machine's roots vouch for, such as identity providers.
+//! Simple requests to web servers that are verified against the system roots, such as identity providers.
 //!
-//! Responsible for: getting a document, and sending a form. Always holds: limits of time and size, as for every request;
-//! a redirect is an answer. Not here: what an answer means.
+//! Every request is limited in time and size, and redirects are not followed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::network::Address;
 use crate::tls::system_roots::load_system_roots;
 use crate::tls::web::{WebTrust, web_client_config};
 
-/// Trust in the roots of the machine.
+/// Returns trust settings with the system roots.
 #[must_use]
 pub fn system_web_trust(host: &Host) -> WebTrust {
     WebTrust {
@@ -26,10 +25,10 @@ pub fn system_web_trust(host: &Host) -> WebTrust {
     }
 }
 
-/// A web server to call: with `trust` by TLS, else in plain text.
+/// Builds a target that uses TLS if `trust` is given, and plaintext otherwise.
 ///
 /// # Errors
-/// When nobody can be trusted by it.
+/// If `trust` does not form a valid TLS configuration, for example without roots.
 pub fn web_dial_target(
     host: &Host,
     address: &Address,
@@ -39,26 +38,26 @@ pub fn web_dial_target(
     Ok(DialTarget::tcp(address.clone(), config.transpose()?))
 }
 
-/// Calls web servers.
+/// A client for web servers.
 #[derive(Debug, Clone)]
 pub struct WebClient {
-    /// Network, clock and files that its calls use.
+    /// The network, clock and disk to use.
     pub host: Host,
-    /// For everything, from connecting to the last byte of the answer.
+    /// Overall timeout, from connecting to the last byte of the response.
     pub timeout: Duration,
-    /// Bytes of an answer.
+    /// Maximum size of a response body.
     pub response_bytes_max: usize,
 }
 
-/// Why there is no answer.
+/// An error that prevented a response.
 #[derive(Debug, thiserror::Error)]
 pub enum WebError {
-    /// This machine has no roots, or the address cannot be asked for.
+    /// The request could not be built, for example because the host has no root certificates.
     #[error("this machine cannot call {address}")]
     RequestSetup {
-        /// The address that could not be called.
+        /// The request's URL.
         address: String,
-        /// What is missing, or wrong with the address.
+        /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The request failed.
@@ -67,18 +66,18 @@ pub enum WebError {
 }
 
 impl WebClient {
-    /// Gets a document.
+    /// Sends a GET request.
     ///
     /// # Errors
-    /// [`WebError`] when there is no answer; one with another status than 200 is an answer.
+    /// [`WebError`] if there is no response. An HTTP error status is returned as a response.
     pub async fn get(&self, address: &WebAddress) -> Result<Response<Bytes>, WebError> {
         self.send(Method::GET, address, Bytes::new(), None).await
     }
 
-    /// Gets a document that is only for those who know a word.
+    /// Sends a GET request with a bearer token.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// As for [`Self::get`].
     pub async fn get_with_bearer(
         &self,
         address: &WebAddress,
@@ -88,10 +87,10 @@ impl WebClient {
             .await
     }
 
-    /// Sends a form.
+    /// Posts a URL-encoded form.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// As for [`Self::get`].
     pub async fn post_form(
         &self,
         address: &WebAddress,

@@ -1,6 +1,6 @@
-//! Kubeconfig files, as far as they name files, tokens and certificates.
+//! Parses the subset of kubeconfig that uses files, tokens and certificates.
 //!
-//! Always holds: what is not understood and would change who is trusted or who asks is refused by its name.
+//! An unsupported option that would affect trust or identity is rejected by name.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ struct Kubeconfig {
     users: Vec<NamedItem>,
 }
 
-/// An element of one of the three lists.
+/// An element of the contexts, clusters or users list.
 #[derive(Deserialize)]
 struct NamedItem {
     name: String,
@@ -72,14 +72,14 @@ struct User {
     auth_provider: Option<serde::de::IgnoredAny>,
 }
 
-/// Reads where the current context leads.
+/// Loads the connection settings of the current context.
 pub(super) fn load_kubeconfig(
     disk: &dyn Disk,
     path: &Path,
 ) -> Result<ConnectionSettings, KubernetesError> {
     let content = read(disk, path)?;
     let text = text_of(path, &content)?;
-    // These files have no extension that tells.
+    // Kubeconfig files usually have no extension to detect the format from.
     let config: Kubeconfig = config::parse(&text, ConfigFormat::Yaml, path)?;
     let missing = |what: &str, name: &str| unusable(path, format!("it has no {what} {name:?}"));
 
@@ -158,7 +158,7 @@ fn find<T>(
     found.and_then(content)
 }
 
-/// The address of `https://HOST[:PORT][/]`.
+/// Parses `https://HOST[:PORT][/]`.
 fn address(server: &str) -> Option<Address> {
     let rest = server.strip_prefix("https://")?;
     let authority = rest.strip_suffix('/').unwrap_or(rest);
@@ -174,13 +174,13 @@ struct KubeconfigFileReader<'a> {
 }
 
 impl KubeconfigFileReader<'_> {
-    /// Relative paths begin at the kubeconfig file.
+    /// Resolves a path relative to the kubeconfig file.
     fn beside(&self, file: &Path) -> PathBuf {
         let folder = self.path.parent().unwrap_or(Path::new(""));
         folder.join(file)
     }
 
-    /// What stands in the file itself counts before what it names, as for kubectl.
+    /// Reads inline data or a file. As in kubectl, inline data takes precedence.
     fn either(
         &self,
         file: Option<PathBuf>,

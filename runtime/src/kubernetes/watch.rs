@@ -1,7 +1,6 @@
-//! Following the objects of one kind.
+//! Lists and watches the objects of one kind with [`ObjectWatch`].
 //!
-//! Responsible for: [`ObjectWatch`], which lists objects and then tells each change. Always holds: nothing is missed; when
-//! the API cannot go on from where it was, everything is listed again. Not here: what changes mean.
+//! No change is missed: if the API server cannot resume a watch, all objects are listed again.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,33 +14,33 @@ use serde_json::Value;
 use super::{ANSWER_MAX, KubernetesClient, KubernetesError, refusal};
 use crate::http::client::StreamedResponse;
 
-/// Objects in one part of a list.
+/// Page size of a list request.
 const PAGE: usize = 500;
-/// After this time the API ends a watch, and the next one begins where it ended.
+/// The API server ends a watch after this time, and the next one resumes from there.
 const WATCH_SECONDS: u64 = 300;
-/// An API that has been silent for so long is gone, although the connection seems to be there.
+/// A watch that is silent for this long is considered dead, even if its connection appears open.
 const SILENCE_MAX: Duration = Duration::from_secs(WATCH_SECONDS + 30);
 
-/// What is new.
+/// A watch event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectChange<T> {
-    /// All objects. What was known before and is not among them is gone.
+    /// The complete set of objects. Any previously known object that is missing has been deleted.
     Snapshot(Vec<T>),
-    /// An object that is new, or is another one now.
+    /// An object was created or modified.
     Upserted(T),
-    /// An object as it was before it was deleted.
+    /// An object was deleted; this is its last state.
     Deleted(T),
 }
 
-/// Follows the objects at one path.
+/// A watch on the objects at one path.
 pub struct ObjectWatch {
     api: KubernetesClient,
-    /// With the query that chooses among them, which may be empty.
+    /// The path, including a possibly empty selector query.
     path: String,
-    /// Up to where changes were told; `None` before the first list.
+    /// The last resource version that was reported, or `None` if a list is needed.
     version: Option<String>,
     answer: Option<StreamedResponse>,
-    /// The beginning of a line that has not arrived whole.
+    /// Received data that does not form a complete line yet.
     received: BytesMut,
 }
 
@@ -69,7 +68,7 @@ struct ObjectList<T> {
     items: Option<Vec<T>>,
 }
 
-/// One line of a watch.
+/// One line of a watch response.
 #[derive(Deserialize)]
 struct WatchLine {
     #[serde(rename = "type")]
@@ -81,14 +80,14 @@ struct WatchLine {
 #[serde(default)]
 struct VersionedObject {
     metadata: ListMetadata,
-    /// Of an error.
+    /// Set only for an error.
     code: u16,
-    /// Of an error.
+    /// Set only for an error.
     message: String,
 }
 
 impl KubernetesClient {
-    /// Follows the objects at `path`. `query` chooses among them, such as `fieldSelector=spec.nodeName%3Done`.
+    /// Watches the objects at `path`. `query` filters them, for example `fieldSelector=spec.nodeName%3Done`.
     #[must_use]
     pub fn watch(&self, path: &str, query: &str) -> ObjectWatch {
         ObjectWatch {
@@ -102,11 +101,10 @@ impl KubernetesClient {
 }
 
 impl ObjectWatch {
-    /// Waits for the next change; the first one is all objects. After an error, call it again: it goes on where it was.
-    /// Cancel safe.
+    /// Waits for the next change, starting with a snapshot. After an error, call it again to resume. Cancel safe.
     ///
     /// # Errors
-    /// [`KubernetesError`].
+    /// See [`KubernetesError`].
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<ObjectChange<T>, KubernetesError> {
         loop {
             let Some(version) = self.version.clone() else {
@@ -158,7 +156,7 @@ impl ObjectWatch {
         Err(refusal(answer.status(), &body))
     }
 
-    /// The next line; `None` when the answer has ended.
+    /// Returns the next line, or `None` once the response has ended.
     async fn next_line(&mut self) -> Result<Option<Bytes>, KubernetesError> {
         loop {
             if let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
@@ -201,7 +199,7 @@ impl ObjectWatch {
             self.answer = None;
             self.version = None;
             let status = StatusCode::from_u16(known.code).unwrap_or(StatusCode::BAD_GATEWAY);
-            // The API has forgotten changes since: everything is listed again.
+            // The resource version has expired, so list everything again.
             if status == StatusCode::GONE {
                 return Ok(None);
             }

@@ -1,6 +1,6 @@
-//! What became of requests for SVIDs: the same numbers for whoever issues them and whoever asks.
+//! Metrics for SVID requests, shared by the issuing and the requesting side.
 //!
-//! Always holds: labels are words of ours, and the codes of errors. Not here: when something is counted.
+//! Label values are fixed strings or error codes.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// Bounds in seconds: from one round among near servers to a client's patience.
+/// Bucket bounds in seconds, from one round trip between nearby servers to a client timeout.
 const BUCKETS: [f64; 12] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0,
 ];
@@ -35,7 +35,7 @@ struct RefusalLabels {
     reason: String,
 }
 
-/// The numbers. A clone counts into the same ones.
+/// Counters and latencies of SVID requests. Clones share their values.
 #[derive(Clone, Debug)]
 pub struct SvidMetrics {
     issued: Family<KindLabel, Counter>,
@@ -54,7 +54,7 @@ impl Default for SvidMetrics {
 }
 
 impl SvidMetrics {
-    /// Adds them to a registry.
+    /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("svids_issued", "SVIDs issued", self.issued.clone());
         let help = "SVIDs that were asked for and not issued, by the code of the error";
@@ -63,7 +63,7 @@ impl SvidMetrics {
         registry.register("svid_issuing_seconds", help, self.seconds.clone());
     }
 
-    /// Counts the outcome of one request: for each SVID nothing, or the reason why there is none.
+    /// Records one request. `refusal_reasons` has one element per SVID: `None` if it was issued, otherwise the reason.
     pub fn record_request(
         &self,
         kind: SvidKind,

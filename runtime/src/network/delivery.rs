@@ -1,8 +1,7 @@
-//! Tracks whether the peer has acknowledged everything that was sent.
+//! Tracks whether the peer's TCP stack has acknowledged all data, for protocols without acknowledgements of their own.
 //!
-//! Responsible for: asking the system, for protocols in which the receiver does not say it. Always holds: what was sent to
-//! a connection that the other side had closed already counts as lost. Not here: whether the receiver read it, which it
-//! shows by closing the connection only after we have.
+//! Data sent on a connection that the peer had already closed counts as lost. This does not show that the receiver read
+//! the data; it shows that by closing the connection after this side does.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,7 +12,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use nix::{getsockopt_impl, sockopt_impl};
 
 sockopt_impl!(
-    /// What the system knows of a TCP connection.
+    /// The kernel's statistics for a TCP connection.
     TcpInfo,
     GetOnly,
     libc::IPPROTO_TCP,
@@ -21,33 +20,32 @@ sockopt_impl!(
     libc::tcp_info
 );
 
-/// How often the system is asked, and for how long. The last packets are acknowledged within one round trip.
+/// Polling interval and limit. The last packets are normally acknowledged within one round trip.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLLS_MAX: u32 = 2_500;
 
-/// Tells of one connection what has arrived, also when the connection itself is wrapped up in TLS.
+/// Tracks the acknowledgements on one connection, even after it is wrapped in TLS.
 #[derive(Debug, Default)]
 pub struct TcpAckTracker(Option<OwnedFd>);
 
 impl TcpAckTracker {
-    /// Of this socket.
+    /// Creates a tracker for this socket.
     #[must_use]
     pub(super) fn for_socket(socket: OwnedFd) -> Self {
         Self(Some(socket))
     }
 
-    /// Waits until the other machine has acknowledged everything that was sent. Ask after both sides have closed the
-    /// connection.
+    /// Waits until the peer has acknowledged all data. Call this after both sides have closed the connection.
     ///
     /// # Errors
-    /// `ConnectionReset`, or what else the system says, if something was lost; `TimedOut` if there is no word of it.
+    /// `ConnectionReset` or another socket error if data was lost, and `TimedOut` if no acknowledgement arrives.
     pub async fn wait_until_delivered(&self) -> io::Result<()> {
-        // Simulated networks lose nothing without an error.
+        // Simulated networks never lose data without reporting an error.
         let Some(socket) = &self.0 else {
             return Ok(());
         };
         for _ in 0..POLLS_MAX {
-            // In this order: a reset empties the queue.
+            // Read the queue before the error, because a reset empties the queue.
             let waiting = getsockopt(socket, TcpInfo)?.tcpi_unacked;
             match getsockopt(socket, sockopt::SocketError)? {
                 0 if waiting == 0 => return Ok(()),
@@ -74,7 +72,7 @@ mod tests {
 
     use crate::network::{Network as _, OsNetwork};
 
-    /// What a client finds out that sends and closes before it looks, to a server that reads to the end or nothing.
+    /// Sends and closes, then returns whether delivery is confirmed. The server reads either everything or nothing.
     async fn sent(reads: bool) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().into();
@@ -85,7 +83,7 @@ mod tests {
         let (mut accepted, _) = listener.accept().unwrap();
         if !reads {
             drop(accepted);
-            // What was closed is known here by now, and yet writing works once.
+            // The peer's close has arrived by now, but one write still succeeds.
             let _ = stream.write_all(b"leaf").await;
             let _ = stream.shutdown().await;
             let ended = stream.read(&mut [0; 8]).await;

@@ -1,8 +1,7 @@
-//! Addresses that others choose must not lead into one's own network.
+//! Prevents server-side request forgery with a [`Network`] that connects only to public addresses.
 //!
-//! Responsible for: which addresses are public, and a [`Network`] that connects to no others. Always holds: an address that
-//! contains another one, as IPv6 has them for IPv4, is judged by that one. Not here: resolving names
-//! ([`Network::connect_public`]).
+//! An IPv6 address that embeds an IPv4 address is classified by the embedded one. Names are resolved by
+//! [`Network::connect_public`].
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,7 +12,7 @@ use async_trait::async_trait;
 
 use super::{Address, BoxStream, Listener, Network, SocketPermissions};
 
-/// An address on this machine, in a private network, or for a special purpose.
+/// An error for a loopback, private or special-purpose address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{address} is this machine, or in a private network")]
 pub struct NotPublicError {
@@ -21,7 +20,7 @@ pub struct NotPublicError {
 }
 
 impl NotPublicError {
-    /// About this address.
+    /// Creates the error for this address.
     #[must_use]
     pub fn new(address: &Address) -> Self {
         Self {
@@ -36,7 +35,7 @@ impl From<NotPublicError> for io::Error {
     }
 }
 
-/// Whether anybody on the Internet may have this address.
+/// Returns true if the address is publicly routable.
 #[must_use]
 pub fn is_public_address(address: IpAddr) -> bool {
     match address.to_canonical() {
@@ -45,16 +44,16 @@ pub fn is_public_address(address: IpAddr) -> bool {
     }
 }
 
-/// By the registry of special-purpose addresses (RFC 6890).
+/// Follows the registry of special-purpose addresses (RFC 6890).
 fn is_public_v4(address: Ipv4Addr) -> bool {
     let special = match address.octets() {
         [0, ..] => true,
-        // Behind the address translation of providers.
+        // Carrier-grade NAT.
         [100, second, ..] => second & 0xc0 == 64,
         [192, 0, 0, _] => true,
-        // Measurements between networks.
+        // Benchmarking.
         [198, second, ..] => second & 0xfe == 18,
-        // Multicast, and what was never given out.
+        // Multicast and reserved.
         [first, ..] => first >= 224,
     };
     !special
@@ -70,17 +69,17 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
         is_public_v4(Ipv4Addr::new(a, b, c, d))
     };
     match address.segments() {
-        // Translated to IPv4 on the way.
+        // NAT64 and 6to4.
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => embedded(high, low),
         [0x2001, 0xdb8, ..] => false,
-        // Tunnels and other experiments.
+        // Tunnels and other protocol assignments.
         [0x2001, second, ..] if second < 0x200 => false,
-        // All that is routed begins with 2 or 3.
+        // Global unicast is 2000::/3.
         [first, ..] => first & 0xe000 == 0x2000,
     }
 }
 
-/// A network on which only public addresses can be reached.
+/// A network that can only connect to public addresses.
 #[derive(Debug, Clone)]
 pub struct PublicNetwork(pub Arc<dyn Network>);
 

@@ -1,9 +1,7 @@
-//! Loops that run on a wake-up and on a period.
+//! Scheduling for reconciliation loops that run when woken and periodically.
 //!
-//! Responsible for *when* a reconciler runs. Always holds: a wake-up carries no data and is never
-//! lost (one that comes during a run causes one more run); the loop also runs when no wake-up
-//! comes, so a lost event is only a delay. Not here: what a run does; it looks at the current
-//! state and brings it where it should be.
+//! A wake-up carries no data and is never lost: one that arrives during a run causes one more run. The loop also runs
+//! without wake-ups, so a missed event only causes a delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,31 +12,29 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sleep::sleep_until_or_forever;
 
-/// Asks a loop to run soon. A clone wakes the same loop; any number of calls before the next run
-/// cause one run.
+/// Requests a run of a loop. Clones wake the same loop, and multiple requests before the next run are coalesced.
 #[derive(Clone, Debug, Default)]
 pub struct LoopWaker(Arc<Notify>);
 
 impl LoopWaker {
-    /// A wake-up for one loop.
+    /// Creates a waker for one loop.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Asks for a run.
+    /// Requests a run.
     pub fn wake(&self) {
         self.0.notify_one();
     }
 
-    /// Waits for a request. One that was made before is not lost. Cancel safe.
+    /// Waits for a request, returning immediately if one is already pending. Cancel safe.
     pub async fn wait(&self) {
         self.0.notified().await;
     }
 
-    /// Asks for a run after each change, once in `min_interval` at the most: under load something changes all the
-    /// time. `wait_for_change` waits for the next change, and is false when there will be none. Ends then, or when the
-    /// token is cancelled.
+    /// Requests a run after each change, but at most once per `min_interval`, since changes are constant under load.
+    /// Returns when `wait_for_change` yields false or the token is cancelled.
     pub async fn wake_after_changes(
         self,
         mut wait_for_change: impl AsyncFnMut() -> bool,
@@ -56,7 +52,7 @@ impl LoopWaker {
     }
 }
 
-/// The schedule of one loop:
+/// The schedule of one loop.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -78,8 +74,8 @@ pub struct PeriodicSchedule {
 }
 
 impl PeriodicSchedule {
-    /// Runs at once, then whenever woken, and `period` after the last run at the latest, until
-    /// the token is cancelled.
+    /// Creates a schedule that runs immediately, whenever woken, and at most `period` after the previous run, until the
+    /// token is cancelled.
     #[must_use]
     pub fn new(period: Duration, loop_waker: LoopWaker, token: CancellationToken) -> Self {
         Self {
@@ -90,9 +86,9 @@ impl PeriodicSchedule {
         }
     }
 
-    /// Waits for the next run; false when the loop is to end. Call it when the last run is done.
+    /// Waits for the next run, or returns false if the loop should stop. Call it after the previous run has finished.
     pub async fn next(&mut self) -> bool {
-        // Without a set time, the period counts from here, which is the end of the last run.
+        // Unless a time was set, the period starts now, at the end of the previous run.
         let due = self
             .wait_for_next_run
             .take()
@@ -105,8 +101,8 @@ impl PeriodicSchedule {
         }
     }
 
-    /// Makes the next run due in `delay` instead of one period from now: to retry after a
-    /// failure ([`crate::backoff`]) or to meet a known time. A wake-up still comes first.
+    /// Schedules the next run after `delay` instead of the period, to retry ([`crate::backoff`]) or to meet a known
+    /// deadline. A wake-up still takes precedence.
     pub fn delay_next_run(&mut self, delay: Duration) {
         self.wait_for_next_run = Instant::now().checked_add(delay);
     }
@@ -130,7 +126,7 @@ mod tests {
         let began = Instant::now();
         assert!(periodic.next().await);
         assert_eq!(began.elapsed(), Duration::ZERO);
-        // A run that takes time moves the next one.
+        // The period is measured from the end of a run.
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert!(periodic.next().await);
         assert_eq!(began.elapsed(), PERIOD + Duration::from_secs(5));

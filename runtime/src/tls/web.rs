@@ -1,7 +1,8 @@
-//! TLS with servers that have an ordinary certificate and no SVID: a Kubernetes API, a collector of logs.
+//! TLS client configurations for servers with conventional certificates, such as a Kubernetes API or a log collector.
+//! For SVIDs, see `mintmark_identity::tls`.
 //!
-//! Responsible for: configurations that trust given roots, and no others. Always holds: nothing is trusted because the
-//! machine trusts it; TLS 1.3 only; whoever leaves a check out names it. Not here: SVIDs (`mintmark_identity::tls`).
+//! Only the given roots are trusted, never the system's implicitly. Only TLS 1.3 is enabled, and skipping a check must
+//! be explicit.
 
 use std::sync::Arc;
 
@@ -14,33 +15,33 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-/// What a server's certificate has to show.
+/// The checks applied to a server's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CertificateChecks {
-    /// That a root vouches for it, and that it is for the host that was asked for.
+    /// Verify the chain and the host name.
     #[default]
     All,
-    /// That a root vouches for it. For one on this machine that is called by an address its certificate does not have.
+    /// Verify only the chain. For a local server that is reached at an address that its certificate does not list.
     IgnoreHostName,
-    /// Nothing: whoever answers is believed.
+    /// Accept any certificate.
     None,
 }
 
 /// Trusted roots, and the client certificate to present.
 #[derive(Debug, Default)]
 pub struct WebTrust {
-    /// A server's certificate must lead up to one of these.
+    /// The roots that a server's certificate must chain to.
     pub roots: Vec<CertificateDer<'static>>,
-    /// What is checked with them.
+    /// The checks to apply.
     pub checks: CertificateChecks,
-    /// The own certificates, leaf first, and their key.
+    /// The client's certificate chain, leaf first, and its key.
     pub identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
-/// A configuration for a client.
+/// Builds a client configuration.
 ///
 /// # Errors
-/// When there is no root although one is needed, or the key does not fit its certificate.
+/// If roots are required but missing, or the key does not match its certificate.
 pub fn web_client_config(clock: Arc<dyn Clock>, trust: WebTrust) -> Result<ClientConfig, Error> {
     let provider = crypto_provider();
     let verifier: Arc<dyn ServerCertVerifier> = match trust.checks {
@@ -73,7 +74,7 @@ pub fn web_client_config(clock: Arc<dyn Clock>, trust: WebTrust) -> Result<Clien
     }
 }
 
-/// Does not look at names, nor at anything else without `roots`.
+/// A verifier that ignores the host name, and accepts any certificate if there are no `roots`.
 #[derive(Debug)]
 struct LaxVerifier {
     roots: Option<Arc<WebPkiServerVerifier>>,
@@ -91,7 +92,7 @@ impl ServerCertVerifier for LaxVerifier {
         let Some(roots) = &self.roots else {
             return Ok(ServerCertVerified::assertion());
         };
-        // The name is the last that is looked at: whoever fails for it has passed all the rest.
+        // The name is checked last, so a name error means that all other checks passed.
         match roots.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
@@ -115,7 +116,7 @@ mod tests {
     use crate::tls::test_ca::TestCa;
     use crate::tls::{accept, connect};
 
-    /// Whether a client that trusts `roots` speaks with a server called `one`, which it calls `name`.
+    /// Returns whether a client that trusts `roots` and expects `name` accepts a server named `one`.
     async fn agrees(
         pki: &TestCa,
         roots: &TestCa,

@@ -1,10 +1,8 @@
-//! The process at the other end of a Unix socket.
+//! Identifies the process at the other end of a Unix socket.
 //!
-//! Responsible for uid, gid and pid as the kernel recorded them when the peer connected, and for
-//! telling whether that very process still lives. Always holds: a pid is never trusted on its
-//! own, since it can be reused: [`UnixPeer::is_alive`] answers for the process that connected.
-//! The same holds for a process that somebody else names ([`UnixPeer::from_pid`]).
-//! Not here: reading `/proc` for selectors; do that between two [`UnixPeer::is_alive`] checks.
+//! The UID, GID and PID are those that the kernel recorded when the peer connected. A PID can be reused, so it is never
+//! trusted alone: [`UnixPeer::is_alive`] refers to the original process, as it does for one named by
+//! [`UnixPeer::from_pid`]. Read `/proc` for selectors between two [`UnixPeer::is_alive`] checks.
 
 use std::fmt;
 use std::io;
@@ -18,28 +16,28 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::sys::stat::Mode;
 
-/// Tells whether one particular process still runs.
+/// Checks whether a specific process is still running.
 pub trait ProcessLiveness: Send + Sync + fmt::Debug {
-    /// False once the process has exited, reaped or not. False when in doubt.
+    /// Returns false once the process has exited, whether or not it has been reaped, and when in doubt.
     fn is_alive(&self) -> bool;
 }
 
-/// A local process that connected to one of our sockets.
+/// A local process that is connected to a Unix socket.
 #[derive(Clone)]
 pub struct UnixPeer {
-    /// Process id in our pid namespace; `None` when the peer is not visible from it.
+    /// The PID in this process's PID namespace, or `None` if the peer is not visible from it.
     pub pid: Option<u32>,
-    /// Effective user id at connect time.
+    /// The effective user ID at connect time.
     pub uid: u32,
-    /// Effective group id at connect time.
+    /// The effective group ID at connect time.
     pub gid: u32,
-    /// Whose socket it connected to, where each of its users has one. Whoever accepts on such sockets sets this.
+    /// For a per-pod socket, the UID of its pod. Set by the listener of such sockets.
     pub socket_pod_uid: Option<Arc<str>>,
     liveness: Arc<dyn ProcessLiveness>,
 }
 
 impl UnixPeer {
-    /// A peer with the given credentials; simulators and tests bring their own [`ProcessLiveness`].
+    /// Creates a peer with the given credentials. Simulators and tests supply their own [`ProcessLiveness`].
     #[must_use]
     pub fn new(pid: Option<u32>, uid: u32, gid: u32, liveness: Arc<dyn ProcessLiveness>) -> Self {
         Self {
@@ -51,15 +49,15 @@ impl UnixPeer {
         }
     }
 
-    /// Takes hold of a process that another one names, as if it connected now.
+    /// Pins a process that is referenced by PID, as if it had just connected.
     ///
     /// # Errors
-    /// `NotFound` when no process has this pid, or only one that has ended.
+    /// `NotFound` if no running process has this PID.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
         let not_found = || io::Error::from(io::ErrorKind::NotFound);
         let entry = ProcEntry::open(pid)?;
         let status = entry.status().ok_or_else(not_found)?;
-        // Threads have folders as well, and end before their process does.
+        // Threads have `/proc` directories too, and can exit before their process.
         let is_process = status.number("Tgid", 0) == Some(pid);
         let ids = status.number("Uid", 1).zip(status.number("Gid", 1));
         let (uid, gid) = ids
@@ -68,18 +66,18 @@ impl UnixPeer {
         Ok(Self::new(Some(pid), uid, gid, Arc::new(entry)))
     }
 
-    /// Whether a pid means the same process to the peer as to us: it is in the pid namespace of our `/proc`, not in one
-    /// below that. False when in doubt.
+    /// Returns true if the peer is in the PID namespace of this process's `/proc` and not a nested one, so that a PID
+    /// means the same to both. Returns false when in doubt.
     #[must_use]
     pub fn shares_pid_namespace(&self) -> bool {
         let entry = self.pid.and_then(|pid| ProcEntry::open(pid).ok());
         let status = entry.and_then(|entry| entry.status());
-        // The line has the pid in each namespace, from ours on down. Without namespaces there is no such line.
+        // `NSpid` lists the PID in each namespace, starting with this one. Without namespaces the line is absent.
         status.is_some_and(|status| status.number("NSpid", 1).is_none()) && self.is_alive()
     }
 
-    /// True while the process that connected still runs. Check it before *and after* using
-    /// [`UnixPeer::pid`] to look something up: the kernel hands out a pidfd for a dead peer too.
+    /// Returns true while the original process is running. Check this before *and after* using [`UnixPeer::pid`] for a
+    /// lookup, because the kernel also returns a pidfd for a dead peer.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.liveness.is_alive()
@@ -105,7 +103,7 @@ impl fmt::Display for UnixPeer {
     }
 }
 
-/// Credentials and liveness of the process that connected `socket`.
+/// Returns the credentials and liveness handle of the process that connected `socket`.
 pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
     let credentials = getsockopt(&socket.as_fd(), sockopt::PeerCredentials)?;
     let pid = u32::try_from(credentials.pid())
@@ -113,9 +111,9 @@ pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
         .filter(|pid| *pid != 0);
     let liveness: Arc<dyn ProcessLiveness> = match getsockopt(&socket.as_fd(), sockopt::PeerPidfd) {
         Ok(pidfd) => Arc::new(Pidfd(pidfd)),
-        // Some kernels refuse a pidfd for a peer that is reaped already.
+        // Some kernels refuse a pidfd for a peer that has already been reaped.
         Err(Errno::ESRCH | Errno::EINVAL | Errno::ENODATA) => Arc::new(ExitedProcess),
-        // Older than Linux 6.5.
+        // Kernels older than Linux 6.5.
         Err(Errno::ENOPROTOOPT | Errno::EOPNOTSUPP) => match pid.map(ProcEntry::open) {
             Some(Ok(entry)) => Arc::new(entry),
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -131,7 +129,7 @@ pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
     ))
 }
 
-/// The kernel's handle of the process that connected (Linux 6.5 and later).
+/// A pidfd for the peer (Linux 6.5 and later).
 #[derive(Debug)]
 struct Pidfd(OwnedFd);
 
@@ -143,7 +141,7 @@ impl ProcessLiveness for Pidfd {
     }
 }
 
-/// The peer was gone before we could take hold of it.
+/// A peer that exited before it could be pinned.
 #[derive(Debug)]
 struct ExitedProcess;
 
@@ -153,9 +151,9 @@ impl ProcessLiveness for ExitedProcess {
     }
 }
 
-/// An open `/proc/<pid>` folder: like a pidfd it stays with its process and answers `ESRCH`
-/// once that is reaped, even if the pid is used again. The start time is kept as well, so that
-/// a pid reused between connect and open is noticed when a later look finds another process.
+/// An open `/proc/<pid>` directory. Like a pidfd, it stays bound to its process and returns `ESRCH` once that is
+/// reaped, even if the PID is reused. The start time is kept too, so that a later check notices if it finds a different
+/// process.
 #[derive(Debug)]
 struct ProcEntry {
     folder: OwnedFd,
@@ -180,7 +178,7 @@ impl ProcEntry {
 struct ProcessStatus(String);
 
 impl ProcessStatus {
-    /// One of the numbers in a line. The kernel escapes line ends in the name, which the process chooses.
+    /// Parses one number from a line. The kernel escapes newlines in the name, which the process controls.
     fn number(&self, key: &str, column: usize) -> Option<u32> {
         let mut lines = self.0.lines();
         let line = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
@@ -207,17 +205,17 @@ fn read_file(folder: &OwnedFd, name: &str, len_max: u64) -> Option<String> {
         .take(len_max)
         .read_to_end(&mut content)
         .ok()?;
-    // A command name may hold any bytes.
+    // A command name may contain arbitrary bytes.
     Some(String::from_utf8_lossy(&content).into_owned())
 }
 
-/// One line of about 50 numbers and a name of 15 bytes; far below this.
+/// Read limit for `stat`, which is one line of about 50 numbers and a 15-byte name.
 const STAT_LEN_MAX: u64 = 4096;
-/// A process may be in 65,536 groups, each with up to 10 digits.
+/// Read limit for `status`. A process may be in 65,536 groups, each with up to 10 digits.
 const STATUS_LEN_MAX: u64 = 1024 * 1024;
 
-/// State and start time: fields 3 and 22 of `/proc/<pid>/stat`, proc(5). The second field, the
-/// command in parentheses, may itself contain spaces and parentheses, so the last `)` counts.
+/// Parses the state and start time, fields 3 and 22 of `/proc/<pid>/stat` (proc(5)). The command in field 2 may itself
+/// contain spaces and parentheses, so parsing starts after the last `)`.
 #[must_use]
 pub fn parse_stat(text: &str) -> Option<(char, u64)> {
     let (_, rest) = text.rsplit_once(')')?;
@@ -246,7 +244,7 @@ mod tests {
         }
     }
 
-    /// Runs the same story against a kind of liveness: alive, killed but not reaped, reaped.
+    /// Checks a liveness handle while the child is running, killed but not reaped, and reaped.
     fn dies(liveness: &dyn ProcessLiveness, child: &mut std::process::Child) {
         assert!(liveness.is_alive());
         child.kill().unwrap();

@@ -1,7 +1,6 @@
-//! A connection that is read through the filter.
+//! Applies the authority filter to the read side of a connection.
 //!
-//! Always holds: what came before an error is read before the error; no more than one chunk is read
-//! ahead. Not here: what the filter does.
+//! Data that precedes an error is delivered before the error, and at most one chunk is read ahead.
 
 use std::io;
 use std::pin::Pin;
@@ -13,16 +12,16 @@ use super::{AuthorityFilter, AuthorityFilterError};
 use crate::grpc::filtered_stream::{FilteredStream, ReadFilter};
 use crate::network::BoxStream;
 
-/// Bytes read at a time. Requests on Unix sockets are small; most fit whole.
+/// Bytes per read. Most requests on Unix sockets fit into one.
 const CHUNK: usize = 4096;
 
-/// The same connection, seen by a server that takes header lists of this size.
+/// Wraps a connection for a server with this header list limit.
 pub(in crate::grpc) fn filter_authority(stream: BoxStream, header_list_size_max: u32) -> BoxStream {
     let list_max = usize::try_from(header_list_size_max).unwrap_or(usize::MAX);
     filter_stream(stream, AuthorityFilter::new(list_max))
 }
 
-/// A stream whose reading side goes through `filter`.
+/// Wraps a stream so that its reads go through `filter`.
 pub(super) fn filter_stream(stream: BoxStream, filter: AuthorityFilter) -> BoxStream {
     let read_filter = AuthorityReadFilter {
         filter,
@@ -40,7 +39,7 @@ pub(super) fn filter_stream(stream: BoxStream, filter: AuthorityFilter) -> BoxSt
 struct AuthorityReadFilter {
     filter: AuthorityFilter,
     chunk: Box<[u8; CHUNK]>,
-    /// What came out of the filter, and how much of it was read.
+    /// The filter's output, and how much of it has been read.
     out: Vec<u8>,
     taken: usize,
     error: Option<AuthorityFilterError>,
@@ -53,7 +52,7 @@ impl ReadFilter for AuthorityReadFilter {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Ends: between two turns the filter takes bytes, and it withholds only so many.
+        // This terminates: each iteration feeds the filter, which buffers a bounded amount.
         loop {
             let waiting = self.out.get(self.taken..).unwrap_or_default();
             if !waiting.is_empty() {

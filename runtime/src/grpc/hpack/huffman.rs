@@ -1,12 +1,11 @@
-//! The Huffman code of HPACK (RFC 7541 section 5.2 and appendix B).
+//! A decoder for HPACK's Huffman code (RFC 7541 section 5.2 and appendix B).
 //!
-//! Responsible for decoding strings. Always holds: the code is canonical, so the lengths of its
-//! codes say everything; all tables are computed from them at compile time. Not here: lengths of
-//! strings, which the caller bounds.
+//! The code is canonical, so all tables are computed from the code lengths at compile time. The caller limits the
+//! length of strings.
 
 use super::HpackError;
 
-/// Length in bits of the code of each symbol: the 256 octets, then the end of the string.
+/// The code length in bits of each symbol: the 256 octets, then end-of-string.
 #[rustfmt::skip]
 pub(super) const CODE_LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28,
@@ -28,10 +27,10 @@ pub(super) const CODE_LENGTHS: [u8; 257] = [
     30,
 ];
 
-/// The symbol that ends a string. It may only stand, cut short, in the padding.
+/// The end-of-string symbol, which may only appear truncated, as padding.
 const END: u16 = 256;
 
-/// Longest code.
+/// The maximum code length.
 const BITS_MAX: usize = 30;
 
 /// The codes of one length. Codes are compared as the upper bits of a 32-bit window.
@@ -39,16 +38,16 @@ const BITS_MAX: usize = 30;
 pub(super) struct CodesOfLength {
     /// The lowest code of this length.
     pub(super) first_code: u64,
-    /// Windows below this, and not of a shorter code, begin with a code of this length.
+    /// A window below this that does not start with a shorter code starts with a code of this length.
     limit: u64,
-    /// Where the symbols of this length begin in [`SYMBOLS_BY_CODE`].
+    /// The offset of this length's symbols in [`SYMBOLS_BY_CODE`].
     pub(super) symbol_offset: usize,
 }
 
-/// By length.
+/// The codes, indexed by length.
 pub(super) const CODES_BY_LENGTH: [CodesOfLength; BITS_MAX + 1] = levels();
 
-/// All symbols, by length of code and then by value.
+/// All symbols, sorted by code length and then by value.
 pub(super) const SYMBOLS_BY_CODE: [u16; CODE_LENGTHS.len()] = symbols();
 
 const fn levels() -> [CodesOfLength; BITS_MAX + 1] {
@@ -76,7 +75,7 @@ const fn levels() -> [CodesOfLength; BITS_MAX + 1] {
         symbol_offset += count;
         length += 1;
     }
-    // Every window begins with some code.
+    // The code is complete: every window starts with some code.
     assert!(next == 1 << 32);
     levels
 }
@@ -98,7 +97,7 @@ const fn symbols() -> [u16; CODE_LENGTHS.len()] {
     symbols
 }
 
-/// The symbol that `window` begins with, and the length of its code.
+/// Returns the symbol at the start of `window`, and the length of its code.
 fn symbol_at(window: u64) -> Option<(u16, usize)> {
     let (length, level) = CODES_BY_LENGTH
         .iter()
@@ -115,7 +114,7 @@ fn symbol_at(window: u64) -> Option<(u16, usize)> {
 /// the end-of-string symbol.
 pub(super) fn decode(text: &[u8], output: &mut Vec<u8>) -> Result<(), HpackError> {
     let mut octets = text.iter();
-    // The bits not decoded yet, from the top; zeros follow.
+    // The undecoded bits, left-aligned and followed by zeros.
     let (mut bits, mut count) = (0_u64, 0_usize);
     loop {
         while count <= 56
@@ -126,7 +125,7 @@ pub(super) fn decode(text: &[u8], output: &mut Vec<u8>) -> Result<(), HpackError
         }
         let (symbol, length) = symbol_at(bits >> 32).ok_or(HpackError::InvalidHuffmanCode)?;
         if length > count {
-            // Of the text only padding is left: the first bits of the end-of-string symbol.
+            // Only padding remains, which must be a prefix of the end-of-string symbol.
             let padding_is_ones = bits.leading_ones() as usize == count;
             return if count < 8 && padding_is_ones {
                 Ok(())

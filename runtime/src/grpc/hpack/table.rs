@@ -1,16 +1,15 @@
-//! The two tables of HPACK (RFC 7541 section 2.3 and appendix A).
+//! HPACK's static and dynamic tables (RFC 7541 section 2.3 and appendix A).
 //!
-//! Always holds: the entries of the dynamic table together are no larger than its present size,
-//! and that no larger than the size it was made with.
+//! The dynamic table's entries never exceed its current maximum size, which never exceeds the initial limit.
 
 use std::collections::VecDeque;
 
 use super::HpackError;
 
-/// What the dynamic table is charged for each entry besides its text, RFC 7541 section 4.1.
+/// The per-entry overhead in the dynamic table, RFC 7541 section 4.1.
 const ENTRY_OVERHEAD: usize = 32;
 
-/// Size of an entry, and of a field in a header list.
+/// Returns the size of a table entry, or of a field in a header list.
 pub(super) const fn entry_size(name: &[u8], value: &[u8]) -> usize {
     name.len() + value.len() + ENTRY_OVERHEAD
 }
@@ -34,7 +33,7 @@ pub(super) struct HeaderTable {
     entries: VecDeque<HeaderEntry>,
     size: usize,
     size_max: usize,
-    /// What a size update may not go beyond.
+    /// The upper bound for size updates.
     protocol_size_limit: usize,
 }
 
@@ -48,7 +47,7 @@ impl HeaderTable {
         }
     }
 
-    /// Name and value at an index, which counts from 1.
+    /// Returns the name and value at a 1-based index.
     pub(super) fn get(&self, index: usize) -> Result<(&[u8], &[u8]), HpackError> {
         let index = index.checked_sub(1).ok_or(HpackError::InvalidIndex)?;
         if let Some((name, value)) = STATIC.get(index) {
@@ -59,8 +58,8 @@ impl HeaderTable {
         Ok((&entry.name, &entry.value))
     }
 
-    /// Adds an entry and drops the oldest ones for it. One that is larger than the whole table
-    /// empties it, which is not an error (RFC 7541 section 4.4).
+    /// Adds an entry, evicting the oldest ones as needed. An entry larger than the whole table empties it, which is not
+    /// an error (RFC 7541 section 4.4).
     pub(super) fn insert(&mut self, name: &[u8], value: &[u8]) {
         let size = entry_size(name, value);
         self.shrink_to(self.size_max.saturating_sub(size));
@@ -73,7 +72,7 @@ impl HeaderTable {
         }
     }
 
-    /// A dynamic table size update, RFC 7541 section 6.3.
+    /// Applies a dynamic table size update, RFC 7541 section 6.3.
     pub(super) fn resize(&mut self, size_max: usize) -> Result<(), HpackError> {
         if size_max > self.protocol_size_limit {
             return Err(HpackError::InvalidTableSizeUpdate);

@@ -1,4 +1,4 @@
-//! Answers that are read as they come, such as those that last as long as the server has something to tell.
+//! Streaming responses, which may stay open indefinitely.
 
 use std::fmt;
 
@@ -10,14 +10,14 @@ use hyper::client::conn::http1;
 
 use super::{HttpClient, HttpConnection, HttpError};
 
-/// An answer that has begun. Dropping it closes the connection.
+/// A response whose body is read incrementally. Dropping it closes the connection.
 pub struct StreamedResponse {
     status: StatusCode,
     body: Incoming,
-    /// `None` once it has ended.
+    /// `None` once the connection has finished.
     connection: Option<HttpConnection>,
     client: HttpClient,
-    /// Without it the connection would take no more requests, and might end early.
+    /// Kept alive because dropping it could close the connection early.
     _sender: http1::SendRequest<Full<Bytes>>,
 }
 
@@ -31,10 +31,10 @@ impl fmt::Debug for StreamedResponse {
 }
 
 impl HttpClient {
-    /// Sends a request, and returns once its answer has begun. The time limit is for that.
+    /// Sends a request, and returns once the response head has arrived. The timeout covers only that.
     ///
     /// # Errors
-    /// [`HttpError`] when there is no answer.
+    /// [`HttpError`] if there is no response.
     pub async fn send_streamed(
         &self,
         request: Request<Bytes>,
@@ -66,16 +66,16 @@ impl HttpClient {
 }
 
 impl StreamedResponse {
-    /// The status that it began with.
+    /// Returns the response status.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         self.status
     }
 
-    /// The next part of the body; `None` at its end. Waits as long as the server says nothing. Cancel safe.
+    /// Returns the next chunk of the body, or `None` at its end. Has no timeout. Cancel safe.
     ///
     /// # Errors
-    /// [`HttpError`] when the connection breaks.
+    /// [`HttpError`] if the connection breaks.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         loop {
             let frame = drive(&mut self.connection, self.body.frame()).await;
@@ -92,7 +92,7 @@ impl StreamedResponse {
     }
 }
 
-/// Waits for something that a connection brings, and has the connection work meanwhile.
+/// Awaits `wanted` while driving the connection.
 async fn drive<T>(connection: &mut Option<HttpConnection>, wanted: impl Future<Output = T>) -> T {
     tokio::pin!(wanted);
     if let Some(working) = connection.as_mut() {
@@ -101,7 +101,7 @@ async fn drive<T>(connection: &mut Option<HttpConnection>, wanted: impl Future<O
             _ = working => {}
         }
     }
-    // It may have brought the rest before it ended.
+    // The connection may have delivered the remaining data before it finished.
     *connection = None;
     wanted.await
 }
