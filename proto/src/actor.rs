@@ -1,10 +1,10 @@
-//! Who a command in the replicated log is by.
+//! Constructors for the actor of a replicated command.
 
 use crate::mintmark::raft::v1::Actor;
 use crate::mintmark::raft::v1::actor::Kind;
 
 impl Actor {
-    /// A server, by itself.
+    /// Returns the actor for a server acting on its own behalf.
     #[must_use]
     pub fn server(node_id: u64) -> Self {
         Self {
@@ -14,7 +14,7 @@ impl Actor {
         }
     }
 
-    /// Somebody with roles, by SPIFFE ID, and the hash of the key that an operator's SVID is for.
+    /// Returns the actor for a role holder. `key_hash` is the hash of the SVID's key if the holder is an operator.
     #[must_use]
     pub fn operator(spiffe_id: String, key_hash: Option<&[u8; 32]>) -> Self {
         Self {

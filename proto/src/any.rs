@@ -1,8 +1,6 @@
-//! Messages inside others, as an `Any`.
+//! Packs messages into `google.protobuf.Any`.
 //!
-//! Responsible for: the type URLs by which peers know such a message.
-//! Always holds: only messages that are sent in this way have one.
-//! Not here: what the messages mean.
+//! Type URLs are defined only for the messages that are sent this way.
 
 use prost::{Message, Name};
 use prost_types::Any;
@@ -12,7 +10,7 @@ use crate::google::rpc::{ErrorInfo, RetryInfo};
 use crate::spiffe::broker::{KubernetesObjectReference, WorkloadPidReference};
 use crate::spire::types::PermissionDeniedDetails;
 
-/// Puts a message into an `Any`.
+/// Packs a message into an `Any`.
 #[must_use]
 pub fn to_any<M: Message + Name>(message: &M) -> Any {
     Any {

@@ -1,11 +1,9 @@
-//! Between wire messages and the types of `mintmark-identity`.
+//! Conversions between wire messages and the types of `mintmark-identity`, kept together so that each field's rule is
+//! defined once.
 //!
-//! Responsible for: every such conversion, so that a rule about a field is
-//! written once.
-//! Always holds: a message that breaks a rule gives a [`ConvertError`] that names
-//! the field; converting out and back gives an equal value; output never fails.
-//! Not here: rules that need the trust domain or the replicated state
-//! (`RegistrationEntry::validate`, `ca-server`).
+//! An invalid message yields a [`ConvertError`] that names the field. Conversion to the wire never fails, and a round
+//! trip gives an equal value. Rules that depend on the trust domain or the replicated state are in
+//! `RegistrationEntry::validate` and `ca-server`.
 
 use std::time::Duration;
 
@@ -31,75 +29,75 @@ pub mod svid;
 mod token_issuer;
 mod workload_secret;
 
-/// A field of a message holds what it must not hold.
+/// A message has an invalid field.
 #[derive(Debug, thiserror::Error)]
 #[error("field {field} is not acceptable")]
 pub struct ConvertError {
     /// Path of the field in the message, such as `selectors[2].value`.
     pub field: String,
-    /// The rule that it breaks.
+    /// The reason why the field is invalid.
     #[source]
     pub reason: FieldProblem,
 }
 
-/// The rule that a field breaks.
+/// The reason why a field is invalid.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FieldProblem {
-    /// The field is not set and has no meaning when unset.
+    /// A required field is not set.
     #[error("it is missing")]
     Missing,
-    /// A number that counts or dates something is below zero.
+    /// A count or timestamp is negative.
     #[error("it is negative")]
     Negative,
-    /// A time is beyond what can be expressed.
+    /// A timestamp is too large to represent.
     #[error("it is too far in the future")]
     TimestampTooLarge,
-    /// A byte string has another length than its kind has.
+    /// A byte string is too long.
     #[error("it has {actual} bytes; at most {limit} are allowed")]
     TooLong {
-        /// In bytes.
+        /// The length in bytes.
         actual: usize,
-        /// The most that is allowed, in bytes.
+        /// The maximum length in bytes.
         limit: usize,
     },
-    /// A byte string that is not a digest.
+    /// A digest has the wrong length.
     #[error("it has {actual} bytes; a digest has 32")]
     WrongDigestLength {
-        /// In bytes.
+        /// The length in bytes.
         actual: usize,
     },
-    /// A name that an earlier element has already.
+    /// An earlier element has the same name.
     #[error("it is taken by an earlier element")]
     Duplicate,
-    /// A SPIFFE ID or trust domain that breaks a rule of its own.
+    /// An invalid SPIFFE ID or trust domain.
     #[error(transparent)]
     SpiffeId(#[from] SpiffeIdError),
-    /// A selector that breaks a rule of its own.
+    /// An invalid selector.
     #[error(transparent)]
     Selector(#[from] SelectorError),
-    /// An entry ID that breaks a rule of its own.
+    /// An invalid entry ID.
     #[error(transparent)]
     EntryId(#[from] EntryIdError),
-    /// The ID of an operator or a grant that is none.
+    /// An invalid operator or grant ID.
     #[error(transparent)]
     RandomId(#[from] RandomIdError),
-    /// A scope that breaks a rule of its own.
+    /// An invalid scope.
     #[error(transparent)]
     Scope(#[from] ScopeError),
-    /// The name of a secret that breaks a rule of its own.
+    /// An invalid secret name.
     #[error(transparent)]
     SecretName(#[from] SecretNameError),
-    /// A certificate that cannot be an anchor.
+    /// A certificate that cannot be used as a trust anchor.
     #[error(transparent)]
     Anchor(#[from] AnchorError),
-    /// A key that cannot verify tokens.
+    /// A key that cannot be used to verify tokens.
     #[error(transparent)]
     JwtAuthority(#[from] JwtAuthorityError),
-    /// A URL that is not one of a bundle endpoint.
+    /// An invalid bundle endpoint URL.
     #[error("it {0}")]
     EndpointUrl(#[from] EndpointUrlError),
-    /// A profile of a bundle endpoint that breaks a rule of its own.
+    /// An invalid bundle endpoint profile.
     #[error(transparent)]
     EndpointProfile(#[from] EndpointProfileError),
 }
@@ -112,15 +110,14 @@ impl ConvertError {
         }
     }
 
-    /// The same fault, seen from the message that holds this one in `parent_field`.
+    /// Prefixes the field path with `parent_field`, the field of the enclosing message.
     #[must_use]
     pub fn with_parent_field(mut self, parent_field: &str) -> Self {
         self.field = format!("{parent_field}.{}", self.field);
         self
     }
 
-    /// Field, rule and what is behind it in one line, for the message of a gRPC
-    /// status.
+    /// Formats the field, the reason and its causes as one line, for a gRPC status message.
     #[must_use]
     pub fn full_message(&self) -> String {
         let mut line = format!("{}: {}", self.field, self.reason);
@@ -134,7 +131,7 @@ impl ConvertError {
     }
 }
 
-/// Converts a message field that has to be set.
+/// Converts a required message field.
 fn required<'a, W, T>(field: &str, value: Option<&'a W>) -> Result<T, ConvertError>
 where
     T: TryFrom<&'a W, Error = ConvertError>,
@@ -143,7 +140,7 @@ where
     T::try_from(value).map_err(|error| error.with_parent_field(field))
 }
 
-/// Converts each element of a list, naming the position of a bad one.
+/// Converts each element of a list. An error includes the element's index.
 fn each<'a, W: 'a, T, C>(
     field: &str,
     values: impl IntoIterator<Item = &'a W>,
@@ -166,10 +163,10 @@ where
         .collect()
 }
 
-/// The last second that [`Timestamp`] can express.
+/// The largest second that [`Timestamp`] can represent.
 const LAST_SECOND: i64 = i64::MAX / 1_000;
 
-/// A time in seconds that is always set.
+/// Converts a required timestamp in seconds.
 fn seconds(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
     match value {
         ..0 => Err(ConvertError::new(field, FieldProblem::Negative)),
@@ -178,13 +175,13 @@ fn seconds(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
     }
 }
 
-/// A time in seconds where 0 stands for "never".
+/// Converts a timestamp in seconds, where 0 means "never".
 fn optional_seconds(field: &str, value: i64) -> Result<Option<Timestamp>, ConvertError> {
     let time = seconds(field, value)?;
     Ok((value != 0).then_some(time))
 }
 
-/// A time in milliseconds that is always set.
+/// Converts a required timestamp in milliseconds.
 fn millis(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
     match value {
         ..0 => Err(ConvertError::new(field, FieldProblem::Negative)),
@@ -192,13 +189,13 @@ fn millis(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
     }
 }
 
-/// A time in milliseconds where 0 stands for "never".
+/// Converts a timestamp in milliseconds, where 0 means "never".
 fn optional_millis(field: &str, value: i64) -> Result<Option<Timestamp>, ConvertError> {
     let time = millis(field, value)?;
     Ok((value != 0).then_some(time))
 }
 
-/// A duration in seconds where 0 stands for "the default".
+/// Converts a duration in seconds, where 0 means "the default".
 fn optional_ttl(seconds: u64) -> Option<Duration> {
     (seconds != 0).then(|| Duration::from_secs(seconds))
 }

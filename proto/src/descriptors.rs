@@ -1,9 +1,6 @@
-//! File descriptor sets, for reflection.
+//! File descriptor sets for gRPC reflection.
 //!
-//! Responsible for: what a server may tell about the services it offers.
-//! Always holds: each set is complete (it holds its imports) and was made from
-//! the same sources as the code.
-//! Not here: which socket offers reflection at all.
+//! Each set includes its imports, and is generated from the same sources as the code.
 
 /// The SPIFFE Workload API.
 pub const WORKLOAD_API: &[u8] = include_bytes!("gen/descriptors/workload_api.bin");
@@ -11,12 +8,12 @@ pub const WORKLOAD_API: &[u8] = include_bytes!("gen/descriptors/workload_api.bin
 pub const BROKER_API: &[u8] = include_bytes!("gen/descriptors/broker_api.bin");
 /// SPIRE's server API.
 pub const SPIRE_SERVER_API: &[u8] = include_bytes!("gen/descriptors/spire_server_api.bin");
-/// Envoy's secret discovery, with the error details of `google.rpc`.
+/// Envoy's Secret Discovery Service, with the error details of `google.rpc`.
 pub const ENVOY_SDS: &[u8] = include_bytes!("gen/descriptors/envoy_sds.bin");
-/// Our own protocols.
+/// Mintmark's own protocols.
 pub const MINTMARK: &[u8] = include_bytes!("gen/descriptors/mintmark.bin");
 
-/// Every set.
+/// All descriptor sets.
 pub const ALL: [&[u8]; 5] = [
     WORKLOAD_API,
     BROKER_API,

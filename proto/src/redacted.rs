@@ -1,11 +1,7 @@
-//! `Debug` for messages that hold keys or tokens.
+//! `Debug` implementations for messages that contain keys or tokens, so that a stray `{:?}` leaks nothing.
 //!
-//! Responsible for: printing such a message without its secrets, so that an
-//! unconsidered `{:?}` leaks nothing.
-//! Always holds: of a secret only its length is printed; whatever else the
-//! message holds is printed as usual.
-//! Not here: which messages these are (`SECRET` in
-//! `examples/regenerate/generate.rs`; one that is missing here does not compile).
+//! A secret field is printed as its length, and all other fields as usual. The messages are listed in `SECRET` in
+//! `examples/regenerate/generate.rs`; a listed message without an implementation here fails to compile.
 
 use std::fmt::{Debug, Formatter, Result};
 
@@ -26,7 +22,7 @@ use crate::spiffe::workload;
 use crate::spire::agent::CreateJoinTokenRequest;
 use crate::spire::types;
 
-/// Stands in for a secret.
+/// Prints the length of a secret in place of its value.
 struct Redacted(usize);
 
 impl Debug for Redacted {
@@ -35,7 +31,7 @@ impl Debug for Redacted {
     }
 }
 
-/// An `Any` whose content may be secret.
+/// An `Any` whose contents may be secret.
 struct RedactedAny<'a>(&'a prost_types::Any);
 
 impl Debug for RedactedAny<'_> {

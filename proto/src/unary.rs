@@ -1,9 +1,8 @@
-//! One implementation for all unary methods of gRPC servers.
+//! A single, type-erased implementation of all unary gRPC methods.
 //!
-//! Responsible for: calling tonic with types that are the same for every method. tonic is generic over request and
-//! response, so a server with 150 methods would compile it 150 times.
-//! Always holds: callers get the answers that tonic's own codec gives, also for a message that cannot be decoded.
-//! Not here: streaming methods, which are few and stay as tonic generates them.
+//! tonic is generic over the request and response types, so a server with 150 methods would otherwise compile it 150
+//! times. Responses are identical to those of tonic's own codec, including for undecodable messages. The few streaming
+//! methods remain as tonic generates them.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -22,7 +21,7 @@ type MethodFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Statu
 type Handler = Box<dyn Fn(Request<Bytes>) -> MethodFuture<'static, BoxedMessage> + Send>;
 type BoxedMessage = Box<dyn EncodableMessage>;
 
-/// Answers an HTTP request with a method of a generated server, within that server's limits.
+/// Serves an HTTP request with a method of a generated server, applying that server's limits.
 macro_rules! serve {
     ($server:ident, $request:ident, $method:expr) => {{
         let grpc = tonic::server::Grpc::new(crate::unary::UntypedCodec)
@@ -42,7 +41,7 @@ macro_rules! serve {
 }
 pub(crate) use serve;
 
-/// The only part that is compiled once per method.
+/// Wraps a method as a `Handler`. This is the only part that is compiled once per method.
 pub(crate) fn handler_for<S, In, Out>(
     service: &Arc<S>,
     method: for<'a> fn(&'a S, Request<In>) -> MethodFuture<'a, Out>,
@@ -77,7 +76,7 @@ where
     Box::pin(async move { Ok(grpc.unary(HandlerService(handler), request).await) })
 }
 
-/// gRPC's list of status codes gives this one to a request that cannot be parsed.
+/// The gRPC specification assigns `INTERNAL` to a request that cannot be parsed.
 fn undecodable(error: prost::DecodeError) -> Status {
     Status::internal(error.to_string())
 }
@@ -93,7 +92,7 @@ impl UnaryService<Bytes> for HandlerService {
     }
 }
 
-/// The part of [`Message`] that a response needs, as a trait object.
+/// An object-safe subset of [`Message`], for encoding responses.
 pub(crate) trait EncodableMessage: Send {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
 }
@@ -104,7 +103,7 @@ impl<T: Message> EncodableMessage for T {
     }
 }
 
-/// Leaves requests as bytes, and lets responses encode themselves.
+/// A codec that passes requests through as bytes, and lets responses encode themselves.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UntypedCodec;
 
@@ -152,7 +151,7 @@ mod tests {
     use super::*;
     use crate::spire::logger::logger_server::{Logger, LoggerServer};
 
-    /// Answers every request that reaches it with `Unimplemented`.
+    /// Responds to every request with `Unimplemented`.
     struct Stub;
 
     impl Logger for Stub {}
@@ -169,7 +168,7 @@ mod tests {
 
     #[test]
     fn only_a_valid_message_within_the_limit_reaches_its_method() {
-        // A flag for compression, four bytes of length, and the message.
+        // A compression flag, a four-byte length, and the message.
         let (empty, undecodable, too_long) =
             ("\0\0\0\0\0", "\0\0\0\0\x01\x0f", "\0\0\0\0\x05aaaaa");
         assert_eq!(code_for(empty), Some(Code::Unimplemented));

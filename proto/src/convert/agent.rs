@@ -1,9 +1,7 @@
-//! Attested nodes.
+//! Converts attested nodes (`mintmark.state.v1.AttestedNode`) for SPIRE's API.
 //!
-//! Responsible for: a node's record as SPIRE's API shows it.
-//! Always holds: an absent mask means every field; the ID is always shown; a
-//! banned agent shows no serial number, for SPIRE's clients tell a ban by that.
-//! Not here: the record itself (`mintmark.state.v1.AttestedNode`).
+//! An absent mask selects every field, and the ID is always included. A banned agent has no serial number, because that
+//! is how SPIRE's clients detect a ban.
 
 use mintmark_identity::clock::Timestamp;
 
@@ -12,13 +10,13 @@ use super::{ConvertError, FieldProblem};
 use crate::mintmark::state::v1::AttestedNode;
 use crate::spire::types;
 
-/// The longest serial number in bytes.
+/// Maximum length of a serial number in bytes.
 const SERIAL_MAX: usize = 16;
 
-/// A node's record as the API shows it, with the fields of `mask`.
+/// Converts a node's record, keeping the fields selected by `mask`.
 ///
 /// # Errors
-/// [`ConvertError`] that names the field of the record.
+/// [`ConvertError`] if a field of the record is invalid.
 pub fn agent_to_spire(
     node: &AttestedNode,
     mask: Option<&types::AgentMask>,
@@ -47,7 +45,7 @@ pub fn agent_to_spire(
     Ok(agent)
 }
 
-/// Empties the fields of `agent` that `mask` does not name.
+/// Clears the fields of `agent` that `mask` does not select.
 pub fn mask_spire_agent(agent: &mut types::Agent, mask: &types::AgentMask) {
     if !mask.attestation_type {
         agent.attestation_type.clear();
@@ -65,7 +63,7 @@ pub fn mask_spire_agent(agent: &mut types::Agent, mask: &types::AgentMask) {
     agent.can_reattest &= mask.can_reattest;
 }
 
-/// A serial number as SPIRE prints it: a decimal number; empty for none.
+/// Formats a serial number in decimal, as SPIRE does. An absent one gives an empty string.
 fn decimal(field: &str, serial: &[u8]) -> Result<String, ConvertError> {
     if serial.is_empty() {
         return Ok(String::new());

@@ -1,8 +1,6 @@
-//! API keys as records of the replicated state.
+//! Converts API keys to and from `mintmark.state.v1.ApiKey` and `KeyedSecret`.
 //!
-//! Responsible for: `mintmark.state.v1.ApiKey` and `KeyedSecret`.
-//! Always holds: what is read was written by the same rules.
-//! Not here: the rules of one key (`mintmark_identity::api_key`).
+//! Records are assumed to have been written by the same rules, which `mintmark_identity::api_key` defines.
 
 use mintmark_identity::api_key::{ApiKey, HashedSecret};
 use mintmark_identity::operator::OperatorId;

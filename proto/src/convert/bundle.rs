@@ -1,11 +1,7 @@
-//! Trust bundles.
+//! Converts [`Bundle`] and its authorities for SPIRE's API and the replicated state.
 //!
-//! Responsible for: [`Bundle`] and its authorities in SPIRE's API and in the
-//! replicated state.
-//! Always holds: an absent mask means every field; the trust domain is always
-//! shown; a `kid` names one key of a bundle, of whatever kind.
-//! Not here: the bundle document (`mintmark_identity::bundle::document`), and
-//! which authorities of the state are in the bundle (`ca-server`).
+//! An absent mask selects every field, and the trust domain is always included. A `kid` is unique across all key types
+//! of a bundle. The JSON document format is in `mintmark_identity::bundle::document`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,11 +23,10 @@ impl From<&BundleCertificate> for types::X509Certificate {
     }
 }
 
-/// The anchors that one field of SPIRE's API holds: it may concatenate several
-/// certificates.
+/// Parses the trust anchors in one field of SPIRE's API, which may contain several concatenated certificates.
 ///
 /// # Errors
-/// [`ConvertError`] that names `asn1`.
+/// [`ConvertError`] if `asn1` is empty or invalid.
 pub fn anchors_from_spire(
     wire: &types::X509Certificate,
 ) -> Result<Vec<BundleCertificate>, ConvertError> {
@@ -109,7 +104,7 @@ impl TryFrom<&state::Authority> for BundleCertificate {
     type Error = ConvertError;
 
     fn try_from(wire: &state::Authority) -> Result<Self, Self::Error> {
-        // Below an upstream authority, others rely on its root, which may have signed more than this one.
+        // With an upstream CA, relying parties trust its root, which may have signed other authorities too.
         let root = wire.upstream_chain.last();
         let mut anchor = Self::parse(root.unwrap_or(&wire.certificate))
             .map_err(|error| ConvertError::new("certificate", error))?;
@@ -134,7 +129,7 @@ impl TryFrom<&state::Authority> for JwtAuthority {
     }
 }
 
-/// A bundle as the API shows it, with the fields of `mask`.
+/// Converts a bundle for SPIRE's API, keeping the fields selected by `mask`.
 #[must_use]
 pub fn bundle_to_spire(bundle: &Bundle, mask: Option<&types::BundleMask>) -> types::Bundle {
     let mut wire = types::Bundle {
@@ -153,7 +148,7 @@ pub fn bundle_to_spire(bundle: &Bundle, mask: Option<&types::BundleMask>) -> typ
     wire
 }
 
-/// Empties the fields of `wire` that `mask` does not name.
+/// Clears the fields of `wire` that `mask` does not select.
 pub fn mask_spire_bundle(wire: &mut types::Bundle, mask: &types::BundleMask) {
     if !mask.x509_authorities {
         wire.x509_authorities.clear();
@@ -205,7 +200,7 @@ impl TryFrom<&types::Bundle> for Bundle {
     }
 }
 
-/// Makes an authority; a fault is that of `kid_field` or of `key_field`.
+/// Parses a token authority, attributing an error to `kid_field` or `key_field`.
 fn token_authority(
     kid_field: &str,
     kid: &str,
@@ -222,7 +217,7 @@ fn token_authority(
     })
 }
 
-/// Refuses a `kid` that stands for two keys: a token would not say which.
+/// Rejects duplicate `kid`s, which would make a token's key ambiguous.
 fn check_kids(jwt: &[JwtAuthority], wit: &[JwtAuthority]) -> Result<(), ConvertError> {
     let mut seen = BTreeSet::new();
     for (field, authorities) in [("jwt_authorities", jwt), ("wit_authorities", wit)] {

@@ -1,11 +1,8 @@
-//! Registration entries.
+//! Converts [`RegistrationEntry`](mintmark_identity::entry::RegistrationEntry) for the replicated state and for SPIRE's
+//! API, including its field masks.
 //!
-//! Responsible for: [`RegistrationEntry`](mintmark_identity::entry::RegistrationEntry)
-//! in the replicated state and in SPIRE's API, with the masks of the latter.
-//! Always holds: what `mintmark.state.v1` holds comes back unchanged; lists that
-//! are sets are written in order, so that equal entries encode to equal bytes.
-//! Not here: which entries are acceptable in a trust domain
-//! (`RegistrationEntry::validate`).
+//! The `mintmark.state.v1` form round-trips unchanged. Sets are written in sorted order, so that equal entries encode
+//! to equal bytes. `RegistrationEntry::validate` checks whether an entry is valid in a trust domain.
 
 mod spire;
 mod state;

@@ -1,8 +1,6 @@
-//! Where the bundles of other trust domains are fetched.
+//! Converts [`BundleEndpoint`] for SPIRE's API and the replicated state.
 //!
-//! Responsible for: [`BundleEndpoint`] in SPIRE's API and in the replicated state.
-//! Always holds: an absent mask means every field; a profile that is absent is missing, not guessed.
-//! Not here: the bundles themselves (`bundle`).
+//! An absent mask selects every field. A missing profile is an error and is never inferred.
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
@@ -50,10 +48,10 @@ fn parse_url(field: &str, url: &str) -> Result<EndpointUrl, ConvertError> {
     }
 }
 
-/// The endpoint in a relationship of SPIRE's API. What `mask` does not name stays as it is in `current_endpoint`.
+/// Parses the endpoint of a SPIRE relationship. Fields that `mask` does not select are taken from `current_endpoint`.
 ///
 /// # Errors
-/// [`ConvertError`] that names the field.
+/// [`ConvertError`] if a field is invalid.
 pub fn endpoint_from_spire(
     wire: &types::FederationRelationship,
     mask: Option<&types::FederationRelationshipMask>,
@@ -86,7 +84,7 @@ fn profile_from_spire(
     }
 }
 
-/// A relationship as SPIRE's API shows it, with the fields of `mask`.
+/// Converts a relationship for SPIRE's API, keeping the fields selected by `mask`.
 #[must_use]
 pub fn relationship_to_spire(
     trust_domain: &TrustDomain,

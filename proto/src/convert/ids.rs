@@ -1,8 +1,6 @@
-//! SPIFFE IDs, trust domains, entry IDs and selectors.
+//! Converts SPIFFE IDs, trust domains, entry IDs and selectors.
 //!
-//! Responsible for: SPIRE's two-part SPIFFE ID, and selectors of both protocols.
-//! Always holds: nothing is folded or normalised to make it fit.
-//! Not here: the rules themselves (`mintmark_identity::spiffe_id`, `::selector`).
+//! Values are validated by `mintmark_identity::spiffe_id` and `::selector`, and are never case-folded or normalized.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +42,7 @@ pub(super) fn parse_entry_id(field: &str, text: &str) -> Result<EntryId, Convert
     EntryId::parse(text).map_err(|error| ConvertError::new(field, error))
 }
 
-/// A list of trust domains as a set.
+/// Parses a list of trust domains into a set.
 pub(super) fn domains_from_names(
     field: &str,
     names: &[String],
@@ -52,7 +50,7 @@ pub(super) fn domains_from_names(
     each(field, names, |name| parse_trust_domain("", name))
 }
 
-/// A set of trust domains as bare names, in order.
+/// Returns the bare names of the trust domains, sorted.
 pub(super) fn domains_to_names(domains: &BTreeSet<TrustDomain>) -> Vec<String> {
     domains
         .iter()
@@ -60,10 +58,10 @@ pub(super) fn domains_to_names(domains: &BTreeSet<TrustDomain>) -> Vec<String> {
         .collect()
 }
 
-/// Parses a trust domain as SPIRE does: a bare name or an ID.
+/// Parses a trust domain as SPIRE does, from a bare name or an ID.
 ///
 /// # Errors
-/// [`ConvertError`] that names `field`.
+/// [`ConvertError`] for `field` if the text is empty or invalid.
 pub fn parse_trust_domain(field: &str, text: &str) -> Result<TrustDomain, ConvertError> {
     if text.is_empty() {
         return Err(ConvertError::new(field, SpiffeIdError::MissingTrustDomain));
@@ -71,7 +69,7 @@ pub fn parse_trust_domain(field: &str, text: &str) -> Result<TrustDomain, Conver
     TrustDomain::from_id_or_name(text).map_err(|error| ConvertError::new(field, error))
 }
 
-/// Makes a selector; `kind_field` is what the protocol calls its kind.
+/// Builds a selector. `kind_field` is the protocol's name for the selector's kind.
 fn selector(kind_field: &str, kind: &str, value: &str) -> Result<Selector, ConvertError> {
     Selector::new(kind, value).map_err(|error| {
         let field = match error {
@@ -116,10 +114,10 @@ impl TryFrom<&state::Selector> for Selector {
     }
 }
 
-/// Selectors of a SPIRE message, as a set.
+/// Parses the selectors of a SPIRE message into a set.
 ///
 /// # Errors
-/// [`ConvertError`] that names `field` and the position.
+/// [`ConvertError`] with `field` and the index of the invalid selector.
 pub fn selectors_from_spire(
     field: &str,
     wire: &[types::Selector],
@@ -127,16 +125,16 @@ pub fn selectors_from_spire(
     each(field, wire, Selector::try_from)
 }
 
-/// A set of selectors for a SPIRE message, in order.
+/// Converts selectors for a SPIRE message, in sorted order.
 #[must_use]
 pub fn selectors_to_spire(selectors: &Selectors) -> Vec<types::Selector> {
     selectors.iter().map(Into::into).collect()
 }
 
-/// Selectors of a state record, as a set.
+/// Parses the selectors of a state record into a set.
 ///
 /// # Errors
-/// [`ConvertError`] that names `field` and the position.
+/// [`ConvertError`] with `field` and the index of the invalid selector.
 pub fn selectors_from_state(
     field: &str,
     wire: &[state::Selector],
@@ -144,7 +142,7 @@ pub fn selectors_from_state(
     each(field, wire, Selector::try_from)
 }
 
-/// A set of selectors for a state record, in order.
+/// Converts selectors for a state record, in sorted order.
 #[must_use]
 pub fn selectors_to_state(selectors: &Selectors) -> Vec<state::Selector> {
     selectors.iter().map(Into::into).collect()

@@ -1,8 +1,7 @@
-//! Operators and grants as records of the replicated state.
+//! Converts operators, grants and roles to and from their `mintmark.state.v1` records.
 //!
-//! Responsible for: `mintmark.state.v1.Operator`, `Grant` and `Role`.
-//! Always holds: what is read was written by the same rules; sets are written in order.
-//! Not here: the rules of one grant or operator (`mintmark_identity::grant`, `::operator`).
+//! Records are assumed to have been written by the same rules, which `mintmark_identity::grant` and `::operator`
+//! define. Sets are written in sorted order.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::{Grant, GrantId};
@@ -26,7 +25,7 @@ impl From<OperatorRole> for pb::Role {
     }
 }
 
-/// A role that stands in a message.
+/// Converts a role, which must be specified.
 fn role(field: &str, wire: pb::Role) -> Result<OperatorRole, ConvertError> {
     match wire {
         pb::Role::Admin => Ok(OperatorRole::Admin),

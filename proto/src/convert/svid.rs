@@ -1,9 +1,6 @@
-//! SVIDs and join tokens.
+//! Converts issued SVIDs and join tokens for SPIRE's API, without verifying them (`mintmark_identity::svid`).
 //!
-//! Responsible for: what SPIRE's API returns of an issuance.
-//! Always holds: times are whole seconds, rounded towards the past, so that no
-//! client believes an SVID to live longer than it does.
-//! Not here: whether an SVID verifies (`mintmark_identity::svid`).
+//! Times are rounded down to whole seconds, so that no client overestimates an SVID's lifetime.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -11,31 +8,31 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use super::{ConvertError, FieldProblem, required, seconds};
 use crate::spire::types;
 
-/// An X.509-SVID with what a client wants to know before it parses it.
+/// An X.509-SVID with the metadata that a client needs without parsing it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct X509SvidRecord {
     /// DER certificates, leaf first; at least one.
     pub chain: Vec<Vec<u8>>,
-    /// Whose it is.
+    /// The SVID's SPIFFE ID.
     pub spiffe_id: SpiffeId,
-    /// When it ends.
+    /// The expiry time.
     pub expires_at: Timestamp,
-    /// The entry's hint; empty for none.
+    /// The entry's hint, or an empty string.
     pub hint: String,
 }
 
-/// A JWT-SVID with what a client wants to know before it parses it.
+/// A JWT-SVID with the metadata that a client needs without parsing it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JwtSvidRecord {
     /// Compact JWS.
     pub token: String,
-    /// Whose it is.
+    /// The SVID's SPIFFE ID.
     pub spiffe_id: SpiffeId,
-    /// When it ends.
+    /// The expiry time.
     pub expires_at: Timestamp,
-    /// When it was signed.
+    /// The time of issuance.
     pub issued_at: Timestamp,
-    /// The entry's hint; empty for none.
+    /// The entry's hint, or an empty string.
     pub hint: String,
 }
 
@@ -110,7 +107,7 @@ impl TryFrom<types::Jwtsvid> for JwtSvidRecord {
     }
 }
 
-/// A join token as the API returns it: the only time that its value is shown.
+/// Builds the API response for a new join token, which is the only time that its value is revealed.
 #[must_use]
 pub fn join_token_to_spire(token: &str, expires_at: Timestamp) -> types::JoinToken {
     types::JoinToken {

@@ -1,8 +1,5 @@
-//! Issuers of tokens as records of the replicated state.
-//!
-//! Responsible for: `mintmark.exchange.v1.TokenIssuer`.
-//! Always holds: an issuer comes back as it was written.
-//! Not here: the rules of an issuer (`TokenIssuer::validate`).
+//! Converts token issuers to and from `mintmark.exchange.v1.TokenIssuer` without loss. `TokenIssuer::validate` checks
+//! them.
 
 use mintmark_identity::token_issuer::{TokenIssuer, TokenPlatform};
 

@@ -1,8 +1,5 @@
-//! Secrets of workloads as records of the replicated state.
-//!
-//! Responsible for: `mintmark.secrets.v1.Secret`.
-//! Always holds: a secret comes back as it was written.
-//! Not here: values, which are sealed elsewhere.
+//! Converts the metadata of workload secrets to and from `mintmark.secrets.v1.Secret` without loss. Their values are
+//! sealed separately.
 
 use mintmark_identity::scope::Scope;
 use mintmark_identity::workload_secret::{SecretName, WorkloadSecret};

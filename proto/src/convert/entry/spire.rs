@@ -1,10 +1,7 @@
-//! Entries as SPIRE's API shows and accepts them.
+//! Converts entries to and from `spire.api.types.Entry`, applying `EntryMask`.
 //!
-//! Responsible for: `spire.api.types.Entry` and `EntryMask`.
-//! Always holds: an absent mask means every field; the ID is always shown and
-//! never updated; `revision_number` and `created_at` are never taken from a
-//! request, for the server alone decides them.
-//! Not here: the replicated record (`state.rs`).
+//! An absent mask selects every field. The ID is always included and never updated. `revision_number` and `created_at`
+//! are assigned by the server and never taken from a request.
 
 use std::time::Duration;
 
@@ -19,21 +16,20 @@ use crate::convert::{
 use crate::spire::types;
 use crate::spire::types::entry::AdditionalAttributes;
 
-/// The ID that the caller of a creation chose; `None`: the server draws one.
+/// Parses the ID that a create request specifies. Returns `None` if the server should generate one.
 ///
 /// # Errors
-/// [`ConvertError`] that names `id`.
+/// [`ConvertError`] if `id` is invalid.
 pub fn parse_requested_id(wire: &types::Entry) -> Result<Option<EntryId>, ConvertError> {
     (!wire.id.is_empty())
         .then(|| parse_entry_id("id", &wire.id))
         .transpose()
 }
 
-/// The entry that a creation asks for, named `id` and dated `created_at`. Its
-/// revision is 0.
+/// Builds the entry for a create request, with the given ID and creation time, and revision 0.
 ///
 /// # Errors
-/// [`ConvertError`] that names the field.
+/// [`ConvertError`] if a field is invalid.
 pub fn entry_from_create_request(
     wire: &types::Entry,
     id: EntryId,
@@ -61,10 +57,10 @@ pub fn entry_from_create_request(
     })
 }
 
-/// An entry that a server shows, with its ID, revision and date.
+/// Parses an entry returned by a server, including its ID, revision and creation time.
 ///
 /// # Errors
-/// [`ConvertError`] that names the field.
+/// [`ConvertError`] if a field is invalid.
 pub fn entry_from_spire(wire: &types::Entry) -> Result<RegistrationEntry, ConvertError> {
     let id = parse_entry_id("id", &wire.id)?;
     let created_at = seconds("created_at", wire.created_at)?;
@@ -76,7 +72,7 @@ pub fn entry_from_spire(wire: &types::Entry) -> Result<RegistrationEntry, Conver
     })
 }
 
-/// An entry as the API shows it, with the fields of `mask`.
+/// Converts an entry for SPIRE's API, keeping the fields selected by `mask`.
 #[must_use]
 pub fn entry_to_spire(entry: &RegistrationEntry, mask: Option<&types::EntryMask>) -> types::Entry {
     let mut wire = types::Entry {
@@ -103,7 +99,7 @@ pub fn entry_to_spire(entry: &RegistrationEntry, mask: Option<&types::EntryMask>
     wire
 }
 
-/// Empties the fields of `wire` that `mask` does not name.
+/// Clears the fields of `wire` that `mask` does not select.
 pub fn mask_spire_entry(wire: &mut types::Entry, mask: &types::EntryMask) {
     let mut masked = types::Entry {
         id: std::mem::take(&mut wire.id),
@@ -115,12 +111,11 @@ pub fn mask_spire_entry(wire: &mut types::Entry, mask: &types::EntryMask) {
     *wire = masked;
 }
 
-/// The entry after an update: `current` with the fields of `mask` taken from
-/// `update`. Its revision stays for the server to raise.
+/// Returns `current` with the fields selected by `mask` taken from `update`. The revision is left for the server to
+/// increment.
 ///
 /// # Errors
-/// [`ConvertError`] that names the field. A field that the mask leaves out is not
-/// looked at.
+/// [`ConvertError`] if a selected field is invalid. Other fields are ignored.
 pub fn apply_entry_update(
     current: &RegistrationEntry,
     update: &types::Entry,
@@ -138,7 +133,8 @@ pub fn apply_entry_update(
     })
 }
 
-/// All fields: the mask that an absent one stands for. The revision of an update says that the one in the entry counts.
+/// A mask that selects every field, which is the default. Selecting `revision_number` in an update makes the server
+/// check the entry's revision.
 pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
     spiffe_id: true,
     parent_id: true,
@@ -157,7 +153,7 @@ pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
     additional_attributes: true,
 };
 
-/// Moves the fields that a caller may set and `mask` names.
+/// Moves the caller-settable fields that `mask` selects.
 fn copy_masked(to: &mut types::Entry, from: &mut types::Entry, mask: &types::EntryMask) {
     take(&mut to.spiffe_id, &mut from.spiffe_id, mask.spiffe_id);
     take(&mut to.parent_id, &mut from.parent_id, mask.parent_id);
@@ -206,12 +202,12 @@ fn ttl(field: &str, seconds: i32) -> Result<Option<Duration>, ConvertError> {
     Ok(optional_ttl(seconds))
 }
 
-/// A TTL beyond what the message can say is said as the longest that it can.
+/// Converts a TTL to seconds, saturating at the field's maximum.
 fn ttl_seconds(ttl: Option<Duration>) -> i32 {
     ttl.map_or(0, |ttl| i32::try_from(ttl.as_secs()).unwrap_or(i32::MAX))
 }
 
-/// Absent when it would say nothing.
+/// Returns the additional attributes, or `None` if they all have their defaults.
 fn attributes(entry: &RegistrationEntry) -> Option<AdditionalAttributes> {
     let attributes = AdditionalAttributes {
         disable_x509_svid_prefetch: entry.disable_x509_svid_prefetch,

@@ -1,8 +1,4 @@
-//! Entries as records of the replicated state.
-//!
-//! Responsible for: `mintmark.state.v1.Entry`.
-//! Always holds: every field of [`RegistrationEntry`] is written and read.
-//! Not here: SPIRE's form (`spire.rs`).
+//! Converts every field of a [`RegistrationEntry`] to and from `mintmark.state.v1.Entry`.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
