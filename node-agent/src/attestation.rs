@@ -1,8 +1,7 @@
-//! Proving to a server which node this is.
+//! Node attestation: the [`NodeAttestor`] trait, and the exchange with a server that all attestors share.
 //!
-//! Responsible for: the seam [`NodeAttestor`], and the exchange with a server, which is the same for all of them.
-//! Always holds: evidence is never logged and never part of an error; the chain that the server sends is returned
-//! unverified. Not here: which attestors there are (`registry`), keeping the key (`agent_svid`).
+//! Evidence never appears in logs or errors. The chain from the server is returned unverified. `registry` lists the
+//! attestors, and `agent_svid` stores the key.
 
 use async_trait::async_trait;
 use mintmark_identity::secret::SecretBytes;
@@ -29,35 +28,35 @@ pub mod k8s_psat;
 pub mod registry;
 pub mod x509pop;
 
-/// One way to prove which node this is. `docs/extending.md` explains how to write another.
+/// A method of proving the node's identity. `docs/extending.md` explains how to add one.
 #[async_trait]
 pub trait NodeAttestor: Send + Sync + std::fmt::Debug {
-    /// The name of this kind of evidence, the same as the server's.
+    /// Returns the method's name, which must match the server's.
     fn method(&self) -> &'static str;
 
-    /// The evidence that an attestation begins with.
+    /// Returns the initial evidence.
     ///
     /// # Errors
-    /// Why there is none.
+    /// If no evidence is available.
     async fn payload(&self) -> Result<SecretBytes, NoEvidence>;
 
-    /// What answers a challenge of the server.
+    /// Responds to a challenge from the server.
     ///
     /// # Errors
-    /// When it cannot be answered, as by a kind without challenges.
+    /// If no response can be produced, or the method does not use challenges.
     async fn answer_challenge(&self, _challenge: &[u8]) -> Result<SecretBytes, NoEvidence> {
         let method = self.method();
         Err(NoEvidence(format!("{method} answers no challenges")))
     }
 
-    /// Whether the node can attest again with evidence of this kind, whenever it has to.
+    /// Returns true if the node can re-attest with this method at any time.
     fn can_reattest(&self) -> bool;
 
-    /// Tells one piece of evidence from another, without revealing it.
+    /// Returns a value that identifies the evidence without revealing it.
     fn fingerprint(&self) -> String;
 }
 
-/// Why there is no evidence, in words that say what to do.
+/// The reason why no evidence is available, including how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct NoEvidence(pub String);
@@ -72,10 +71,10 @@ impl From<NoEvidence> for Status {
     }
 }
 
-/// Attests over this connection and returns the agent's certificates, leaf first.
+/// Attests over this channel, and returns the agent's certificates, leaf first.
 ///
 /// # Errors
-/// What the server said, or why there is no evidence.
+/// The server's error, or the reason why no evidence is available.
 pub async fn attest(
     attestor: &dyn NodeAttestor,
     channel: Channel,
@@ -89,8 +88,7 @@ pub async fn attest(
         }),
         params: Some(AgentX509svidParams { csr }),
     });
-    // The stream stays open until the answer is there: an early end could look like a
-    // cancelled attestation.
+    // Keep the stream open until the response arrives, since closing it early could look like a cancellation.
     let (requests, sent) = mpsc::channel(1);
     say(&requests, first)?;
     let mut client = AgentClient::new(channel);

@@ -1,10 +1,8 @@
-//! The SPIFFE Broker API on a socket of its own.
+//! The SPIFFE Broker API (`spiffe.broker.API`), served on its own socket.
 //!
-//! Responsible for: the service `spiffe.broker.API`: what a broker asks for a workload that it serves, request by
-//! request. Always holds: a request is authorized before anything is read about the workload that it names, and stands
-//! in the log with its outcome; a stream ends with the workload. Not here: who is a broker (`guard`, `permissions`), what a
-//! reference means (`reference`), what the workload may have (`local_api`), and the messages, which are those of the
-//! Workload API (`workload_api`).
+//! Each request is authorized (`guard`, `permissions`) before anything is read about the workload that it references,
+//! and is logged with its outcome. A stream ends when its workload does. `local_api` determines the workload's
+//! identities, and the messages are those of `workload_api`.
 
 use std::{pin::pin, sync::Arc};
 
@@ -41,30 +39,30 @@ pub mod guard;
 pub mod permissions;
 pub mod reference;
 
-/// The largest request: a reference, and audiences.
+/// Maximum size of a request, which holds a reference and audiences.
 const REQUEST_MAX: usize = 64 << 10;
 
 /// Implements the SPIFFE Broker API.
 #[derive(Clone, Debug)]
 pub struct BrokerApi {
     local_api: LocalApiState,
-    /// How many requests each broker may make.
+    /// The request rate limit per broker.
     requests: Arc<RateLimiter>,
-    /// How many streams each broker has.
+    /// The stream limit per broker.
     streams: StreamLimiter,
 }
 
-/// A request within its broker's limit, which is not authorized yet.
+/// A request that has passed the rate limit but is not authorized yet.
 struct BrokerRequest<'a> {
     method: &'static str,
     extensions: &'a Extensions,
     permission: &'a Arc<BrokerPermission>,
-    /// The workload that it is about, or why that cannot be read.
+    /// The referenced workload, or the error from parsing the reference.
     reference: Result<WorkloadReference, Status>,
 }
 
 impl BrokerApi {
-    /// The service, ready to be routed behind [`guard::BrokerGuard::protect`].
+    /// Creates the service, which must be routed behind [`guard::BrokerGuard::protect`].
     #[must_use]
     pub fn service(local_api: LocalApiState, limits: &Limits) -> ApiServer<Self> {
         let open = local_api.metrics.broker_streams.clone();
@@ -76,7 +74,7 @@ impl BrokerApi {
         ApiServer::new(api).max_decoding_message_size(REQUEST_MAX)
     }
 
-    /// Counts a request against its broker's limit.
+    /// Applies the broker's rate limit to a request.
     fn admit<'a>(
         &self,
         method: &'static str,
@@ -86,7 +84,7 @@ impl BrokerApi {
         let permission = extensions.get::<Arc<BrokerPermission>>();
         let permission = permission.ok_or_else(|| Status::internal("not authorized"))?;
         let broker = permission.spiffe_id.to_string();
-        // One line in the log for each request, so their number is limited first.
+        // Every request is logged, so apply the rate limit first.
         let taken = self.requests.try_acquire(&broker, 1);
         taken.map_err(|wait| grpc_status::too_many_broker_requests(&broker, wait))?;
         self.local_api.metrics.broker_requests.inc();
@@ -100,7 +98,7 @@ impl BrokerApi {
         })
     }
 
-    /// Logs the SPIFFE IDs that a broker gets, or why it gets none.
+    /// Logs the SPIFFE IDs that a broker receives, or the reason for the denial.
     fn log_outcome(&self, request: &BrokerRequest<'_>, outcome: Result<Vec<&str>, &Status>) {
         let (broker, method) = (&request.permission.spiffe_id, request.method);
         let reference = request.reference.as_ref();
@@ -117,7 +115,7 @@ impl BrokerApi {
         }
     }
 
-    /// The workload as it is now, with the SPIFFE IDs that the broker may have of it.
+    /// Attests the workload, and returns it with a stream slot and the SPIFFE IDs that the broker may fetch for it.
     async fn authorize(
         &self,
         request: &BrokerRequest<'_>,
@@ -169,7 +167,7 @@ impl BrokerApi {
         Ok(Response::new(self.until_ended(workload, messages)))
     }
 
-    /// Ends a stream with its workload: a broker's connection outlives that.
+    /// Ends a stream when its workload ends, since the broker's connection stays open.
     fn until_ended<M: Send + 'static>(
         &self,
         workload: ResolvedWorkload,

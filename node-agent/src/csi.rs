@@ -1,8 +1,8 @@
-//! The CSI driver: each pod that mounts one of its volumes gets a socket of its own.
+//! The CSI driver, which gives each pod that mounts one of its volumes its own Workload API socket.
 //!
-//! Responsible for: what a kubelet asks a driver on its node. Always holds: nothing is mounted, and nothing changes outside
-//! the volumes of this driver; the kubelet alone says whose a volume is. Not here: the sockets in the volumes
-//! (`pod_sockets`), and whether a process belongs to the pod whose socket it uses (`workload`).
+//! The driver mounts nothing, and changes nothing outside its own volumes. Only the kubelet determines which pod a
+//! volume belongs to. `pod_sockets` manages the sockets, and `workload` checks that a caller belongs to the pod whose
+//! socket it uses.
 
 use std::{
     io,
@@ -33,31 +33,31 @@ use crate::{code, grpc_status};
 pub mod pod_sockets;
 pub mod pod_volume;
 
-/// What manifests call the driver that gives pods the Workload API.
+/// The driver name that manifests conventionally use for the Workload API.
 pub const DEFAULT_DRIVER: &str = "csi.spiffe.io";
-/// Where kubelets keep their files, if nobody told them otherwise.
+/// The kubelet's default root directory.
 pub const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
 
-/// What kubelets call drivers like this one.
+/// The kubelet's plugin type for CSI drivers.
 const PLUGIN_TYPE: &str = "CSIPlugin";
-/// The version of the Container Storage Interface.
+/// The supported version of the Container Storage Interface.
 const CSI_VERSION: &str = "1.0.0";
-/// What the kubelet says of a pod and of its volume.
+/// Keys in the volume context that the kubelet sends.
 const POD_UID: &str = "csi.storage.k8s.io/pod.uid";
 const IS_EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 
-/// Which driver the agent is, and for which kubelet.
+/// The driver's name and the kubelet that it serves.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CsiOptions {
     pub driver: String,
-    /// Address of the kubelet, by which it knows the node.
+    /// The kubelet's address, which is reported as the node ID.
     pub node: String,
-    /// The kubelet's own path of its files, which has to be the agent's too.
+    /// The kubelet's root directory, which must have the same path for the agent.
     pub kubelet_dir: PathBuf,
 }
 
 impl CsiOptions {
-    /// Where the kubelet finds the driver.
+    /// Returns the path of the driver's registration socket.
     #[must_use]
     pub fn socket_path(&self) -> PathBuf {
         let name = format!("{}-reg.sock", self.driver);
@@ -65,7 +65,7 @@ impl CsiOptions {
     }
 }
 
-/// Answers the kubelet.
+/// Implements the CSI and plugin registration services.
 #[derive(Clone, Debug)]
 pub struct CsiDriver {
     pub options: CsiOptions,
@@ -73,7 +73,7 @@ pub struct CsiDriver {
 }
 
 impl CsiDriver {
-    /// All services, for one socket: the kubelet takes the one at which a driver registers for the others as well.
+    /// Returns all services for one socket, since the kubelet uses the registration socket for the CSI calls too.
     #[must_use]
     pub fn routes(self) -> Routes {
         Routes::new(RegistrationServer::new(self.clone()))
@@ -92,7 +92,7 @@ impl CsiDriver {
     }
 }
 
-/// What the kubelet shows as an event of the pod.
+/// Builds an error that the kubelet reports as an event on the pod.
 fn failed(doing: &str, error: &io::Error) -> Status {
     let text = format!("cannot {doing}: {}", describe_with_causes(error));
     tracing::warn!(code = %code::CANNOT_LISTEN, "{text}");
@@ -111,7 +111,7 @@ impl Node for CsiDriver {
             let text = "write the volume into the pod, below `csi`: there are no persistent ones";
             return Err(grpc_status::malformed(text));
         }
-        // Otherwise the pod could put another socket in the place of its own, and a link in the place of the folder.
+        // Otherwise the pod could replace its socket with another one, or the directory with a symbolic link.
         if !request.readonly {
             let text = "write `readOnly: true` below `csi` in the pod's volume";
             return Err(grpc_status::malformed(text));

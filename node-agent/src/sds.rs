@@ -1,10 +1,8 @@
-//! Envoy's secret discovery (SDS v3) on the agent's public socket.
+//! Envoy's Secret Discovery Service (SDS v3) on the agent's public socket.
 //!
-//! Responsible for: the service `SecretDiscoveryService`, so that Envoy takes certificates and
-//! validation contexts from us and sees each rotation. Always holds: Envoy is a workload like
-//! any other (attested, entitled by its entries); it needs no security header, since it cannot
-//! send one. Not here: the secrets themselves (`secrets`), the protocol of one stream
-//! (`stream`).
+//! `SecretDiscoveryService` delivers certificates and validation contexts (`secrets`), and pushes every rotation
+//! (`stream`). Envoy is attested and authorized like any other workload, but is exempt from the security header, which
+//! it cannot send.
 
 use std::sync::Arc;
 
@@ -27,10 +25,10 @@ use crate::{grpc_status, local_api::MessageStream, workload_secrets::SecretFetch
 pub mod secrets;
 mod stream;
 
-/// The largest request: Envoy describes itself at length in `node`.
+/// Maximum size of a request. Envoy sends a lengthy description of itself in `node`.
 const REQUEST_MAX: usize = 1 << 20;
 
-/// Implements Envoy's secret discovery service.
+/// Implements Envoy's Secret Discovery Service.
 #[derive(Clone, Debug)]
 pub struct SdsService {
     fetcher: SecretFetcher,
@@ -38,7 +36,7 @@ pub struct SdsService {
 }
 
 impl SdsService {
-    /// The service, ready to be routed.
+    /// Creates the gRPC service.
     #[must_use]
     pub fn service(
         fetcher: SecretFetcher,

@@ -1,11 +1,9 @@
-//! Who is calling: from a connected process to its selectors.
+//! Workload attestation: runs the attestors for the process behind a connection, and binds the resulting selectors to
+//! that process. `cache` matches them against entries.
 //!
-//! Responsible for: running the workload attestors for the process behind a connection, and
-//! tying what they find to that very process. Always holds: the process that connected was
-//! alive before and after everything that was read about it, so a reused pid yields nothing; it
-//! still runs as the user and group that connected, so a set-user-ID program yields nothing to
-//! whoever started it; the socket of a pod serves only processes of that pod.
-//! Not here: what the selectors entitle to (`cache`).
+//! The process must be alive before and after everything is read, so a reused PID yields nothing. It must still have
+//! the user and group that it connected with, so executing a set-user-ID program gains nothing. A pod's socket serves
+//! only processes of that pod.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,14 +32,14 @@ pub mod procfs;
 pub mod registry;
 pub mod unix;
 
-/// Processes of one user that are looked at at a time. An executable may be large, or on a file system that does
-/// not answer: that must not keep others waiting.
+/// Maximum number of concurrent attestations per user. An executable may be large or on an unresponsive file system,
+/// which must not block other users.
 const ATTESTATIONS_PER_USER_MAX: usize = 4;
 
-/// How long a look waits for others.
+/// How long an attestation waits for a slot.
 const SLOT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Places by user, and by user and process.
+/// Semaphores per user, and per user and process.
 type AttestationSlots = BTreeMap<(u32, Option<u32>), Arc<Semaphore>>;
 
 /// All workload attestors of this agent.
@@ -52,7 +50,7 @@ pub struct WorkloadAttestors {
 }
 
 impl WorkloadAttestors {
-    /// Attests with all of these.
+    /// Combines these attestors.
     #[must_use]
     pub fn new(attestors: Vec<Box<dyn WorkloadAttestor>>) -> Self {
         Self {
@@ -61,8 +59,8 @@ impl WorkloadAttestors {
         }
     }
 
-    /// Waits for its turn, first among the requests for this process, then among those for its user. A process that
-    /// cannot be inspected blocks only one place.
+    /// Acquires the process's slot, then one of its user's. A process that hangs the attestors therefore holds only one
+    /// of the user's slots.
     async fn turn(&self, uid: u32, pid: u32) -> Result<AttestationSlot, AttestError> {
         let places = [
             self.places((uid, Some(pid)), 1),
@@ -71,7 +69,7 @@ impl WorkloadAttestors {
         let waiting = async {
             let mut permits = Vec::with_capacity(places.len());
             for places in places {
-                // Nobody closes it.
+                // The semaphore is never closed.
                 permits.extend(places.acquire_owned().await);
             }
             AttestationSlot::new(permits)
@@ -90,10 +88,11 @@ impl WorkloadAttestors {
         Arc::clone(places.or_insert_with(|| Arc::new(Semaphore::new(count))))
     }
 
-    /// The selectors of the process behind a connection.
+    /// Attests the process behind a connection.
     ///
     /// # Errors
-    /// When it is gone, cannot be seen, or nothing at all can be found out about it.
+    /// If the process has exited or is not visible, fails the consistency checks, or yields no selectors because of an
+    /// error.
     pub async fn attest_peer(&self, peer: &UnixPeer) -> Result<AttestedProcess, AttestError> {
         let pid = peer.pid.ok_or(AttestError::OtherPidNamespace)?;
         let turn = self.turn(peer.uid, pid).await?;
@@ -101,7 +100,7 @@ impl WorkloadAttestors {
             return Err(AttestError::ProcessExited);
         }
         let attested = self.look(pid, turn).await;
-        // Only now is it certain that `pid` meant this process all the while.
+        // Only this check proves that `pid` referred to the same process throughout.
         if !peer.is_alive() {
             return Err(AttestError::ProcessExited);
         }
@@ -117,10 +116,10 @@ impl WorkloadAttestors {
         }
     }
 
-    /// The selectors of a pod that somebody names, as of at most `max_cache_age` ago.
+    /// Attests a referenced pod, using data no older than `max_cache_age`.
     ///
     /// # Errors
-    /// When this node has no such pod, or nobody can be asked about it.
+    /// If this node has no such pod, or no attestor can look it up.
     pub async fn attest_pod(
         &self,
         pod: &PodReference,
@@ -135,16 +134,16 @@ impl WorkloadAttestors {
         Err(PodNotAttested::Unavailable(reason.to_owned()))
     }
 
-    /// The selectors of whatever process has this pid now: for explanations only.
+    /// Attests whichever process has this PID now. For diagnostics only.
     ///
     /// # Errors
-    /// As `Self::attest`.
+    /// As for `Self::attest_peer`.
     pub async fn attest_pid(&self, pid: u32) -> Result<AttestedProcess, AttestError> {
         self.look(pid, AttestationSlot::default()).await
     }
 
-    /// Asks all attestors at once: some wait for others than this process. One that fails costs its own selectors, unless
-    /// nothing is left.
+    /// Runs all attestors concurrently, since some wait for external services. A failing attestor only loses its own
+    /// selectors, unless none remain.
     async fn look(
         &self,
         pid: u32,
@@ -178,7 +177,7 @@ impl WorkloadAttestors {
         }
     }
 
-    /// The kinds of these selectors that the agent could give, if its configuration said so.
+    /// Returns the kinds among `missing` whose attestors exist but are not enabled.
     #[must_use]
     pub fn disabled_selectors<'a>(
         &self,
@@ -195,13 +194,14 @@ impl WorkloadAttestors {
         .collect()
     }
 
-    /// The services that the attestors depend on, and whether they answer.
+    /// Checks the services that the attestors depend on.
     pub async fn dependencies(&self) -> Vec<AttestorDependency> {
         let sources = join_all(self.attestors.iter().map(|one| one.check_dependency())).await;
         sources.into_iter().flatten().collect()
     }
 
-    /// What is known of a container without looking at its processes: for explanations only. `None` if no attestor knows it.
+    /// Describes a container without inspecting its processes, or returns `None` if no attestor knows it. For
+    /// diagnostics only.
     pub async fn describe_container(&self, container: &ContainerName) -> Option<AttestedProcess> {
         let attestors = self.attestors.iter();
         let looks = attestors.map(|one| one.describe_container(container));
@@ -210,7 +210,7 @@ impl WorkloadAttestors {
         Some(described)
     }
 
-    /// What is known of any process of this user, without looking at one: for explanations only.
+    /// Returns the selectors that any process of this user would have. For diagnostics only.
     pub async fn describe_user(&self, uid: u32) -> AttestedProcess {
         let mut all = AttestedProcess::default();
         for attestor in self.attestors.iter() {

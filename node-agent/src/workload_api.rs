@@ -1,10 +1,8 @@
-//! The SPIFFE Workload API on the agent's public socket.
+//! The SPIFFE Workload API (`SpiffeWorkloadAPI`) on the agent's public socket.
 //!
-//! Responsible for: the service `SpiffeWorkloadAPI`, its header rule and its request checks.
-//! Always holds: a request without exactly one `workload.spiffe.io: true` is refused before
-//! anything is read, decoded or attested (WLE-08); no answer has an empty list of identities.
-//! Not here: what the messages hold (`x509`, `jwt`, `bundles`), who is entitled (`local_api`), and
-//! the same over HTTP/1.1 (`token_exchange`).
+//! A request without exactly one `workload.spiffe.io: true` header is rejected before anything is read, decoded or
+//! attested (WLE-08). No response has an empty list of identities. `local_api` determines the caller's identities,
+//! `x509`, `jwt` and `bundles` build the messages, and `token_exchange` serves HTTP/1.1.
 
 use mintmark_proto::spiffe::workload::{
     JwtBundlesRequest, JwtBundlesResponse, JwtsvidRequest, JwtsvidResponse, ValidateJwtsvidRequest,
@@ -26,9 +24,9 @@ pub mod jwt;
 pub mod token_exchange;
 pub mod x509;
 
-/// Header that every request carries (Workload Endpoint section 3).
+/// The header that every request must carry (Workload Endpoint section 3).
 const HEADER: &str = "workload.spiffe.io";
-/// The largest request: a token of 64 KiB with room for an audience.
+/// Maximum size of a request: a 64 KiB token, with room for an audience.
 const REQUEST_MAX: usize = 128 << 10;
 
 /// Implements the SPIFFE Workload API.
@@ -38,15 +36,15 @@ pub struct WorkloadApi {
     allowed_foreign_claims: std::sync::Arc<[String]>,
 }
 
-/// The service behind its header check.
+/// The service wrapped in its header check.
 pub type WorkloadApiService = InterceptedService<
     SpiffeWorkloadApiServer<WorkloadApi>,
     fn(Request<()>) -> Result<Request<()>, Status>,
 >;
 
 impl WorkloadApi {
-    /// The service, ready to be routed. `allowed_foreign_claims` names the claims of other trust
-    /// domains' tokens that `ValidateJWTSVID` passes on.
+    /// Creates the gRPC service. `allowed_foreign_claims` lists the claims of foreign tokens that `ValidateJWTSVID`
+    /// returns.
     #[must_use]
     pub fn service(
         local_api: LocalApiState,
@@ -66,7 +64,7 @@ impl WorkloadApi {
         render: R,
     ) -> Result<Response<MessageStream<R::Message>>, Status> {
         let (caller, slot) = self.begin(extensions).await?;
-        // An answer that is an error needs no stream: it is the response itself.
+        // Return an immediate error as the response, without opening a stream.
         let _identities = self
             .local_api
             .identities_for(&self.local_api.cache.current(), &caller)?;
@@ -86,8 +84,8 @@ pub(crate) fn check_workload_api_header(request: Request<()>) -> Result<Request<
     check_security_header(request, HEADER)
 }
 
-/// Refuses a request without exactly one header of this name that says `true`: it may come from a
-/// program that was tricked into sending it (SSRF).
+/// Requires exactly one header of this name with the value `true`, to protect against server-side request forgery
+/// (SSRF).
 ///
 /// # Errors
 /// `InvalidArgument`.

@@ -1,8 +1,8 @@
-//! Secrets for workloads, from the servers.
+//! Fetches workload secrets from the servers, which authorize access, and streams them with the `WorkloadSecrets`
+//! service. Envoy uses `sds` instead.
 //!
-//! Responsible for: fetching a secret for a process, and the service `WorkloadSecrets`, by which it follows one. Always holds: a
-//! secret is for the process that asked, as it is when the answer has arrived; none is kept beyond the stream that it is for, and
-//! none touches the disk. Not here: who may have which secret, which the servers decide; secrets for Envoy (`sds`).
+//! A secret is delivered only if the process still has the required identities when the response arrives. It is never
+//! kept beyond its stream, and never written to disk.
 
 use std::time::Duration;
 
@@ -22,19 +22,19 @@ use crate::{
     workload_api::check_workload_api_header,
 };
 
-/// How often servers are asked whether a secret has another value.
+/// How often the servers are polled for a new value.
 pub const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// The largest request, which holds a name.
+/// Maximum size of a request, which holds only a name.
 const REQUEST_MAX: usize = 4 << 10;
 
-/// A secret as a process has it.
+/// A secret's value and version.
 #[derive(Clone, Debug)]
 pub struct VersionedSecret {
     pub version: SecretVersion,
     pub value: SecretBytes,
 }
 
-/// Asks the servers for secrets.
+/// Fetches secrets from the servers.
 #[derive(Clone, Debug)]
 pub struct SecretFetcher {
     pub local_api: LocalApiState,
@@ -42,10 +42,10 @@ pub struct SecretFetcher {
 }
 
 impl SecretFetcher {
-    /// The present value for this caller; `None` if it is the one that the caller has.
+    /// Fetches the current value for this caller, or returns `None` if it still has `current_version`.
     ///
     /// # Errors
-    /// `PermissionDenied` when the caller may not have it, `Unavailable` when nobody can tell.
+    /// `PermissionDenied` if the caller has no access, and `Unavailable` if no server can decide.
     pub async fn fetch(
         &self,
         caller: &mut AttestedCaller,
@@ -77,7 +77,7 @@ impl SecretFetcher {
                 return Ok(None);
             }
             let value = SecretBytes::new(answer.value);
-            // The secret may be that of an identity which the process has lost meanwhile.
+            // The process may have lost the identity that granted access in the meantime.
             let now = self.entry_ids(caller).await?;
             if asked.iter().all(|id| now.contains(id)) {
                 return Ok(Some(VersionedSecret { version, value }));
@@ -85,7 +85,7 @@ impl SecretFetcher {
         }
     }
 
-    /// The entries that match the process now.
+    /// Returns the entries that currently match the process.
     async fn entry_ids(&self, caller: &mut AttestedCaller) -> Result<Vec<EntryId>, Status> {
         if caller.is_stale() {
             self.local_api.reattest_caller(caller).await?;
@@ -96,7 +96,7 @@ impl SecretFetcher {
         Ok(ids.collect())
     }
 
-    /// Each value that goes out is a leaf in the audit log for good.
+    /// Rate-limits releases, each of which is a permanent audit event.
     fn count_release(&self, caller: &AttestedCaller) -> Result<(), Status> {
         let uid = caller.uid();
         let taken = self
@@ -111,7 +111,7 @@ impl SecretFetcher {
     }
 }
 
-/// What a server's refusal means to a process. It hears no more of secrets that it may not have than of those that do not exist.
+/// Converts a server's error for the workload, without revealing whether an inaccessible secret exists.
 fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
     let is_refused = matches!(
         status.code(),
@@ -131,7 +131,7 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
     grpc_status::status_with_code(Code::Unavailable, code::NO_SERVER, &text)
 }
 
-/// Whether a secret that is there stays good after this error.
+/// Returns true if a previously delivered secret remains valid after this error.
 #[must_use]
 pub fn may_keep_secret_after(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
@@ -141,14 +141,14 @@ pub fn may_keep_secret_after(status: &Status) -> bool {
 #[derive(Clone, Debug)]
 pub struct WorkloadSecretsService(SecretFetcher);
 
-/// The service behind its header check.
+/// The service wrapped in its header check.
 pub type HeaderCheckedSecretsService = InterceptedService<
     WorkloadSecretsServer<WorkloadSecretsService>,
     fn(Request<()>) -> Result<Request<()>, Status>,
 >;
 
 impl WorkloadSecretsService {
-    /// The service, ready to be routed.
+    /// Creates the gRPC service.
     #[must_use]
     pub fn service(fetcher: SecretFetcher) -> HeaderCheckedSecretsService {
         let server = WorkloadSecretsServer::new(Self(fetcher));
@@ -170,7 +170,7 @@ impl WorkloadSecrets for WorkloadSecretsService {
         let (fetcher, name) = (self.0.clone(), message.name);
         let mut caller = fetcher.local_api.attest_caller(&extensions).await?;
         let slot = fetcher.local_api.streams.open(caller.uid())?;
-        // An answer that is an error needs no stream: it is the response itself.
+        // Return an immediate error as the response, without opening a stream.
         let first = fetcher.fetch(&mut caller, &name, None).await?;
         Ok(Response::new(Box::pin(async_stream::try_stream! {
             let _slot = slot;

@@ -1,7 +1,6 @@
-//! Attestation by a join token.
+//! Node attestation with a join token.
 //!
-//! Always holds: the token is never logged and never part of an error. Not here: the key that the token gets bound to,
-//! which must be on disk before (`agent_svid`).
+//! The token never appears in logs or errors. The key that it gets bound to must already be on disk (`agent_svid`).
 
 use async_trait::async_trait;
 use mintmark_identity::secret::SecretBytes;
@@ -9,12 +8,11 @@ use sha2::{Digest, Sha256};
 
 use super::{NoEvidence, NodeAttestor};
 
-/// Attests with a token.
+/// An attestor that presents a join token.
 #[derive(Debug)]
 pub struct JoinTokenAttestor(SecretBytes);
 
 impl JoinTokenAttestor {
-    /// With this token.
     #[must_use]
     pub fn new(token: SecretBytes) -> Self {
         Self(token)

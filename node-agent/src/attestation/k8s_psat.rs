@@ -1,7 +1,6 @@
-//! Attestation in Kubernetes, by the service-account token of the agent's pod.
+//! Node attestation with the projected service account token of the agent's pod.
 //!
-//! Always holds: the token is read from its file for each attestation, because the kubelet renews it there. Not here:
-//! who verifies it.
+//! The token file is read for each attestation, because the kubelet rotates it.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -12,35 +11,35 @@ use serde::{Deserialize, Serialize};
 
 use super::{NoEvidence, NodeAttestor};
 
-/// The name of this kind, SPIRE's.
+/// The method's name, the same as in SPIRE.
 const METHOD: &str = "k8s_psat";
-/// Where pods of SPIRE's agents have the token.
+/// The default token path, the same as for SPIRE's agents.
 const TOKEN_PATH: &str = "/var/run/secrets/tokens/spire-agent";
 
 /// `[attestation.k8s_psat]`
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawPsat {
-    /// The name under which servers know the cluster.
+    /// The cluster's name in the servers' configuration.
     pub cluster: Option<String>,
-    /// The file with the token.
+    /// Path of the token file.
     pub token_path: Option<PathBuf>,
 }
 
-/// The same, checked.
+/// The validated `[attestation.k8s_psat]` section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PsatSettings {
-    /// The name under which servers know the cluster.
+    /// The cluster's name in the servers' configuration.
     pub cluster: String,
-    /// The file with the token.
+    /// Path of the token file.
     pub token_path: PathBuf,
 }
 
 impl RawPsat {
-    /// Checks every value.
+    /// Validates the section.
     ///
     /// # Errors
-    /// The key that is wrong, and what is wrong with it.
+    /// The invalid key and a description of the problem.
     pub fn check(self) -> Result<PsatSettings, (&'static str, &'static str)> {
         let cluster = self.cluster.filter(|cluster| !cluster.is_empty());
         let problem = "it must be given: the name of this cluster in the servers' configuration";
@@ -51,12 +50,10 @@ impl RawPsat {
     }
 }
 
-/// Attests with the token of this pod.
+/// An attestor that presents this pod's token.
 #[derive(Debug)]
 pub struct K8sPsatAttestor {
-    /// Where the token is.
     pub disk: Arc<dyn Disk>,
-    /// Cluster name and path of the token.
     pub settings: PsatSettings,
 }
 
@@ -98,7 +95,7 @@ impl NodeAttestor for K8sPsatAttestor {
         true
     }
 
-    /// The cluster alone: tokens come and go.
+    /// Uses only the cluster name, because the token rotates.
     fn fingerprint(&self) -> String {
         format!("{METHOD}:{}", self.settings.cluster)
     }

@@ -1,6 +1,6 @@
-//! The attestors that a configuration can name: the one place where each of them is named.
+//! The single list of attestors that a configuration can select.
 //!
-//! Always holds: an agent has one. Not here: join tokens, whose keys are outside `[attestation]`.
+//! An agent uses at most one. Join tokens are configured outside `[attestation]`.
 
 use std::sync::Arc;
 
@@ -9,30 +9,30 @@ use serde::Deserialize;
 
 use super::{NodeAttestor, k8s_psat, x509pop};
 
-/// `[attestation]`: one table for each attestor.
+/// `[attestation]`, with one table per attestor.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawAttestation {
-    /// Kubernetes, by the token of the agent's service account.
+    /// Attest with the token of the agent's Kubernetes service account.
     pub k8s_psat: Option<k8s_psat::RawPsat>,
-    /// A certificate that the node has.
+    /// Attest with an existing certificate.
     pub x509pop: Option<x509pop::RawX509Pop>,
 }
 
-/// How an agent attests that needs no join token.
+/// An attestation method that needs no join token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttestationMethod {
-    /// Kubernetes, by the token of the agent's service account.
+    /// The token of the agent's Kubernetes service account.
     K8sPsat(k8s_psat::PsatSettings),
-    /// A certificate that the node has.
+    /// An existing certificate.
     X509Pop(x509pop::X509PopSettings),
 }
 
 impl RawAttestation {
-    /// Checks every value; `None` if no attestor is named.
+    /// Validates the section. Returns `None` if no attestor is configured.
     ///
     /// # Errors
-    /// The key that is wrong, and what is wrong with it.
+    /// The invalid key and a description of the problem.
     pub fn check(self) -> Result<Option<AttestationMethod>, (&'static str, &'static str)> {
         let k8s_psat = self.k8s_psat.map(k8s_psat::RawPsat::check).transpose()?;
         let x509pop = self.x509pop.map(x509pop::RawX509Pop::check).transpose()?;

@@ -1,7 +1,8 @@
-//! Attestation by a certificate that the node already has, from files or from the Workload API of another agent.
+//! Node attestation with an existing certificate (`mintmark_identity::x509pop`), from files or from another agent's
+//! Workload API.
 //!
-//! Always holds: both are read for each attestation, because they are renewed there; the key that answers is the one whose
-//! certificate was shown. Not here: what is signed (`mintmark_identity::x509pop`).
+//! The source is read for each attestation, because the certificate is renewed there. A challenge is always signed with
+//! the key of the certificate that was presented.
 
 use std::{
     fmt,
@@ -34,32 +35,32 @@ use tonic::{Request, metadata::MetadataValue};
 
 use super::{NoEvidence, NodeAttestor};
 
-/// How long another agent may take for its answer.
+/// Timeout for fetching an SVID from another agent.
 const WORKLOAD_API_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `[attestation.x509pop]`
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawX509Pop {
-    /// The node's certificate, in PEM; others may follow it.
+    /// PEM file with the node's certificate, optionally followed by intermediates.
     pub certificate_path: Option<PathBuf>,
-    /// Its key, in PEM.
+    /// PEM file with the private key.
     pub private_key_path: Option<PathBuf>,
-    /// More certificates between it and the authority, in PEM.
+    /// PEM file with additional intermediates.
     pub intermediates_path: Option<PathBuf>,
-    /// Instead of files: the Workload API that gives the node an SVID.
+    /// Socket of a Workload API that provides the node's SVID, as an alternative to files.
     pub spiffe_endpoint_socket: Option<String>,
 }
 
-/// The same, checked: where the certificate comes from.
+/// The validated source of the certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum X509PopSettings {
-    /// Files in PEM, which are read again for each attestation.
+    /// PEM files, which are reread for each attestation.
     Files {
         /// The node's certificate.
         certificate: PathBuf,
         private_key: PathBuf,
-        /// More certificates between it and the authority.
+        /// Additional intermediates.
         intermediates: Option<PathBuf>,
     },
     /// The socket of a Workload API.
@@ -67,10 +68,10 @@ pub enum X509PopSettings {
 }
 
 impl RawX509Pop {
-    /// Checks every value.
+    /// Validates the section.
     ///
     /// # Errors
-    /// The key that is wrong, and what is wrong with it.
+    /// The invalid key and a description of the problem.
     pub fn check(self) -> Result<X509PopSettings, (&'static str, &'static str)> {
         if let Some(socket) = self.spiffe_endpoint_socket {
             if self.certificate_path.is_some() || self.private_key_path.is_some() {
@@ -78,7 +79,7 @@ impl RawX509Pop {
                 return Err(("attestation.x509pop.spiffe_endpoint_socket", problem));
             }
             let path = socket.strip_prefix("unix:").unwrap_or(&socket);
-            // `unix:///run` and `unix:/run` are the same.
+            // `unix:///run` and `unix:/run` are equivalent.
             let path = path.strip_prefix("//").unwrap_or(path);
             if !path.starts_with('/') {
                 let problem =
@@ -100,11 +101,11 @@ impl RawX509Pop {
     }
 }
 
-/// Attests with the node's certificate.
+/// An attestor that presents the node's certificate.
 pub struct X509PopAttestor {
     host: Host,
     settings: X509PopSettings,
-    /// The key whose certificate was shown last.
+    /// The key of the certificate that was presented last.
     shown: Mutex<Option<Arc<dyn SigningKey>>>,
 }
 
@@ -120,7 +121,6 @@ struct NodeCertificate {
 }
 
 impl X509PopAttestor {
-    /// An attestor that has shown nothing yet.
     #[must_use]
     pub fn new(host: Host, settings: X509PopSettings) -> Self {
         Self {
@@ -258,7 +258,7 @@ impl NodeAttestor for X509PopAttestor {
         true
     }
 
-    /// Where the certificate comes from: it is renewed there.
+    /// Uses the certificate's source, because the certificate itself is renewed.
     fn fingerprint(&self) -> String {
         let (X509PopSettings::Files {
             certificate: source,
@@ -314,7 +314,7 @@ mod tests {
         let renew = || {
             let key = KeyPair::generate().unwrap();
             let certificate = CertificateParams::default().self_signed(&key).unwrap();
-            // As an editor on Windows leaves it.
+            // Add a BOM and CRLF line endings, as a Windows editor would.
             let text = format!("\u{feff}{}", certificate.pem().replace('\n', "\r\n"));
             for (path, text) in [
                 ("/pki/node.pem", text),

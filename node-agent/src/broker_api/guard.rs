@@ -1,8 +1,7 @@
-//! The guard of the brokers' socket.
+//! Authenticates callers on the broker socket.
 //!
-//! Responsible for: TLS, in which both sides show an X.509-SVID, and letting nobody but the configured brokers reach any
-//! service. Always holds: a request that passes bears the permission of its broker. Not here: what that allows
-//! (`permissions`).
+//! Both sides present an X.509-SVID over TLS, and only configured brokers can reach any service. A request that passes
+//! carries its broker's `permissions`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -26,10 +25,10 @@ use crate::{
     workload_api::check_security_header,
 };
 
-/// Header that every request carries (Broker Endpoint section 3).
+/// The header that every request must carry (Broker Endpoint section 3).
 const HEADER: &str = "broker.spiffe.io";
 
-/// Lets the configured brokers through.
+/// Admits only the configured brokers.
 #[derive(Clone, Debug)]
 pub struct BrokerGuard {
     brokers: Arc<BTreeMap<SpiffeId, Arc<BrokerPermission>>>,
@@ -49,7 +48,7 @@ impl BrokerGuard {
         }
     }
 
-    /// Puts the check of header and broker before all of these services, reflection and health too (BRE-05).
+    /// Applies the header and broker checks to all of these services, including reflection and health (BRE-05).
     #[must_use]
     pub fn protect(self, routes: Routes) -> Routes {
         let check = InterceptorLayer::new(move |request: Request<()>| self.check(request));
@@ -82,13 +81,13 @@ impl BrokerGuard {
     }
 }
 
-/// Who the other side is. TLS has verified the certificate, which has exactly one URI then.
+/// Returns the peer's SPIFFE ID. TLS has verified the certificate, so it has exactly one URI.
 fn shown_spiffe_id(info: &ConnectionInfo) -> Option<SpiffeId> {
     let leaf = Certificate::parse(info.peer_certificates.first()?).ok()?;
     SpiffeId::parse(leaf.content.names.uris.first()?).ok()
 }
 
-/// The bundle of the agent's own trust domain: brokers are its workloads.
+/// The bundle of the agent's own trust domain, to which all brokers belong.
 #[derive(Debug)]
 struct OwnBundle(AgentCache);
 
@@ -99,15 +98,16 @@ impl BundleSource for OwnBundle {
     }
 }
 
-/// Both sides show an X.509-SVID, also on a Unix socket; the agent shows its own.
+/// Builds the mutual TLS configuration, which is used even on a Unix socket. The agent presents its own SVID.
 ///
 /// # Errors
-/// When the TLS library refuses, which it never does in practice.
+/// If the TLS library rejects the configuration, which does not happen in practice.
 pub fn broker_tls(context: &AgentContext) -> Result<ServerConfigSource, TlsConfigError> {
     let workloads = BundleTrustPolicy {
         bundles: Arc::new(OwnBundle(context.cache.clone())),
         policy: VerificationPolicy::default(),
-        // Who is no broker is told so, which TLS cannot do.
+        // Accept any ID here, so that a caller that is not a broker gets a descriptive gRPC error instead of a TLS
+        // alert.
         authorizer: Authorizer::any(),
     };
     let clock = Arc::clone(&context.local_api.host.clock);

@@ -1,8 +1,8 @@
-//! Who is a broker, and for whom it may ask.
+//! The configured permissions of each broker.
 //!
-//! Responsible for: what the configuration allows to each broker. Always holds: what is not named is not allowed; a
-//! broker never gets an identity with rights over the trust domain. Not here: who is asking (`guard`), and whether that
-//! process still has the identity that it showed (`local_api::represented_workload`).
+//! Anything not listed is denied, and a broker never receives an `admin` or `downstream` identity. `guard`
+//! authenticates the broker, and `local_api::represented_workload` checks that its process still has the identity that
+//! it presented.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -12,26 +12,26 @@ use tonic::Status;
 use super::reference::{ReferenceKind, WorkloadReference};
 use crate::grpc_status;
 
-/// The socket for brokers.
+/// The configuration of the broker socket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BrokerOptions {
     pub socket_path: PathBuf,
-    /// At least one.
+    /// The allowed brokers; never empty.
     pub brokers: Vec<BrokerPermission>,
 }
 
-/// What one broker may do.
+/// The permissions of one broker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BrokerPermission {
     pub spiffe_id: SpiffeId,
-    /// Where the identities are that it may fetch.
+    /// The scopes of the identities that it may fetch.
     pub workload_scopes: Vec<Scope>,
-    /// How it may name workloads.
+    /// The kinds of workload references that it may use.
     pub references: BTreeSet<ReferenceKind>,
 }
 
 impl BrokerPermission {
-    /// Whether it may have the identity of this entry.
+    /// Returns true if the broker may fetch this entry's identity.
     #[must_use]
     pub fn allows_entry(&self, entry: &RegistrationEntry) -> bool {
         let has_rights = entry.admin || entry.downstream;
@@ -39,10 +39,10 @@ impl BrokerPermission {
         !has_rights && self.workload_scopes.iter().any(is_in)
     }
 
-    /// Refuses references of a kind that is not allowed.
+    /// Checks that the broker may use this kind of reference.
     ///
     /// # Errors
-    /// `PermissionDenied`.
+    /// `PermissionDenied` if it may not.
     pub fn check_reference(&self, reference: &WorkloadReference) -> Result<(), Status> {
         if self.references.contains(&reference.kind()) {
             return Ok(());

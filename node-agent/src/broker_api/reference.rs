@@ -1,7 +1,6 @@
-//! Which workload a broker means.
+//! Parses a `WorkloadReference` (Broker API, section 3.1), without checking that the workload exists.
 //!
-//! Responsible for: reading a `WorkloadReference` (Broker API, section 3.1). Always holds: pure; a reference names one
-//! process, or one pod; of what the broker says, nothing else is used. Not here: whether there is such a workload.
+//! A reference identifies one process or one pod. No other information from the broker is used.
 
 use std::fmt;
 
@@ -15,7 +14,7 @@ use serde::Deserialize;
 
 use crate::workload::attestor::{PodKey, PodReference};
 
-/// How a broker may name workloads.
+/// A way of referencing a workload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReferenceKind {
@@ -25,15 +24,15 @@ pub enum ReferenceKind {
     Pod,
 }
 
-/// A workload that a broker names.
+/// A workload as referenced by a broker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WorkloadReference {
-    /// Its process ID, which is not 0.
+    /// A nonzero process ID.
     Process(u32),
     Pod(PodReference),
 }
 
-/// Why a reference names no workload.
+/// An error parsing a workload reference.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReferenceError {
     #[error("the request names no workload: set `reference`")]
@@ -63,14 +62,14 @@ pub enum ReferenceError {
 }
 
 impl WorkloadReference {
-    /// Reads the reference of a request.
+    /// Parses the reference of a request.
     ///
     /// # Errors
-    /// [`ReferenceError`].
+    /// See [`ReferenceError`].
     pub fn parse(reference: Option<WireReference>) -> Result<Self, ReferenceError> {
         let any = reference.and_then(|reference| reference.reference);
         let any = any.ok_or(ReferenceError::Missing)?;
-        // What is before the name says where its definition is, and means nothing here.
+        // The URL's prefix only locates the type's definition, and is ignored.
         let name = any.type_url.rsplit_once('/').map(|(_, name)| name);
         let value = any.value.as_slice();
         if name == Some(WorkloadPidReference::full_name().as_str()) {

@@ -1,8 +1,7 @@
-//! The sockets in the volumes of pods.
+//! Creates the sockets in pod volumes, recreates them after an agent restart, and removes them.
 //!
-//! Responsible for: making them, making them again when the agent has restarted, and removing them. Always holds: a
-//! connection says to which pod its socket belongs; what a pod sees in its folder are this agent's socket and links to it.
-//! Not here: serving the connections (`listeners`), and checking who is at their other end (`workload`).
+//! Each connection is tagged with the pod that owns its socket, which `workload` checks against the caller. A pod's
+//! directory contains only this agent's socket and links to it. `listeners` serves the connections.
 
 use std::{
     collections::BTreeMap,
@@ -31,21 +30,21 @@ use super::{
 };
 use crate::{code, workload::path_lookup::is_mount_root};
 
-/// The socket in each volume.
+/// The socket's name in each volume.
 const SOCKET: &str = "api.sock";
-/// By what else programs look for it: SPIRE's documentation, SPIRE's older examples, and Istio.
+/// Alternative names that workloads expect, from SPIRE's documentation, SPIRE's older examples, and Istio.
 const SOCKET_LINKS: [&str; 3] = ["spire-agent.sock", "agent.sock", "socket"];
-/// Mode of the folder, which every user of a pod has to enter.
+/// Mode of the directory, which every user in a pod must be able to enter.
 const MODE_VOLUME: u32 = 0o755;
-/// What a kubelet keeps beside each volume.
+/// The kubelet's metadata file for each volume.
 const VOLUME_FILE: &str = "vol_data.json";
-/// How long connections wait after one could not be accepted, for lack of open files for example.
+/// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// A connection, and who is at its other end.
+/// A connection and its peer.
 type AcceptedConnection = (BoxStream, ConnectionPeer);
 
-/// The sockets of this node's pods. A clone shares them.
+/// The sockets of this node's pods. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct PodSockets {
     host: Host,
@@ -56,22 +55,22 @@ pub struct PodSockets {
     drain: DrainWatch,
 }
 
-/// A socket that a task accepts on.
+/// A socket with a running accept task.
 #[derive(Debug)]
 struct OpenSocket {
     stop: CancellationToken,
-    /// Closed once the socket is gone.
+    /// Closed once the socket has been removed.
     ended: oneshot::Receiver<()>,
 }
 
-/// What matters in [`VOLUME_FILE`].
+/// The relevant part of [`VOLUME_FILE`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeFile {
     driver_name: String,
 }
 
-/// The agent's public socket and those of pods as one: their clients share its limits.
+/// Merges the agent's public socket with the pods' sockets, so that all clients share its limits.
 pub struct MergedWorkloadListener {
     shared_listener: Box<dyn Listener>,
     of_pods: mpsc::Receiver<AcceptedConnection>,
@@ -96,7 +95,7 @@ impl Listener for MergedWorkloadListener {
 }
 
 impl PodSockets {
-    /// No sockets yet. Connections to them come out of the listener, beside those to `shared`.
+    /// Creates an empty set, and a listener that yields its connections together with those of `shared_listener`.
     #[must_use]
     pub fn new(
         host: &Host,
@@ -105,7 +104,7 @@ impl PodSockets {
         tasks: &Tasks,
         drain: &DrainWatch,
     ) -> (Self, MergedWorkloadListener) {
-        // Others wait in the queues of their sockets.
+        // Further connections wait in their sockets' backlogs.
         let (accepted, of_pods) = mpsc::channel(1);
         let sockets = Self {
             host: host.clone(),
@@ -124,10 +123,10 @@ impl PodSockets {
         )
     }
 
-    /// Makes the socket of a volume, if there is none.
+    /// Creates a volume's socket unless it already exists.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub async fn publish(&self, volume: &PodVolume) -> io::Result<()> {
         let (disk, folder) = (Arc::clone(&self.host.disk), self.mount_path(volume));
         let made = move || {
@@ -139,15 +138,15 @@ impl PodSockets {
         self.listen(volume).await
     }
 
-    /// Removes the socket of a volume, and the folder in which it was.
+    /// Removes a volume's socket and its directory.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub async fn unpublish(&self, volume: &PodVolume) -> io::Result<()> {
         let open = self.open.lock().await.remove(volume);
         if let Some(OpenSocket { stop, ended }) = open {
             stop.cancel();
-            // It never gets a value.
+            // No value is ever sent; this waits for the sender to be dropped.
             let _ = ended.await;
         }
         let (disk, folder) = (Arc::clone(&self.host.disk), self.mount_path(volume));
@@ -155,14 +154,14 @@ impl PodSockets {
         self.host.disk.run(removed).await?
     }
 
-    /// Makes the sockets again that an agent before this one had.
+    /// Recreates the sockets of the volumes that existed before the agent restarted.
     pub async fn restore(self) {
         let (disk, options) = (Arc::clone(&self.host.disk), self.options.clone());
         let find = move || find_volumes(&*disk, &options);
         for volume in self.host.disk.run(find).await.unwrap_or_default() {
             match self.listen(&volume).await {
                 Ok(()) => {}
-                // The pod has ended meanwhile, or the kubelet has not asked for the volume yet.
+                // The pod has terminated, or the kubelet has not published the volume yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
                     let (pod, error) = (volume.pod_uid(), describe_with_causes(&error));
@@ -176,7 +175,7 @@ impl PodSockets {
         volume.mount_path(&self.options.kubelet_dir)
     }
 
-    /// Listens in a folder that is there.
+    /// Listens in an existing directory.
     async fn listen(&self, volume: &PodVolume) -> io::Result<()> {
         let (disk, folder) = (Arc::clone(&self.host.disk), self.mount_path(volume));
         let socket = folder.join(SOCKET);
@@ -185,7 +184,7 @@ impl PodSockets {
             .run(move || link_names(&*disk, &folder))
             .await??;
         let mut open = self.open.lock().await;
-        // A kubelet that has restarted asks again for the volumes of all pods.
+        // A restarted kubelet publishes the volumes of all pods again.
         if open.contains_key(volume) {
             return Ok(());
         }
@@ -197,7 +196,7 @@ impl PodSockets {
         Ok(())
     }
 
-    /// Starts to accept on the socket of a pod.
+    /// Spawns the accept task for a pod's socket.
     fn accept(&self, listener: Box<dyn Listener>, pod_uid: &str) -> OpenSocket {
         let stop = self.tasks.cancellation_token().child_token();
         let (end, ended) = oneshot::channel();
@@ -209,7 +208,7 @@ impl PodSockets {
                 () = stopped.cancelled() => {}
                 () = drain.wait_for_start() => {}
             }
-            // By now the listener is gone, and its socket with it.
+            // The listener has been dropped by now, which removed its socket.
             drop::<oneshot::Sender<()>>(end);
         });
         OpenSocket { stop, ended }
@@ -230,7 +229,7 @@ async fn accept_for_pod(
                     return;
                 }
             }
-            // There are no others on such a socket.
+            // A Unix socket has no TCP peers.
             Ok((_, ConnectionPeer::Tcp(_))) => {}
             Err(error) => {
                 tracing::debug!(%error, pod = &*pod_uid, "cannot accept a connection");
@@ -240,7 +239,7 @@ async fn accept_for_pod(
     }
 }
 
-/// Makes the other names of a socket, whether it is there or not.
+/// Creates the socket's alternative names, whether or not it exists yet.
 fn link_names(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     refuse_foreign_mount(folder)?;
     let is_linked = |name: &str| {
@@ -251,7 +250,7 @@ fn link_names(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     missing.try_for_each(|name| disk.replace_with_link(&folder.join(name), Path::new(SOCKET)))
 }
 
-/// Removes the folder of a volume, with all that an agent may have made in it.
+/// Removes a volume's directory and everything that an agent may have created in it.
 fn remove_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     let names = match disk.list(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -264,7 +263,7 @@ fn remove_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     disk.remove_folder(folder)
 }
 
-/// Fails if a driver that had this one's name before has mounted its own folder there: nothing in that is ours.
+/// Fails if a previous driver with the same name left a mount here, whose contents must not be touched.
 fn refuse_foreign_mount(folder: &Path) -> io::Result<()> {
     match is_mount_root(folder) {
         Ok(true) => {
@@ -279,7 +278,7 @@ fn refuse_foreign_mount(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// The volumes of a driver that the kubelet knows.
+/// Lists this driver's volumes in the kubelet's directory.
 fn find_volumes(disk: &dyn Disk, options: &CsiOptions) -> Vec<PodVolume> {
     let (kubelet, mut found) = (&options.kubelet_dir, Vec::new());
     let pods = kubelet.join(PODS_DIR);

@@ -1,17 +1,17 @@
-//! Where a kubelet keeps the volumes of pods.
+//! The kubelet's directory layout for pod volumes. This module does no I/O.
 //!
-//! Always holds: pure; a [`PodVolume`] has a path below the kubelet's folder, whatever the path said that it came from.
+//! The path of a parsed [`PodVolume`] is always inside the kubelet's directory, regardless of the input.
 
 use std::path::{Component, Path, PathBuf};
 
-/// Folder of the pods, below the kubelet's.
+/// The directory of the pods, relative to the kubelet's.
 pub const PODS_DIR: &str = "pods";
-/// Folder of a pod's volumes from drivers, below the pod's.
+/// The directory of a pod's CSI volumes, relative to the pod's.
 pub const CSI_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
-/// Folder that the pod sees, below the volume's.
+/// The directory that is mounted into the pod, relative to the volume's.
 const MOUNT: &str = "mount";
 
-/// A volume that a kubelet asked a driver to fill.
+/// A CSI volume of a pod.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PodVolume {
     pod_uid: String,
@@ -19,7 +19,7 @@ pub struct PodVolume {
 }
 
 impl PodVolume {
-    /// The volume that is at this path. `None` if there is none.
+    /// Parses a target path. Returns `None` if it is not a volume's mount directory.
     #[must_use]
     pub fn parse(kubelet_dir: &Path, target: &Path) -> Option<Self> {
         let path = target.strip_prefix(kubelet_dir.join(PODS_DIR)).ok()?;
@@ -35,7 +35,7 @@ impl PodVolume {
             .then(|| Self::new(pod_uid, name))
     }
 
-    /// The volume of a pod that has these names on disk.
+    /// Creates a volume from its directory names.
     #[must_use]
     pub fn new(pod_uid: &str, name: &str) -> Self {
         Self {
@@ -49,13 +49,13 @@ impl PodVolume {
         &self.pod_uid
     }
 
-    /// The folder that the pod sees.
+    /// Returns the directory that is mounted into the pod.
     #[must_use]
     pub fn mount_path(&self, kubelet_dir: &Path) -> PathBuf {
         self.parent_folder(kubelet_dir).join(MOUNT)
     }
 
-    /// The folder in which the kubelet keeps that one, and what it knows of the volume.
+    /// Returns the parent of the mount directory, which also holds the kubelet's metadata.
     #[must_use]
     pub fn parent_folder(&self, kubelet_dir: &Path) -> PathBuf {
         let pod = kubelet_dir.join(PODS_DIR).join(&self.pod_uid);

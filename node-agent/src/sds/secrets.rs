@@ -1,10 +1,8 @@
-//! Which secrets answer which names.
+//! Maps SDS resource names to Envoy certificates and validation contexts.
 //!
-//! Responsible for: certificates and validation contexts as Envoy takes them, for the names that
-//! SPIRE answers too: a SPIFFE ID, `default`, a trust domain's ID, `ROOTCA`, `ALL`; no name at
-//! all means everything of these. `secret:NAME` is a secret that the servers keep. Always holds:
-//! Envoy gets what the Workload API would give the same process and nothing else; a name that means
-//! nothing is an error. Not here: when (`stream`).
+//! The names are the same as in SPIRE: a SPIFFE ID, `default`, a trust domain ID, `ROOTCA` and `ALL`. An empty list
+//! requests all of the caller's identities and bundles, and `secret:NAME` requests a workload secret. Envoy receives
+//! exactly what the Workload API would give the same process, and an unknown name is an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,24 +27,24 @@ use crate::{
     code, grpc_status,
 };
 
-/// Envoy's name of the validator that knows trust domains.
+/// The name of Envoy's trust-domain-aware validator.
 const SPIFFE_VALIDATOR: &str = "envoy.tls.cert_validator.spiffe";
-/// Key in Envoy's node metadata that turns that validator off, as with SPIRE.
+/// The node metadata key that disables the SPIFFE validator, as in SPIRE.
 const DISABLE_KEY: &str = "disable_spiffe_cert_validation";
 
-/// What the name of a secret that the servers keep begins with.
+/// The resource name prefix for workload secrets.
 const WORKLOAD_SECRET_PREFIX: &str = "secret:";
 
-/// The names with a meaning of their own.
+/// The resource names with a special meaning.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SdsResourceNames {
-    /// Of the first identity.
+    /// The name of the caller's first SVID.
     pub svid: String,
-    /// Of the own trust domain's bundle.
+    /// The name of the local trust domain's bundle.
     pub bundle: String,
-    /// Of all bundles together; needs the SPIFFE validator.
+    /// The name of all bundles combined, which requires the SPIFFE validator.
     pub all_bundles: String,
-    /// Never use the SPIFFE validator.
+    /// Whether to never use the SPIFFE validator.
     pub disable_spiffe_validator: bool,
 }
 
@@ -61,16 +59,16 @@ impl Default for SdsResourceNames {
     }
 }
 
-/// What is remembered of an Envoy from its first request.
+/// An Envoy's capabilities, taken from its first request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EnvoyFeatures {
-    /// Whether it has the SPIFFE validator and wants it.
+    /// Whether the SPIFFE validator is available and enabled.
     spiffe_validator: bool,
 }
 
 impl EnvoyFeatures {
-    /// From what it says about itself. Envoy has the validator since 1.18; one that does not
-    /// say its version is taken to be newer.
+    /// Derives the features from Envoy's node information. The validator exists since Envoy 1.18, and an unknown
+    /// version is assumed to be newer.
     #[must_use]
     pub fn from_node(node: Option<&Node>) -> Self {
         let version = node.and_then(|node| match node.user_agent_version_type.as_ref()? {
@@ -93,24 +91,23 @@ impl EnvoyFeatures {
     }
 }
 
-/// The names of a request; none means everything.
+/// The requested resource names. An empty set requests everything.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RequestedSecrets(BTreeSet<String>);
 
 impl RequestedSecrets {
-    /// From a request's names.
     #[must_use]
     pub fn new(names: Vec<String>) -> Self {
         Self(names.into_iter().filter(|name| !name.is_empty()).collect())
     }
 
-    /// Names of secrets that the servers keep.
+    /// Returns the names of the requested workload secrets.
     pub fn workload_secrets(&self) -> impl Iterator<Item = &str> {
         let names = self.0.iter();
         names.filter_map(|name| name.strip_prefix(WORKLOAD_SECRET_PREFIX))
     }
 
-    /// What else is wanted; `None`: nothing.
+    /// Returns the request without its workload secrets, or `None` if nothing else was requested.
     #[must_use]
     pub fn without_workload_secrets(&self) -> Option<Self> {
         let others = self.0.iter();
@@ -128,7 +125,7 @@ impl RequestedSecrets {
     }
 }
 
-/// Refuses to discover anything but secrets.
+/// Rejects requests for any resource type other than secrets.
 ///
 /// # Errors
 /// `InvalidArgument`.
@@ -141,11 +138,10 @@ pub fn check_type(type_url: &str) -> Result<(), Status> {
     ))
 }
 
-/// The secrets that answer a request, or `None` while one of them needs an SVID that is still
-/// being issued.
+/// Builds the secrets for a request. Returns `None` while the bundle or a required SVID is not available yet.
 ///
 /// # Errors
-/// `InvalidArgument` when a name means nothing to this caller.
+/// `InvalidArgument` if a name is unknown or not available to this caller.
 pub fn build_secrets(
     state: &AgentState,
     identities: &[WorkloadIdentity],
@@ -201,13 +197,13 @@ pub fn build_secrets(
     }
 }
 
-/// A partner may have keys for tokens alone. Envoy refuses a whole secret with such a bundle in it, or checks no certificate
-/// at all by an empty one.
+/// A federated bundle may have only JWT keys. Envoy either rejects a whole secret that contains such a bundle, or
+/// treats an empty one as disabling verification.
 fn has_certificates(bundle: &Bundle) -> bool {
     !bundle.x509.is_empty()
 }
 
-/// The bundles by every name that they answer to, own trust domain first.
+/// Lists the bundles under each of their names, starting with the local trust domain.
 fn bundle_names<'a>(
     own: &'a Arc<Bundle>,
     federated: &'a BTreeMap<TrustDomain, Arc<Bundle>>,
@@ -243,7 +239,7 @@ fn inline(bytes: Vec<u8>) -> Option<DataSource> {
     })
 }
 
-/// A secret that the servers keep, as Envoy's filters take it.
+/// Wraps a workload secret as an Envoy generic secret.
 #[must_use]
 pub fn workload_secret(name: &str, value: &[u8]) -> Secret {
     Secret {

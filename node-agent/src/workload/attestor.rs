@@ -1,8 +1,6 @@
-//! The seam of workload attestation.
+//! The interface of workload attestors. `workload` binds their results to the connected process.
 //!
-//! Responsible for: what an attestor is asked and what it may answer. Always holds: what could
-//! not be found out is named with its reason and never guessed. Not here: tying the answer to
-//! the process that connected (`workload`).
+//! A selector that cannot be determined is reported with a reason, and is never guessed.
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
@@ -13,20 +11,20 @@ use tokio::sync::OwnedSemaphorePermit;
 /// A selector that could not be discovered.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct UnreadableSelector {
-    /// Which kind of selector, such as `unix:path`.
+    /// The selector's kind or name, such as `unix:path`.
     pub selector: String,
     pub reason: String,
 }
 
-/// What was found out about a process.
+/// The result of attesting a process.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct AttestedProcess {
-    /// Effective user and group id under which it runs, when the attestor saw them.
+    /// The effective user and group IDs, if the attestor read them.
     pub uid_and_gid: Option<(u32, u32)>,
-    /// The digits of the UID of the pod that it is in, when the attestor saw one.
+    /// The UID of the process's pod without separators, if the attestor found one.
     pub pod: Option<String>,
     pub selectors: Selectors,
-    /// What could not be found out.
+    /// The selectors that could not be determined.
     pub unreadable: Vec<UnreadableSelector>,
 }
 
@@ -41,7 +39,7 @@ impl AttestedProcess {
         }
     }
 
-    /// Says what could not be found out, and why.
+    /// Records a selector that could not be determined, and the reason.
     pub fn add_unreadable(&mut self, selector: impl Into<String>, reason: impl Into<String>) {
         self.unreadable.push(UnreadableSelector {
             selector: selector.into(),
@@ -50,39 +48,39 @@ impl AttestedProcess {
     }
 }
 
-/// Why a process could not be attested at all.
+/// An error that prevents attesting a process.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AttestError {
     /// The process has exited.
     #[error("the calling process is gone")]
     ProcessExited,
-    /// It runs a set-user-ID program by now, or gave up privileges: what it is was not decided by who connected.
+    /// The process has executed a set-user-ID program or dropped privileges since it connected.
     #[error("the calling process has changed its user or group since it connected: connect again")]
     CredentialsChanged,
-    /// Its connection came over a socket that belongs to a pod, and it is not known to be in that pod.
+    /// The process connected through a pod's socket, but is not known to be in that pod.
     #[error(
         "the socket belongs to another pod than the calling process: each pod has to mount a volume of its own"
     )]
     SocketOfOtherPod,
-    /// Other looks at it, or at others of its user, have not ended.
+    /// Other attestations of this process or its user are still running.
     #[error(
         "the calling process could not be checked in time: other processes of its user are being checked"
     )]
     Busy,
-    /// It is in a pid namespace that this agent cannot see.
+    /// The process is in a PID namespace that the agent cannot see.
     #[error("the calling process is not visible to the agent")]
     OtherPidNamespace,
-    /// What every process has could not be read.
+    /// The process's basic information could not be read.
     #[error("nothing can be read about process {pid}: {reason}")]
     Unreadable {
         pid: u32,
-        /// What the system said.
+        /// The underlying error.
         reason: String,
     },
 }
 
 impl AttestError {
-    /// What it means that a file of a process cannot be read.
+    /// Converts an error from reading a process's `/proc` files.
     #[must_use]
     pub fn from_io_error(pid: u32, error: &io::Error) -> Self {
         match error.kind() {
@@ -95,10 +93,10 @@ impl AttestError {
     }
 }
 
-/// A pod that somebody names: by its UID, its key or both.
+/// A reference to a pod by its UID, its key or both.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PodReference {
-    /// As Kubernetes writes it.
+    /// The UID in Kubernetes format.
     pub uid: Option<String>,
     pub key: Option<PodKey>,
 }
@@ -113,105 +111,104 @@ impl fmt::Display for PodReference {
     }
 }
 
-/// What a pod is called. Another one may have the name later.
+/// A pod's namespace and name, which a later pod may reuse.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PodKey {
     pub namespace: String,
     pub name: String,
 }
 
-/// What was found out about a pod.
+/// The result of attesting a pod.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttestedPod {
     pub uid: String,
-    /// Those that are not about a single container.
+    /// The pod-level selectors, excluding those of individual containers.
     pub selectors: Selectors,
 }
 
-/// Why a pod was not attested.
+/// The reason why a pod could not be attested.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PodNotAttested {
-    /// It is on another node, has ended, or has another UID than was said.
+    /// The pod is on another node, has terminated, or has a different UID.
     #[error("no such pod runs on this node")]
     NotFound,
-    /// One is ending while its successor starts.
+    /// Several pods match, because one is terminating while its successor starts.
     #[error("more than one pod of this node has this name: name its UID")]
     Ambiguous,
-    /// The agent cannot ask about pods.
+    /// The agent cannot look up pods.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// The place of a look at a process, among those at it and at all of its user's. Blocking work keeps it until it
-/// has ended, whoever still waits for it. Whoever waits for something else gives it back first.
+/// Permits that limit concurrent attestations per process and per user. Blocking work holds them until it finishes,
+/// even if the caller has gone. An attestor releases them before it waits for anything else.
 #[derive(Clone, Default, Debug)]
 pub struct AttestationSlot(Option<Arc<Vec<OwnedSemaphorePermit>>>);
 
 impl AttestationSlot {
-    /// One that was waited for.
+    /// Wraps the acquired permits.
     #[must_use]
     pub fn new(permits: Vec<OwnedSemaphorePermit>) -> Self {
         Self(Some(Arc::new(permits)))
     }
 
-    /// Whether a process waits for the answer, so that what is not known yet is worth waiting for. An explanation says
-    /// what is known now.
+    /// Returns true if a process is waiting for the result, so that pending information is worth waiting for.
+    /// Diagnostics report only what is currently known.
     #[must_use]
     pub fn has_waiting_caller(&self) -> bool {
         self.0.is_some()
     }
 }
 
-/// A service that an attestor asks, for those who check a machine.
+/// The health of a service that an attestor depends on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttestorDependency {
-    /// Which kind of selector needs it.
+    /// The selector kind that needs the service.
     pub kind: &'static str,
-    /// Who it is: `the kubelet at 127.0.0.1:10250`.
+    /// A description such as `the kubelet at 127.0.0.1:10250`.
     pub name: String,
-    /// Why it does not help, and what to do about that.
+    /// The problem, if the service is unusable.
     pub problem: Option<DependencyProblem>,
 }
 
-/// Why an attestor finds out nothing.
+/// A problem with a dependency, and how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DependencyProblem {
-    /// What happened.
+    /// What went wrong.
     pub description: String,
     pub advice: String,
 }
 
 impl DependencyProblem {
-    /// Both in one line.
+    /// Formats the description and the advice as one line.
     #[must_use]
     pub fn text(&self) -> String {
         format!("{}; {}", self.description, self.advice)
     }
 }
 
-/// What people call a container of a pod on this node.
+/// The name of a container in a pod on this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ContainerName {
     pub pod: PodKey,
-    /// If it is empty, only what all containers of the pod have counts.
+    /// If empty, only the pod-level selectors apply.
     pub container: String,
 }
 
-/// Finds selectors of one kind.
+/// Discovers selectors of one kind.
 #[async_trait]
 pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
-    /// The kind of its selectors.
+    /// Returns the kind of its selectors.
     fn kind(&self) -> &'static str;
 
-    /// The selectors of the process that has this pid. The caller makes sure that it is the
-    /// same process before and after.
+    /// Attests the process with this PID. The caller verifies that the PID refers to the same process before and after.
     async fn attest(
         &self,
         pid: u32,
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError>;
 
-    /// The selectors of a pod, as of at most `max_cache_age` ago. `None` if this attestor knows no pods.
+    /// Attests a pod using data no older than `max_cache_age`. Returns `None` if this attestor does not handle pods.
     async fn attest_pod(
         &self,
         pod: &PodReference,
@@ -221,19 +218,19 @@ pub trait WorkloadAttestor: Send + Sync + fmt::Debug {
         None
     }
 
-    /// The selectors that any process of this user has.
+    /// Returns the selectors that any process of this user would have.
     async fn describe_user(&self, uid: u32) -> AttestedProcess {
         let _ = uid;
         AttestedProcess::default()
     }
 
-    /// The selectors of a container, if the attestor knows it without looking at a process.
+    /// Returns a container's selectors, if they are known without inspecting a process.
     async fn describe_container(&self, container: &ContainerName) -> Option<AttestedProcess> {
         let _ = container;
         None
     }
 
-    /// Asks whomever it depends on, if there is anybody.
+    /// Checks the service that the attestor depends on, if any.
     async fn check_dependency(&self) -> Option<AttestorDependency> {
         None
     }

@@ -1,19 +1,18 @@
-//! Which container a process is in, as its control groups tell.
+//! Determines a process's container from `/proc/PID/cgroup`, for the `k8s` and `docker` attestors.
 //!
-//! Responsible for: the forms of `/proc/PID/cgroup`, of both versions, of systemd and cgroupfs, and of each container
-//! runtime. Always holds: only names count that the machine gave. Whoever runs in a container, a service or a session
-//! may be able to make groups below it, and to call them what they like. Not here: reading the file (`procfs`), and what
-//! is known of a container (`k8s`, `docker`).
+//! The parser handles cgroup v1 and v2, the systemd and cgroupfs drivers, and each container runtime. Only names
+//! assigned by the system are trusted, because a process in a container, service or session may be able to create child
+//! cgroups with arbitrary names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Digits of a container's ID.
+/// Number of hex digits in a container ID.
 const CONTAINER_DIGITS: usize = 64;
-/// Digits of a pod's UID. That of a pod from a file on the node is written without hyphens.
+/// Number of hex digits in a pod UID. A static pod's UID is written without hyphens.
 const POD_DIGITS: usize = 32;
-/// Where a process is above what the agent sees, cgroup_namespaces(7).
+/// Marks a path outside the agent's cgroup namespace, cgroup_namespaces(7).
 const PARENT_SEGMENT: &str = "..";
-/// Services of the system below which there are pods, where the runtime was told to use systemd but does not.
+/// System services that can contain pods, when the runtime is told to use the systemd driver but does not.
 const RUNTIMES: [&str; 5] = [
     "containerd.service",
     "crio.service",
@@ -22,26 +21,26 @@ const RUNTIMES: [&str; 5] = [
     "kubelet.service",
 ];
 
-/// The groups of one process, as the agent sees them: for each hierarchy the names on the way to its group.
+/// A process's cgroups as the agent sees them: the path components in each hierarchy.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ControlGroups(BTreeMap<String, Vec<String>>);
 
 /// A container that belongs to a pod.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PodContainer {
-    /// The digits of the pod's UID. The agent does not see them of containers in its own pod.
+    /// The pod's UID without separators. It is not visible for containers in the agent's own pod.
     pub pod: Option<String>,
     /// The ID of the container.
     pub container: String,
 }
 
-/// The groups of a process name more than one container.
+/// A process's cgroups indicate more than one container.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("its control groups belong to more than one container")]
 pub struct AmbiguousContainer;
 
 impl ControlGroups {
-    /// Reads `/proc/PID/cgroup`. Lines of another form are left out.
+    /// Parses `/proc/PID/cgroup`, skipping malformed lines.
     #[must_use]
     pub fn parse(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
@@ -55,10 +54,10 @@ impl ControlGroups {
         Self(lines.collect())
     }
 
-    /// The container of a pod that the process is in, if it is in one. `agent_cgroups` has the agent's own groups.
+    /// Returns the process's pod container, if any. `agent_cgroups` are the agent's own cgroups.
     ///
     /// # Errors
-    /// [`AmbiguousContainer`].
+    /// [`AmbiguousContainer`] if the hierarchies disagree.
     pub fn pod_container(
         &self,
         agent_cgroups: &Self,
@@ -75,8 +74,8 @@ impl ControlGroups {
         }
     }
 
-    /// The IDs of the containers that the process may be in, the outermost first. Only `Self::root` shows that it is in
-    /// one: anybody may have made a group with such a name. Containers that the agent itself is in do not count.
+    /// Returns the IDs of the containers that the process may be in, outermost first, excluding those that contain the
+    /// agent. Any process can create a cgroup with such a name, so confirm with `Self::container_root_cgroups`.
     #[must_use]
     pub fn candidate_container_ids(&self, agent_cgroups: &Self) -> Vec<&str> {
         let mut found = Vec::new();
@@ -91,7 +90,8 @@ impl ControlGroups {
         found
     }
 
-    /// The groups of a container, if the process is in it: the same for each process there, and for no other.
+    /// Returns the root cgroups of container `id` on this process's paths. They are the same for every process in the
+    /// container, and for no other.
     #[must_use]
     pub fn container_root_cgroups(&self, id: &str) -> Option<Self> {
         let roots = self.0.iter().filter_map(|(hierarchy, names)| {
@@ -103,7 +103,7 @@ impl ControlGroups {
         (!root.0.is_empty()).then_some(root)
     }
 
-    /// How many names from the top on are those of this process as well.
+    /// Returns the number of leading components that `names` shares with this process's path.
     fn shared(&self, hierarchy: &str, names: &[String]) -> usize {
         let own = self.0.get(hierarchy).map(Vec::as_slice);
         let pairs = own.unwrap_or_default().iter().zip(names);
@@ -111,8 +111,8 @@ impl ControlGroups {
     }
 }
 
-/// The container of a pod on the way to a group. The agent itself is below the first `shared` names: so is the whole
-/// machine to it, also where that is a container of another one.
+/// Finds a pod's container on a cgroup path. The first `shared` components also contain the agent, so they are treated
+/// as the host, even if that is itself a container.
 fn in_pod(names: &[String], shared: usize) -> Option<PodContainer> {
     for (at, name) in names.iter().enumerate() {
         let next = names.get(at.saturating_add(1));
@@ -137,8 +137,8 @@ fn in_pod(names: &[String], shared: usize) -> Option<PodContainer> {
     None
 }
 
-/// The digits of the UID in the name of a pod's group: `podUID` or `kubepods-burstable-podUID.slice`, in the latter also
-/// with the container after a colon.
+/// Extracts the UID's digits from a pod's cgroup name: `podUID` or `kubepods-burstable-podUID.slice`. The latter may be
+/// followed by a colon and the container.
 fn pod(name: &str) -> Option<String> {
     let name = name.split(':').next()?;
     let name = name.strip_suffix(".slice").unwrap_or(name);
@@ -148,14 +148,14 @@ fn pod(name: &str) -> Option<String> {
     (is_pod && is_hex(&digits, POD_DIGITS)).then_some(digits)
 }
 
-/// The UID of a pod without what is between its digits, which systemd does not allow in names.
+/// Removes the separators from a pod UID, which systemd does not preserve in names.
 #[must_use]
 pub fn strip_uid_separators(uid: &str) -> String {
     uid.chars().filter(|c| !matches!(c, '-' | '_')).collect()
 }
 
-/// The ID in the name of a container's group: `ID`, `docker-ID.scope`, `…:cri-containerd:ID`. The group of the process
-/// that watches a container has nearly the same name.
+/// Extracts the ID from a container's cgroup name: `ID`, `docker-ID.scope` or `…:cri-containerd:ID`. Ignores the
+/// similarly named cgroup of the conmon monitor.
 fn container(name: &str) -> Option<&str> {
     let name = name.strip_suffix(".scope").unwrap_or(name);
     let id = name.rsplit(|c: char| !c.is_ascii_alphanumeric()).next()?;
@@ -167,7 +167,7 @@ fn is_hex(text: &str, length: usize) -> bool {
     text.len() == length && text.bytes().all(is_digit)
 }
 
-/// Whether somebody else than the system may make groups below this one.
+/// Returns true if a party other than the system may create cgroups under this one.
 fn is_of_others(name: &str) -> bool {
     let is_service = name.ends_with(".service") && !RUNTIMES.contains(&name);
     is_service || name.ends_with(".scope") || name.starts_with("lxc") || container(name).is_some()

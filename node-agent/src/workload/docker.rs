@@ -1,9 +1,8 @@
-//! The workload attestor `docker`: the container of Docker or Podman that a process is in.
+//! The `docker` workload attestor for Docker and Podman, with the default `docker:…` selectors of SPIRE's attestor.
 //!
-//! Responsible for: the selectors `docker:…` that SPIRE's attestor of that name gives by default. Always holds: a process
-//! outside any container has none, and costs no request; a container counts only if the process shares its control groups
-//! with the container's first one, for anybody may give a group of their own the name of a container. Not here: the
-//! names of groups (`control_groups`).
+//! A process outside any container has no selectors and causes no request. Any process can name a cgroup after a
+//! container, so a container is accepted only if the process shares its root cgroups (`control_groups`) with the
+//! container's init process.
 
 use std::{
     collections::BTreeMap,
@@ -30,22 +29,22 @@ use super::{
 };
 
 pub const SELECTOR_KIND: &str = "docker";
-/// What the selectors are about.
+/// The names of the selectors.
 pub const SELECTOR_NAMES: [&str; 4] = ["label", "env", "image_id", "image_config_digest"];
 
-/// For one request.
+/// Timeout per request.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// When a request is tried again while the engine does not answer, as SPIRE's agent does.
+/// Retry delays while the engine is unreachable, the same as in SPIRE's agent.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_millis(100),
     Duration::from_millis(200),
     Duration::from_millis(400),
 ];
-/// Bytes of the answer about one container.
+/// Maximum size of the response for one container.
 const ANSWER_MAX: usize = 4 << 20;
-/// Containers around one process that are asked about: anybody may nest groups with such names.
+/// Maximum number of candidate containers queried per process, since any process can nest cgroups with such names.
 const NESTED_CONTAINERS_MAX: usize = 4;
-/// Containers that are remembered, for when the engine does not answer.
+/// Maximum number of containers cached for when the engine is unreachable.
 const KNOWN_CONTAINERS_MAX: usize = 1_024;
 
 /// Attests workloads by their Docker or Podman container.
@@ -54,23 +53,23 @@ pub struct DockerAttestor {
     disk: Arc<dyn Disk>,
     process_info: Arc<dyn ProcessInfo>,
     engine: HttpClient,
-    /// The newest version of the API that the engine said it speaks. Engines stop taking requests without one.
+    /// The newest API version that the engine reported. Engines are dropping support for unversioned requests.
     api_version: Mutex<Option<String>>,
     known: Mutex<BTreeMap<String, KnownContainer>>,
 }
 
-/// A container, and the groups that every process in it has.
+/// A container, and the root cgroups that all its processes share.
 #[derive(Clone, Debug)]
 struct KnownContainer {
     root: ControlGroups,
     container: Arc<Container>,
 }
 
-/// What the engine tells of a container.
+/// The engine's description of a container.
 #[derive(Deserialize, Default, Debug)]
 #[serde(default, rename_all = "PascalCase")]
 struct Container {
-    /// The digest of its image's configuration.
+    /// The digest of the image's configuration.
     image: String,
     state: State,
     config: Config,
@@ -79,7 +78,7 @@ struct Container {
 #[derive(Deserialize, Default, Debug)]
 #[serde(default, rename_all = "PascalCase")]
 struct State {
-    /// Its first process; 0 if it does not run.
+    /// The PID of the init process, or 0 if the container is not running.
     pid: u32,
 }
 
@@ -93,7 +92,7 @@ struct Config {
 }
 
 impl DockerAttestor {
-    /// An attestor that asks the engine at this socket.
+    /// Creates an attestor for the engine at this socket.
     #[must_use]
     pub fn new(host: &Host, process_info: Arc<dyn ProcessInfo>, socket: PathBuf) -> Self {
         Self {
@@ -110,7 +109,7 @@ impl DockerAttestor {
         }
     }
 
-    /// The groups of a process, and the containers that it may be in.
+    /// Returns a process's cgroups and its candidate containers.
     async fn look(&self, pid: u32) -> Result<(ControlGroups, Vec<String>), AttestError> {
         let proc = Arc::clone(&self.process_info);
         let look = move || {
@@ -126,11 +125,11 @@ impl DockerAttestor {
         found.map_err(|error| AttestError::from_io_error(pid, &error))
     }
 
-    /// What the engine answers; `None` if it does not know what is asked for.
+    /// Queries the engine. Returns `None` for a 404 response.
     async fn ask(&self, path: &str, waits: bool) -> Result<Option<Bytes>, DependencyProblem> {
         let (version, is_new) = self.api_version(waits).await?;
         let mut answer = self.send(&format!("{version}{path}"), waits).await?;
-        // The engine was replaced by one that no longer speaks this version.
+        // The engine may have been replaced by one that no longer supports this version.
         if answer.status() == StatusCode::BAD_REQUEST && !is_new {
             self.remember_api_version(None);
             let (version, _) = self.api_version(waits).await?;
@@ -143,7 +142,7 @@ impl DockerAttestor {
         }
     }
 
-    /// What paths begin with, such as `/v1.44`, and whether the engine was asked for it just now.
+    /// Returns the path prefix, such as `/v1.44`, and whether it was just queried instead of cached.
     async fn api_version(&self, waits: bool) -> Result<(String, bool), DependencyProblem> {
         let known = self.api_version.lock();
         let known = known.unwrap_or_else(PoisonError::into_inner).clone();
@@ -151,7 +150,7 @@ impl DockerAttestor {
             return Ok((known, false));
         }
         let answer = self.send("/_ping", waits).await?;
-        // A proxy before the engine may allow containers only.
+        // A proxy in front of the engine may allow only container requests.
         if answer.status() != StatusCode::OK {
             return Ok((String::new(), true));
         }
@@ -190,7 +189,7 @@ impl DockerAttestor {
         }
     }
 
-    /// A container that runs, as the engine knows it.
+    /// Looks up a running container.
     async fn container(
         &self,
         id: &str,
@@ -201,14 +200,14 @@ impl DockerAttestor {
             Ok(Some(answer)) => answer,
             Ok(None) => return Ok(None),
             Err(problem) => {
-                // What is asked for here never changes while a container runs.
+                // Fall back to the cache: these fields never change while a container runs.
                 let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
                 return known.get(id).cloned().map(Some).ok_or(problem);
             }
         };
         let container: Container = serde_json::from_slice(&answer)
             .map_err(|error| self.problem(&format!("{}: {error}", self.engine.target)))?;
-        // It may have ended meanwhile.
+        // The container may have exited in the meantime.
         let first = self.look(container.state.pid).await;
         let Some(root) = first
             .ok()

@@ -1,9 +1,9 @@
-//! By which path the agent knows the program of a process.
+//! Decides whether the path that the kernel reports for a process's executable refers to the same file for the agent.
+//! `procfs` and `path_lookup` do the lookups.
 //!
-//! Responsible for: whether the path that the kernel tells of an executable means the same file to the agent. Always
-//! holds: a path is told only of a process that runs the file that the agent finds there, or found there while this
-//! process ran it, or that was opened there through one of the agent's own mounts. Not here: looking (`procfs`,
-//! `path_lookup`). Why: `docs/decisions/0050-what-a-path-selector-names.md`.
+//! A path is reported only if the agent finds the process's executable there, found it there earlier while this process
+//! ran it, or the file was opened there through one of the agent's own mounts. See
+//! `docs/decisions/0050-what-a-path-selector-names.md` for the rationale.
 
 use std::{
     collections::BTreeMap,
@@ -19,24 +19,24 @@ use super::{
     procfs::ProcessInfo,
 };
 
-/// What the kernel adds to the path of an executable that has lost its name, proc_pid_exe(5).
+/// The suffix that the kernel appends to the path of an unlinked executable, proc_pid_exe(5).
 const DELETED_SUFFIX: &str = " (deleted)";
 
-/// How many processes are remembered before those that have ended are removed.
+/// Minimum number of cached processes before exited ones are removed.
 const SWEEP_THRESHOLD_MIN: usize = 1_024;
 
 /// The executable of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Executable {
-    /// Its path as the kernel tells it: in the namespace of the mount through which it was opened.
+    /// The path as the kernel reports it, in the namespace of the mount through which the file was opened.
     pub path: PathBuf,
     pub location: FileLocation,
 }
 
-/// Why a program has no path that means anything to the agent.
+/// The reason why an executable has no path that is meaningful to the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum NoExecutablePath {
-    /// It is not the file that the agent finds at its path.
+    /// The agent finds a different file at the path, or none.
     #[error(
         "the agent finds another file at {}, or none: the process sees other mounts, as in a container; \
          select it by unix:sha256 and its user",
@@ -46,7 +46,7 @@ pub enum NoExecutablePath {
         /// The path that the process sees.
         path: PathBuf,
     },
-    /// Its file is gone from its path, and may never have been there.
+    /// The file is no longer at the path, and may never have been.
     #[error(
         "the executable was deleted or replaced before the agent saw it at {}: restart the process",
         path.display()
@@ -55,24 +55,24 @@ pub enum NoExecutablePath {
         /// The path that the process sees.
         path: PathBuf,
     },
-    /// The agent could not look.
+    /// The lookup failed.
     #[error(transparent)]
     Unreadable(#[from] io::Error),
 }
 
-/// The processes whose program was found at its path.
+/// A cache of the processes whose executable was confirmed at its path.
 #[derive(Debug, Default)]
 pub struct ExecutablePaths(Mutex<SeenProcess>);
 
 #[derive(Debug, Default)]
 struct SeenProcess {
     processes: BTreeMap<u32, ExecutableOrigin>,
-    /// How many there are when those that are gone are looked for: twice as many as were left the last time, so that
-    /// there are never more than twice as many as processes.
+    /// The size at which exited processes are next removed: twice the number that remained last time, which bounds the
+    /// cache to twice the number of processes.
     sweep_at: usize,
 }
 
-/// What a process was seen to run, and where that was.
+/// The executable that a process was seen to run, and its path.
 #[derive(PartialEq, Eq, Debug)]
 struct ExecutableOrigin {
     started_at: u64,
@@ -81,10 +81,10 @@ struct ExecutableOrigin {
 }
 
 impl ExecutablePaths {
-    /// The path by which the agent knows what a process runs.
+    /// Returns the path of a process's executable in the agent's namespace.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the path cannot be confirmed.
     pub fn path(
         &self,
         process_info: &dyn ProcessInfo,
@@ -107,7 +107,7 @@ impl ExecutablePaths {
             .final_file
             .is_some_and(|found| found.inode == place.inode)
         {
-            // A later file can have the same number, and only its birth tells that it is another.
+            // Inode numbers are reused, so cache the result only if a birth time can distinguish a later file.
             if place.inode.birth_time.is_some() {
                 self.remember(process_info, pid, origin(path)?);
             }
@@ -122,9 +122,9 @@ impl ExecutablePaths {
         if before.is_none() {
             return Err(NoExecutablePath::DifferentFileAtPath { path });
         }
-        // It was opened through a mount that the agent has as well, on this way: so the kernel tells its path as the
-        // agent knows it, and only who may write there can have put it there. And only of a file without any name is
-        // it certain that the kernel added the words.
+        // If the file was opened through one of the agent's mounts on this path, the kernel reports the path as the
+        // agent sees it, and only a user with write access could have put it there. The suffix is certain to be the
+        // kernel's only if the file has no links left.
         let is_own = |mount_id: u64| way.mount_ids.contains(&mount_id);
         if place.hard_link_count == 0 && place.mount_id.is_some_and(is_own) {
             return Ok(path);
@@ -172,10 +172,10 @@ mod tests {
     const OWN: Option<u64> = Some(1);
     const OTHER: Option<u64> = Some(2);
 
-    /// A machine as the agent sees it.
+    /// A host as seen by the agent.
     #[derive(Debug, Default)]
     struct Machine {
-        /// Mounts on the way to everything.
+        /// The mounts on every path.
         mount_ids: Vec<u64>,
         files: BTreeMap<&'static str, FileLocation>,
         started_at: BTreeMap<u32, u64>,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     impl Machine {
-        /// One that has `/usr/bin/app` and a process 7.
+        /// Creates a host with `/usr/bin/app` and a process with PID 7.
         fn new() -> Self {
             Self {
                 mount_ids: OWN.into_iter().collect(),
@@ -285,7 +285,7 @@ mod tests {
             ("/opt/app", file(66, OTHER)),
             (APP_DELETED, deleted(66, OTHER)),
             (APP_DELETED, deleted(66, None)),
-            // Somebody can call a file so.
+            // A file can have this literal name.
             (APP_DELETED, file(66, OWN)),
         ] {
             let stranger = executable(path, place);
@@ -301,7 +301,7 @@ mod tests {
         let upgraded = executable(APP_DELETED, deleted(9, OWN));
         let path = machine.path(&ExecutablePaths::default(), &upgraded);
         assert_eq!(path.as_deref(), Some(APP));
-        // An agent whose root is a folder of that mount has other paths: the mount does not begin on any of them.
+        // An agent chrooted into a directory of that mount has other paths, none of which crosses the mount's root.
         machine.mount_ids.clear();
         assert_eq!(machine.path(&ExecutablePaths::default(), &upgraded), None);
     }
@@ -312,7 +312,7 @@ mod tests {
         let before = executable(APP, file(10, OTHER));
         assert!(machine.path(&programs, &before).is_some());
         machine.files.insert(APP, file(11, OWN));
-        // For a moment a package manager keeps another name of it.
+        // A package manager briefly keeps another link to the file.
         for place in [file(10, OTHER), deleted(10, OTHER)] {
             let upgraded = executable(APP_DELETED, place);
             let path = machine.path(&programs, &upgraded);
@@ -322,7 +322,7 @@ mod tests {
         assert_eq!(machine.path(&programs, &another), None);
         let elsewhere = executable("/opt/app (deleted)", deleted(10, OTHER));
         assert_eq!(machine.path(&programs, &elsewhere), None);
-        // The pid was used again.
+        // The PID was reused.
         machine.started_at.insert(7, 71);
         let upgraded = executable(APP_DELETED, deleted(10, OTHER));
         assert_eq!(machine.path(&programs, &upgraded), None);

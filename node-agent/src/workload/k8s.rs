@@ -1,8 +1,8 @@
-//! The workload attestor `k8s`: the pod and the container that a process is in.
+//! The `k8s` workload attestor, with the default `k8s:…` selectors of SPIRE's attestor. `kubelet` fetches the pod list,
+//! and `pods` interprets it.
 //!
-//! Responsible for: the selectors `k8s:…` that SPIRE's attestor of that name gives by default. Always holds: a process
-//! outside any pod has none, and costs no request; a container counts only if exactly one pod has it, and it is the pod
-//! that the process's control groups name. Not here: asking the kubelet (`kubelet`), and what it says of a pod (`pods`).
+//! A process outside any pod has no selectors and causes no request. A container is accepted only if exactly one pod
+//! lists it, and that pod matches the process's cgroups.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -30,7 +30,7 @@ pub use self::pods::SELECTOR_NAMES;
 
 pub const SELECTOR_KIND: &str = "k8s";
 
-/// How long a process waits until the kubelet knows its container, as SPIRE's agent lets it wait.
+/// How long a process waits for the kubelet to list its container, the same as in SPIRE's agent.
 const CONTAINER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Attests workloads by their Kubernetes pod.
@@ -41,18 +41,18 @@ pub struct K8sAttestor {
     kubelet: KubeletClient,
 }
 
-/// Why a container has no selectors.
+/// The reason why a container has no selectors.
 enum MissingReason {
-    /// The kubelet does not list it, or not yet.
+    /// The kubelet does not list the container, at least not yet.
     Unlisted,
-    /// The kubelet does not answer, or not yet.
+    /// The kubelet is unavailable.
     Silent(DependencyProblem),
-    /// What is known contradicts itself.
+    /// The available information is inconsistent.
     Unclear(ContainerLookupError),
 }
 
 impl K8sAttestor {
-    /// An attestor that asks this kubelet.
+    /// Creates an attestor for this kubelet.
     #[must_use]
     pub fn new(
         host: &Host,
@@ -77,7 +77,7 @@ impl K8sAttestor {
         place.map_err(|error| AttestError::from_io_error(pid, &error))
     }
 
-    /// What the kubelet says of a container. A young one it may not know yet.
+    /// Looks up a container, retrying if `waits` is set, since the kubelet may not list a new one yet.
     async fn find(
         &self,
         place: &PodContainer,
@@ -104,7 +104,8 @@ impl K8sAttestor {
                     is_transient,
                     last_known_pods,
                 } => {
-                    // Restarting a kubelet, or the API that it depends on, must not take identities away.
+                    // Use the last known list, so that a restart of the kubelet or the API server does not remove
+                    // identities.
                     if let Some(Ok(Some(found))) = last_known_pods.map(|pods| pods.find(place)) {
                         return Ok((found, Some(problem)));
                     }
@@ -196,7 +197,7 @@ impl WorkloadAttestor for K8sAttestor {
                 last_known_pods,
                 ..
             } => {
-                // As for processes, what was known before still counts.
+                // As for processes, fall back to the last known list.
                 let last_known_pods =
                     last_known_pods.and_then(|pods| pods.find_pod(pod).map(attested_pod).ok());
                 last_known_pods.ok_or_else(|| PodNotAttested::Unavailable(problem.text()))

@@ -1,8 +1,6 @@
-//! Looks up the file at a path in the agent's mount namespace.
+//! Resolves an untrusted path in the agent's mount namespace, and identifies files and mounts for `executable`.
 //!
-//! Responsible for: looking a path up that somebody else chose, and telling files and mounts apart. Always holds:
-//! such a look-up follows no link, mounts nothing, and waits for no device but the one that it is asked about. Not
-//! here: what follows from it for a process (`executable`).
+//! A lookup follows no symbolic links, triggers no automounts, and blocks on no device other than the one given.
 
 use std::{ffi::OsStr, io, os::fd::OwnedFd, path::Path};
 
@@ -14,65 +12,62 @@ use rustix::{
     io::Errno,
 };
 
-/// To look at what is there, not to read it. The last name of a path that is opened so is not mounted on demand.
+/// Opens a handle for inspection only, which does not trigger an automount of the last component.
 const PATH_ONLY_FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Major and minor number of a device.
+/// The major and minor numbers of a device.
 pub type Device = (u32, u32);
 
-/// One file, for as long as it exists. Its content may change.
+/// Identifies a file for as long as it exists, even if its contents change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Inode {
-    /// Device that contains the file.
+    /// The device that contains the file.
     pub device: Device,
-    /// Its number there, which a later file may have again.
+    /// The inode number, which a later file may reuse.
     pub number: u64,
-    /// When it was made, seconds and nanoseconds, if the file system keeps that. Its owner cannot set it.
+    /// The creation time in seconds and nanoseconds, if the file system records it. The owner cannot set it.
     pub birth_time: Option<(i64, u32)>,
 }
 
-/// A file, and how it was reached.
+/// A file and the mount through which it was reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileLocation {
-    /// Which file it is.
     pub inode: Inode,
-    /// How many names it has.
     pub hard_link_count: u32,
-    /// The mount through which it was reached. No two have the same number, in whatever namespace. `None` before
-    /// Linux 5.8.
+    /// The mount's ID, which is unique across all namespaces. `None` before Linux 5.8.
     pub mount_id: Option<u64>,
 }
 
-/// The way to a path from the agent's root, as far as it goes.
+/// The result of resolving a path from the agent's root, as far as possible.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ResolvedPath {
-    /// The mounts whose roots are on it.
+    /// The mounts whose roots are on the path.
     pub mount_ids: Vec<u64>,
-    /// What lies at its end: maybe a link. `None` when there is nothing, and when that could not be told without
-    /// following a link, mounting something, or waiting for another device.
+    /// The file at the end, which may be a symbolic link. `None` if there is none, or if finding it would require
+    /// following a link, automounting, or blocking on another device.
     pub final_file: Option<FileLocation>,
 }
 
-/// The place of an open file.
+/// Returns the location of an open file.
 ///
 /// # Errors
-/// When the system does not tell.
+/// If `statx` fails.
 pub fn locate_file(file: &OwnedFd) -> io::Result<FileLocation> {
     Ok(look(file)?.0)
 }
 
-/// Whether something is mounted at a path. Before Linux 5.8 nobody can tell, and the answer is no.
+/// Returns true if the path is a mount point. Always false before Linux 5.8, which cannot report this.
 ///
 /// # Errors
-/// `NotFound`, and when the agent may not go there.
+/// `NotFound`, or if the agent lacks permission.
 pub fn is_mount_root(path: &Path) -> io::Result<bool> {
     Ok(look(&openat(CWD, path, PATH_ONLY_FLAGS, Mode::empty())?)?.1)
 }
 
-/// Goes to a path. On the way it may wait for this device.
+/// Resolves a path, blocking only on `device`.
 ///
 /// # Errors
-/// When the agent may not go there.
+/// If the agent lacks permission.
 pub fn resolve_path(path: &Path, device: Device) -> io::Result<ResolvedPath> {
     let mut way = ResolvedPath::default();
     let mut names = path.iter().skip(1);
@@ -93,8 +88,8 @@ pub fn resolve_path(path: &Path, device: Device) -> io::Result<ResolvedPath> {
     }
 }
 
-/// Opens what has this name in a folder. The kernel has in memory where programs are that run from a local disk, so a
-/// file server is about all that may have to be waited for.
+/// Opens one path component. The paths of executables running from a local disk are in the kernel's cache, so in
+/// practice only network file systems need to block.
 fn step(folder: &OwnedFd, name: &OsStr, may_wait: bool) -> Result<OwnedFd, Errno> {
     match openat2(
         folder,
@@ -104,7 +99,8 @@ fn step(folder: &OwnedFd, name: &OsStr, may_wait: bool) -> Result<OwnedFd, Errno
         ResolveFlags::CACHED,
     ) {
         Err(Errno::AGAIN) if !may_wait => Err(Errno::AGAIN),
-        // The others: before Linux 5.12, or behind a filter of system calls that does not know this one.
+        // The errors other than `EAGAIN` occur before Linux 5.12, or under a seccomp filter that does not know
+        // `openat2`.
         Err(Errno::AGAIN | Errno::NOSYS | Errno::INVAL | Errno::PERM) => {
             openat(folder, name, PATH_ONLY_FLAGS, Mode::empty())
         }
@@ -112,9 +108,9 @@ fn step(folder: &OwnedFd, name: &OsStr, may_wait: bool) -> Result<OwnedFd, Errno
     }
 }
 
-/// The place of an open file, and whether its mount begins there.
+/// Returns the location of an open file, and whether it is the root of its mount.
 fn look(file: &OwnedFd) -> io::Result<(FileLocation, bool)> {
-    // What the kernel has in memory will do: no file server is asked.
+    // Cached attributes suffice, so no file server is contacted.
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
     let found = statx(file, c"", flags, wanted)?;
@@ -145,7 +141,7 @@ mod tests {
 
     const NOWHERE: Device = (u32::MAX, u32::MAX);
 
-    /// A folder, and its path without links.
+    /// Returns a temporary directory and its canonical path.
     fn folder() -> (tempfile::TempDir, PathBuf) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().canonicalize().unwrap();
@@ -184,7 +180,7 @@ mod tests {
         let (_kept, folder) = folder();
         let (device, unknown) = (place(&folder).inode.device, folder.join("none"));
         assert_eq!(resolve_path(&unknown, NOWHERE).unwrap().final_file, None);
-        // Nobody has asked the disk for it, so the kernel still does not know that it is not there.
+        // The name has never been looked up on disk, so the kernel has no negative cache entry for it.
         let folder = openat(CWD, &folder, PATH_ONLY_FLAGS, Mode::empty()).unwrap();
         let asked = |may_wait| step(&folder, OsStr::new("none"), may_wait).unwrap_err();
         assert_eq!(asked(false), Errno::AGAIN);

@@ -1,9 +1,7 @@
-//! What the system tells about a process and its accounts.
+//! The [`ProcessInfo`] abstraction and its `/proc` implementation, including the parser for `/proc/<pid>/status`.
 //!
-//! Responsible for: the seam [`ProcessInfo`], its implementation over `/proc`, and parsing
-//! `/proc/<pid>/status`. Always holds: an unreadable thing is an error with a reason, never an
-//! empty answer; a pid is one of the agent's own namespace. Not here: which selectors that makes
-//! (`unix`), and the certainty that the pid still means the same process (`workload`).
+//! Unreadable data is an error with a reason, never an empty result. PIDs are those of the agent's own namespace.
+//! `unix` derives the selectors, and `workload` guards against PID reuse.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +28,7 @@ use super::{
     path_lookup::{self, Device, ResolvedPath},
 };
 
-/// The ids under which a process runs.
+/// The effective user and group IDs of a process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProcessIds {
     pub uid: u32,
@@ -38,87 +36,87 @@ pub struct ProcessIds {
     pub groups: Vec<u32>,
 }
 
-/// Which file an executable is; the same value means the same content.
+/// Identifies a version of an executable. Equal values imply equal contents.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct FileId {
     pub device: Device,
     pub inode: u64,
     /// Length in bytes.
     pub size: u64,
-    /// Last change of content, seconds and nanoseconds.
+    /// The last modification of the contents, in seconds and nanoseconds.
     pub mtime: (i64, i64),
-    /// Last change of content or attributes, which nobody but root can set back.
+    /// The last change of contents or attributes, which only root can backdate.
     pub ctime: (i64, i64),
 }
 
-/// The ids by which the agent sees users and groups that have none in its user namespace: several may share one.
-/// `None` where all have one, as on a machine without such namespaces.
+/// The IDs that represent users and groups that are unmapped in the agent's user namespace, and that several may
+/// therefore share. `None` if all IDs are mapped, as on a host without user namespaces.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct OverflowIds {
-    /// User ID that stands for unmapped users.
+    /// The user ID of unmapped users.
     pub uid: Option<u32>,
-    /// Group ID that stands for unmapped groups.
+    /// The group ID of unmapped groups.
     pub gid: Option<u32>,
 }
 
-/// What the system knows. The calls block and are made from `Disk::run_blocking`.
+/// Information about processes and accounts. The calls block, and are made from `Disk::run_blocking`.
 pub trait ProcessInfo: Send + Sync + std::fmt::Debug {
-    /// The ids of a process.
+    /// Returns a process's user and group IDs.
     ///
     /// # Errors
-    /// When there is no such process or it may not be looked at.
+    /// If the process does not exist or is not accessible.
     fn ids(&self, pid: u32) -> io::Result<ProcessIds>;
-    /// What tells it from an earlier process that had this pid.
+    /// Returns a process's start time, which distinguishes it from earlier ones with the same PID.
     ///
     /// # Errors
     /// As for [`ProcessInfo::ids`].
     fn started_at(&self, pid: u32) -> io::Result<u64>;
-    /// IDs that stand for all unmapped users and groups.
+    /// Returns the IDs that represent unmapped users and groups.
     ///
     /// # Errors
-    /// When the system does not tell.
+    /// If they cannot be read.
     fn overflow_ids(&self) -> io::Result<OverflowIds>;
-    /// Its executable, and the path that the process itself may have made up.
+    /// Returns a process's executable, whose path the process may control.
     ///
     /// # Errors
-    /// `PermissionDenied` for processes of other users, unless we are root.
+    /// `PermissionDenied` for other users' processes, unless the agent is root.
     fn executable(&self, pid: u32) -> io::Result<Executable>;
-    /// What the agent itself finds at a path, as [`path_lookup::resolve_path`] does.
+    /// Resolves a path in the agent's namespace, as [`path_lookup::resolve_path`] does.
     ///
     /// # Errors
-    /// When the agent may not go there.
+    /// If the agent lacks permission.
     fn resolve_path(&self, path: &Path, device: Device) -> io::Result<ResolvedPath>;
-    /// Which file its executable is.
+    /// Identifies a process's executable.
     ///
     /// # Errors
     /// As for [`ProcessInfo::executable`].
     fn executable_id(&self, pid: u32) -> io::Result<FileId>;
-    /// The content of its executable.
+    /// Opens a process's executable for reading.
     ///
     /// # Errors
     /// As for [`ProcessInfo::executable`].
     fn open_executable(&self, pid: u32) -> io::Result<Box<dyn Read + Send>>;
-    /// The account of a user id, if it has one.
+    /// Looks up a user by ID.
     ///
     /// # Errors
-    /// When the account database cannot be asked.
+    /// If the account database cannot be queried.
     fn user(&self, uid: u32) -> io::Result<Option<UserAccount>>;
-    /// The names of those group ids that have one.
+    /// Looks up group names, omitting IDs that have none.
     ///
     /// # Errors
-    /// When the account database cannot be asked.
+    /// If the account database cannot be queried.
     fn group_names(&self, gids: &[u32]) -> io::Result<BTreeMap<u32, String>>;
-    /// The control groups of a process, or of the agent itself.
+    /// Returns the cgroups of a process, or of the agent for `None`.
     ///
     /// # Errors
-    /// As for [`ProcessInfo::ids`]. Simulated machines have none.
+    /// As for [`ProcessInfo::ids`]. Unsupported on simulated hosts.
     fn control_groups(&self, pid: Option<u32>) -> io::Result<ControlGroups> {
         let _ = pid;
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// The machine's own `/proc` and account database.
+/// Reads the host's `/proc` and account database.
 #[derive(Clone, Debug)]
 pub struct OsProcessInfo {
     disk: Arc<dyn Disk>,
@@ -126,7 +124,6 @@ pub struct OsProcessInfo {
 }
 
 impl OsProcessInfo {
-    /// Reads below `/proc`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         Self {
@@ -139,7 +136,7 @@ impl OsProcessInfo {
         self.root.join(pid.to_string()).join(name)
     }
 
-    /// Makes sure that pids mean the same here as those that sockets tell, which are of the agent's own namespace.
+    /// Checks that `/proc` belongs to the agent's PID namespace, in which sockets report their peers' PIDs.
     fn check_namespace(&self) -> io::Result<()> {
         let own = readlink(&self.root.join("self"));
         if own.is_ok_and(|own| own != *std::process::id().to_string()) {
@@ -149,10 +146,10 @@ impl OsProcessInfo {
         Ok(())
     }
 
-    /// The id that stands for all that this map of ids lacks, user_namespaces(7).
+    /// Returns the overflow ID if this ID map is incomplete, user_namespaces(7).
     fn shared_id(&self, map: &str, shared: &str) -> io::Result<Option<u32>> {
         let map = match self.disk.read(&self.root.join(map)) {
-            // A kernel without user namespaces.
+            // The kernel does not support user namespaces.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             map => map?,
         };
@@ -191,7 +188,7 @@ impl ProcessInfo for OsProcessInfo {
     }
 
     fn executable(&self, pid: u32) -> io::Result<Executable> {
-        // Path and place are those of one file, whatever the process starts meanwhile.
+        // Take the path and the location from one handle, so that they match even if the process calls exec.
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
         let file = open(&self.path(pid, "exe"), flags, Mode::empty())?;
         let link = self.root.join("self/fd").join(file.as_raw_fd().to_string());
@@ -240,16 +237,15 @@ fn file_id(path: &Path) -> io::Result<FileId> {
     })
 }
 
-/// Whether a map of ids has all that there are; the third column says how many are in a line.
+/// Returns true if an ID map covers all IDs. The third column is the length of each range.
 fn maps_all(map: &[u8]) -> bool {
     let map = String::from_utf8_lossy(map);
     let length = |line: &str| line.split_ascii_whitespace().nth(2)?.parse::<u64>().ok();
     map.lines().filter_map(length).sum::<u64>() >= u64::from(u32::MAX)
 }
 
-/// Reads effective ids (the second column) and groups, proc_pid_status(5). The name in the
-/// first line is the process's own choice; a line counts only with its exact key at the start,
-/// and the kernel escapes line ends in the name.
+/// Parses the effective IDs (the second column) and the groups, proc_pid_status(5). The process controls the name in
+/// the first line, but cannot inject a key: keys must start a line, and the kernel escapes newlines in the name.
 #[must_use]
 pub fn parse_status(text: &[u8]) -> Option<ProcessIds> {
     let text = String::from_utf8_lossy(text);
@@ -321,7 +317,7 @@ mod tests {
         }
     }
 
-    /// A `/proc` in which the agent is this process.
+    /// Builds a fake `/proc` in which the agent has this PID.
     fn proc(own_pid: u32, files: &[(&str, &str)]) -> (tempfile::TempDir, OsProcessInfo) {
         let root = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(own_pid.to_string(), root.path().join("self")).unwrap();

@@ -1,7 +1,6 @@
-//! Which workload attestors there are.
+//! The list of workload attestors and their selectors.
 //!
-//! Responsible for: making those that the configuration turns on, and naming the selectors that they give. Always holds:
-//! a new attestor is named here, in its own file and in the configuration, and nowhere else. Not here: what they do.
+//! A new attestor only needs to be added here, in its own file and in the configuration.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -16,26 +15,26 @@ use super::{
     unix::{self, UnixAttestor, UnixOptions},
 };
 
-/// Kinds of selectors that agents give, and what the selectors of each are about.
+/// Each selector kind that agents produce, with its selector names.
 pub const SELECTOR_KINDS: [(&str, &[&str]); 3] = [
     (unix::SELECTOR_KIND, &unix::SELECTOR_NAMES),
     (k8s::SELECTOR_KIND, &k8s::SELECTOR_NAMES),
     (docker::SELECTOR_KIND, &docker::SELECTOR_NAMES),
 ];
 
-/// What workloads are attested with.
+/// The configuration of the workload attestors.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct WorkloadOptions {
-    /// What `unix` looks at. It is always on.
+    /// Options of the `unix` attestor, which is always enabled.
     pub unix: UnixOptions,
-    /// The kubelet that `k8s` asks.
+    /// The kubelet for the `k8s` attestor, if enabled.
     pub k8s: Option<KubernetesEndpoint>,
-    /// The socket that `docker` asks.
+    /// The engine socket for the `docker` attestor, if enabled.
     pub docker: Option<PathBuf>,
 }
 
 impl WorkloadAttestors {
-    /// Attests with all that these options turn on.
+    /// Creates the attestors that these options enable.
     #[must_use]
     pub fn from_options(host: &Host, options: &WorkloadOptions) -> Self {
         let proc = Arc::new(OsProcessInfo::new(Arc::clone(&host.disk)));

@@ -1,10 +1,8 @@
-//! The workload attestor `unix`: user, groups and executable of a process.
+//! The `unix` workload attestor, with SPIRE's selectors
+//! `unix:{uid,user,gid,group,supplementary_gid,supplementary_group,path,sha256}`.
 //!
-//! Responsible for: the selectors `unix:{uid,user,gid,group,supplementary_gid,
-//! supplementary_group,path,sha256}`, as SPIRE's attestor of that name gives them. Always holds:
-//! what the agent may not read is left out and named; a hash is of exactly one file's content; path
-//! and hash are those of one program.
-//! Not here: reading `/proc` (`procfs`), and whether a path means the same to the agent (`executable`).
+//! A selector that the agent cannot read (`procfs`) is omitted and reported. A hash covers exactly one version of one
+//! file, and the path (`executable`) and the hash always refer to the same executable.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +23,7 @@ use super::{
 };
 
 pub const SELECTOR_KIND: &str = "unix";
-/// What the selectors are about.
+/// The names of the selectors.
 pub const SELECTOR_NAMES: [&str; 8] = [
     "uid",
     "user",
@@ -37,20 +35,20 @@ pub const SELECTOR_NAMES: [&str; 8] = [
     "sha256",
 ];
 
-/// Hashes that are remembered: one per distinct executable of a busy node.
+/// Maximum number of cached hashes, enough for the distinct executables of a busy node.
 const HASHES_MAX: usize = 1_024;
 
-/// What the attestor looks at.
+/// Options of the `unix` attestor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnixOptions {
-    /// Whether to find path and hash of the executable.
+    /// Whether to discover the executable's path and hash.
     pub discover_path: bool,
-    /// Executables larger than this are not hashed; `None` for any size.
+    /// Maximum size of an executable to hash, or `None` for no limit.
     pub hash_size_max: Option<u64>,
 }
 
-/// Larger executables are not hashed unless the configuration says so: a file with holes has any size
-/// for nothing, and whoever runs it would keep the agent reading.
+/// Default size limit for hashing. A sparse file of any size costs nothing to create, and running it would keep the
+/// agent reading.
 pub const HASH_SIZE_MAX: u64 = 1 << 30;
 
 impl Default for UnixOptions {
@@ -78,7 +76,7 @@ struct ProcessInspector {
 }
 
 impl UnixAttestor {
-    /// An attestor over this view of the system; `disk` runs its blocking calls.
+    /// Creates an attestor that runs the blocking calls of `process_info` on `disk`.
     #[must_use]
     pub fn new(
         disk: Arc<dyn Disk>,
@@ -187,7 +185,7 @@ impl ProcessInspector {
         Ok(found.process)
     }
 
-    /// Adds uid and user; returns the account's primary group.
+    /// Adds the `uid` and `user` selectors, and returns the account's primary group.
     fn user(&self, uid: u32, unix_findings: &mut UnixFindings) -> Option<u32> {
         if unix_findings.overflow_ids.uid == Some(uid) {
             unix_findings.missing("uid", &shared("user", uid));
@@ -205,7 +203,7 @@ impl ProcessInspector {
         None
     }
 
-    /// Adds the group of a process, and its supplementary ones.
+    /// Adds the selectors for the primary and supplementary groups.
     fn groups(&self, own: u32, supplementary: &[u32], unix_findings: &mut UnixFindings) {
         const OWN: (&str, &str) = ("gid", "group");
         const SUPPLEMENTARY: (&str, &str) = ("supplementary_gid", "supplementary_group");
@@ -294,7 +292,7 @@ impl ProcessInspector {
     }
 }
 
-/// Hashes exactly `size` bytes, so that a file that grows for ever ends.
+/// Hashes exactly `size` bytes, so that a file that keeps growing cannot stall the agent.
 fn sha256(mut content: impl io::Read, size: u64) -> io::Result<String> {
     let mut context = digest::Context::new(&digest::SHA256);
     let mut buffer = vec![0_u8; 64 << 10];

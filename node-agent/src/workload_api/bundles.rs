@@ -1,9 +1,7 @@
-//! `FetchX509Bundles` and `FetchJWTBundles`.
+//! Builds the responses of `FetchX509Bundles` and `FetchJWTBundles`, which `local_api` sends.
 //!
-//! Responsible for: the messages with the bundles that a caller may see. Always holds: the own
-//! trust domain's is among them (WLA-24, WLA-34), foreign ones only when an entry of the caller
-//! federates with them, and JWT bundles hold JWT keys only (WLA-35). Not here: when they are
-//! sent (`local_api`).
+//! The local trust domain's bundle is always included (WLA-24, WLA-34), and a foreign one only if one of the caller's
+//! entries federates with it. JWT bundles contain only JWT keys (WLA-35).
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,7 +22,7 @@ pub struct X509BundlesRenderer;
 #[derive(Debug)]
 pub struct JwtBundlesRenderer;
 
-/// Bundles by the SPIFFE ID of their trust domain, as the maps of the Workload API are keyed.
+/// Returns the caller's bundles keyed by their trust domain's SPIFFE ID, as the Workload API requires.
 fn visible<T>(
     state: &AgentState,
     identities: &[WorkloadIdentity],

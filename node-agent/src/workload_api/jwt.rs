@@ -1,11 +1,10 @@
-//! `FetchJWTSVID` and `ValidateJWTSVID`.
+//! `FetchJWTSVID`, which returns one token per identity of the caller, and `ValidateJWTSVID`, which uses only the
+//! bundles that the caller may see.
 //!
-//! Responsible for: checking the requests, one token per identity of the caller, and verifying
-//! a token with exactly the bundles that the caller may see. Always holds: an identity that is
-//! not the caller's gets the same answer as one that does not exist (WLA-32); a token is handed
-//! out only if the caller may have it at that moment, however long it was under way. Who asks for the identity of a person
-//! gets a token that says that it acts for that person, if the person lets it. Not here: caching
-//! (`cache::jwt_svids`), the rules of JWT-SVID (`mintmark_identity::svid::jwt`).
+//! Another workload's identity gets the same response as a nonexistent one (WLA-32). A token is returned only if the
+//! caller is still entitled to it at that moment, however long issuance took. A request for an operator's identity
+//! returns a delegated token if that operator has granted a delegation. Caching is in `cache::jwt_svids`, and the
+//! JWT-SVID rules in `mintmark_identity::svid::jwt`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,12 +35,12 @@ use crate::{
     local_api::{AttestedCaller, LocalApiState},
 };
 
-/// How far clocks of issuer and verifier may be apart.
+/// Allowed clock skew between issuer and verifier.
 const LEEWAY: Duration = Duration::from_secs(10);
-/// Claims that a token of any trust domain shows its verifier.
+/// The claims that are returned for a token of any trust domain.
 const SPIFFE_CLAIMS: [&str; 3] = ["sub", "aud", "exp"];
 
-/// A checked `JWTSVIDRequest`.
+/// A validated `JWTSVIDRequest`.
 #[derive(Debug)]
 pub struct JwtSvidQuery {
     audience: Audience,
@@ -49,10 +48,10 @@ pub struct JwtSvidQuery {
 }
 
 impl JwtSvidQuery {
-    /// Checks the fields.
+    /// Validates a request.
     ///
     /// # Errors
-    /// `InvalidArgument` without an audience, or with a malformed SPIFFE ID (WLA-13).
+    /// `InvalidArgument` if the audience is missing or the SPIFFE ID is malformed (WLA-13).
     pub fn check(request: JwtsvidRequest) -> Result<Self, Status> {
         let audience = Audience::new(request.audience)
             .map_err(|error| grpc_status::malformed(&error.to_string()))?;
@@ -70,10 +69,10 @@ impl JwtSvidQuery {
     }
 }
 
-/// A token for each identity that was asked for.
+/// Returns a token for each requested identity.
 ///
 /// # Errors
-/// When the caller may have none of them, or no server issues one.
+/// If the caller has no matching identity, or issuance fails.
 pub async fn fetch_jwt_svids(
     local_api: &LocalApiState,
     mut caller: AttestedCaller,
@@ -82,7 +81,7 @@ pub async fn fetch_jwt_svids(
     let state = local_api.cache.current();
     let mut identities = local_api.identities_for(&state, &caller)?;
     if let Some(id) = &jwt_svid_query.spiffe_id {
-        // A broker gets no tokens of people: they agreed to what the program does, and not to others in its place.
+        // Brokers never get delegated tokens: the operator delegated to the workload, not to its broker.
         let may_be_delegated = caller.represented_workload().is_none();
         if may_be_delegated && can_delegate(id, &state) {
             let audience = &jwt_svid_query.audience;
@@ -103,7 +102,7 @@ pub async fn fetch_jwt_svids(
     if caller.is_stale() {
         local_api.reattest_caller(&mut caller).await?;
     }
-    // From here on nothing waits.
+    // There are no further await points, so the checks below hold when the response is returned.
     let state = local_api.cache.current();
     let now = local_api.identities_for(&state, &caller)?;
     let svids = identities.iter().zip(tokens);
@@ -118,7 +117,7 @@ pub async fn fetch_jwt_svids(
     })
 }
 
-/// Whether the caller may still have an identity for which it asked.
+/// Returns true if the caller still has the identity that it requested.
 fn is_still_held(now: &[WorkloadIdentity], asked: &WorkloadIdentity) -> bool {
     let (id, arrival_number) = (&asked.entry.entry.id, asked.entry.arrival_number);
     now.iter().any(|identity| {
@@ -126,23 +125,23 @@ fn is_still_held(now: &[WorkloadIdentity], asked: &WorkloadIdentity) -> bool {
     })
 }
 
-/// Whether an ID is that of somebody who may let programs act for them.
+/// Returns true if the ID belongs to an operator of this trust domain.
 pub(super) fn can_delegate(id: &SpiffeId, state: &AgentState) -> bool {
     id.operator().is_some() && id.is_member_of(&state.trust_domain)
 }
 
-/// A token with which a program acts for a person.
+/// A token with which a workload acts on an operator's behalf.
 #[derive(Debug)]
 pub(super) struct DelegatedSvid {
     pub(super) svid: Jwtsvid,
     pub(super) expires_at: Timestamp,
 }
 
-/// A token for the first identity of the caller that a person lets act for them. None is kept, so that what the person
-/// ends is over with the next request.
+/// Returns a token for the caller's first identity that has a delegation from `delegator`. It is not cached, so ending
+/// a delegation takes effect with the next request.
 ///
 /// # Errors
-/// When the person lets none of them, or no server issues a token.
+/// If none of the caller's identities has a delegation, or issuance fails.
 pub(super) async fn fetch_delegated_svid(
     local_api: &LocalApiState,
     caller: &mut AttestedCaller,
@@ -188,7 +187,7 @@ async fn hand_out_now(
     hand_out(local_api, &state, identity, token)
 }
 
-/// Gives a token to its caller, unless its authority was taken back while it was under way.
+/// Releases a token to the caller, unless it expired or its authority was withdrawn in the meantime.
 fn hand_out(
     local_api: &LocalApiState,
     state: &AgentState,
@@ -212,14 +211,14 @@ fn hand_out(
     })
 }
 
-/// The servers, as one user may ask them: each new token is a leaf in the audit log for good, and what one user
-/// asks for must not keep others from theirs.
+/// An issuer with a per-user rate limit. Each new token is a permanent audit event, and one user must not starve
+/// others.
 #[derive(Debug)]
 struct RateLimitedIssuer<'a> {
     issuer: &'a dyn SvidIssuer,
     token_rate_limiter: &'a RateLimiter,
     uid: u32,
-    /// By whom new tokens are counted.
+    /// The rate limit key for new tokens.
     quota_holder: String,
 }
 
@@ -268,7 +267,7 @@ async fn one(
     issued.map_err(|error| no_token(local_api, issuer, identity, &error))
 }
 
-/// What the caller hears when there is no token.
+/// Converts an issuance error into the caller's status.
 fn no_token(
     local_api: &LocalApiState,
     issuer: &RateLimitedIssuer<'_>,
@@ -295,10 +294,10 @@ fn no_token(
     grpc_status::svid_not_ready(&text)
 }
 
-/// Checks a `ValidateJWTSVIDRequest`.
+/// Validates a `ValidateJWTSVIDRequest`.
 ///
 /// # Errors
-/// `InvalidArgument` when a field is empty (WLA-13).
+/// `InvalidArgument` if a field is empty (WLA-13).
 pub fn parse_validation_request(
     request: ValidateJwtsvidRequest,
 ) -> Result<(String, Audience), Status> {
@@ -313,8 +312,7 @@ pub fn parse_validation_request(
 /// Verifies a token for the caller.
 ///
 /// # Errors
-/// `InvalidArgument` for a token that breaks any rule, `PermissionDenied` for a caller
-/// without identity.
+/// `InvalidArgument` for any invalid token, and `PermissionDenied` if the caller has no identity.
 pub fn validate_jwt_svid(
     local_api: &LocalApiState,
     caller: &AttestedCaller,
@@ -359,7 +357,7 @@ fn to_struct(claims: Map<String, Json>) -> Struct {
     }
 }
 
-/// The depth is bounded: the parser of the token bounds it.
+/// The recursion is bounded by the token parser's depth limit.
 fn to_value(json: Json) -> Value {
     let kind = match json {
         Json::Null => Kind::NullValue(0),

@@ -1,8 +1,7 @@
-//! The token endpoint of RFC 8693, for programs that act for people and speak HTTP.
+//! The RFC 8693 token endpoint, `POST /token` on the public socket, for HTTP clients that act on an operator's behalf.
 //!
-//! Responsible for: `POST /token` on the public socket, its form and its answers. Always holds: the kernel says which
-//! program asks, and never the request; without the security header of the Workload Endpoint, nothing is read or
-//! attested. Not here: who may act for whom, which the servers decide, and the tokens (`jwt`).
+//! The calling workload is identified by the kernel, never by the request. Nothing is read or attested without the
+//! Workload Endpoint's security header. The servers check the delegation, and `jwt` fetches the token.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -27,13 +26,14 @@ use crate::{grpc_status, local_api::LocalApiState};
 const TOKEN_EXCHANGE: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
 const JWT: &str = "urn:ietf:params:oauth:token-type:jwt";
 const ACCESS_TOKEN: &str = "urn:ietf:params:oauth:token-type:access_token";
-/// People have no tokens that programs could show: they agree beforehand. So the subject is named by its SPIFFE ID.
+/// The subject's token type. Operators delegate in advance and give the workload no token, so the subject is a SPIFFE
+/// ID.
 const SPIFFE_ID: &str = "urn:mintmark:token-type:spiffe-id";
 
-/// Bytes of a form. A SPIFFE ID has at most 2 KiB.
+/// Maximum size of the form. A SPIFFE ID is at most 2 KiB.
 const FORM_BYTES_MAX: usize = 16 << 10;
 
-/// Serves `POST /token`.
+/// Returns the router for `POST /token`.
 pub fn token_exchange_router(local_api: LocalApiState) -> Router {
     Router::new()
         .route("/token", post(answer_token_request))
@@ -85,17 +85,18 @@ fn check_http_header(headers: HeaderMap) -> Result<(), Status> {
     check_workload_api_header(tonic::Request::from_parts(metadata, Extensions::new(), ())).map(drop)
 }
 
-/// What a form asks for.
+/// A parsed token exchange request.
 #[derive(Debug, PartialEq, Eq)]
 struct TokenExchange {
-    /// For whom the program wants to act.
+    /// The operator on whose behalf the workload wants to act.
     person: SpiffeId,
-    /// The service at which it does.
+    /// The service that the token is for.
     audience: Audience,
 }
 
 impl TokenExchange {
-    /// Checks the parameters of section 2.1. As RFC 6749 demands, empty ones count as missing, and unknown ones are ignored.
+    /// Validates the parameters of section 2.1. As RFC 6749 requires, empty ones are treated as missing and unknown
+    /// ones are ignored.
     fn parse(form: &[u8]) -> Result<Self, TokenError> {
         let invalid = TokenError::invalid_request;
         let mut parameters: BTreeMap<Cow<'_, str>, Cow<'_, str>> = BTreeMap::new();
@@ -153,7 +154,7 @@ impl TokenExchange {
     }
 }
 
-/// Whether a text has a scheme, only the characters of a URI, and no fragment (RFC 3986 section 4.3).
+/// Returns true if the text has a scheme, only URI characters, and no fragment (RFC 3986 section 4.3).
 fn is_absolute_uri(text: &str) -> bool {
     let Some((scheme, rest)) = text.split_once(':') else {
         return false;
@@ -170,7 +171,7 @@ fn is_absolute_uri(text: &str) -> bool {
         && rest.split('%').skip(1).all(begins_with_two_hex_digits)
 }
 
-/// Why there is no token, as RFC 6749 section 5.2 has it.
+/// An error response in the format of RFC 6749 section 5.2.
 #[derive(Debug, PartialEq, Eq)]
 struct TokenError {
     status: StatusCode,
@@ -179,9 +180,9 @@ struct TokenError {
 }
 
 impl TokenError {
-    /// Repeating the request does not help.
+    /// Creates an error that is not retryable.
     fn new(error: &'static str, text: &str) -> Self {
-        // With the code that people can look up.
+        // Include the stable error code.
         let description = grpc_status::malformed(text).message().to_owned();
         Self {
             status: StatusCode::BAD_REQUEST,
@@ -203,7 +204,7 @@ impl TokenError {
 impl From<Status> for TokenError {
     fn from(status: Status) -> Self {
         let (code, error) = match status.code() {
-            // Section 2.2.2 has this for whatever a policy refuses, too.
+            // Section 2.2.2 also uses this error for policy denials.
             Code::InvalidArgument | Code::PermissionDenied => {
                 (StatusCode::BAD_REQUEST, "invalid_request")
             }

@@ -1,8 +1,7 @@
-//! `FetchX509SVID`.
+//! Builds the `FetchX509SVID` response with all of a caller's X.509-SVIDs, which `local_api` sends.
 //!
-//! Responsible for: the message with all X.509-SVIDs of a caller. Always holds: the leaf comes
-//! first (WLA-15), the key is PKCS#8 DER (WLA-16), foreign bundles are those that the caller's
-//! entries federate with (WLA-N4). Not here: when it is sent (`local_api`).
+//! The leaf comes first (WLA-15), the key is PKCS#8 DER (WLA-16), and the foreign bundles are those that the caller's
+//! entries federate with (WLA-N4).
 
 use mintmark_proto::spiffe::workload::{X509svid, X509svidResponse};
 use tonic::Status;

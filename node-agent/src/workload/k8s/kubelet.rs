@@ -1,8 +1,7 @@
-//! Asking the kubelet for its pods.
+//! Fetches the pod list from the kubelet, sharing one request among concurrent and closely spaced callers.
 //!
-//! Responsible for: one request for all who ask at the same time or shortly after one another, and what a refusal means.
-//! Always holds: there is at most one request at a time, and two a second: a node with many pods answers with a megabyte
-//! or more. The last good answer is kept for when there is no other. Not here: waiting for a young pod (`k8s`).
+//! There is at most one request in flight and at most two per second, because a node with many pods returns a megabyte
+//! or more. The last successful response is kept as a fallback.
 
 use std::{
     fmt, io,
@@ -26,12 +25,12 @@ use tokio::time::Instant;
 use super::{CONTAINER_WAIT_TIMEOUT, pods::Pods};
 use crate::{code, workload::attestor::DependencyProblem};
 
-/// How long an answer is good enough for the next who asks.
+/// How long a response is reused.
 const POD_LIST_CACHE_TTL: Duration = Duration::from_millis(500);
-/// After this long a request that nobody has waited for to the end is given up.
+/// How long an unfinished request is reused before a new one replaces it.
 const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Client of the kubelet on this node.
+/// A client for this node's kubelet.
 pub struct KubeletClient {
     name: String,
     api: KubernetesClient,
@@ -39,31 +38,31 @@ pub struct KubeletClient {
     last: Arc<Mutex<LastAnswer>>,
 }
 
-/// A request, and when it began.
+/// A shared request and its start time.
 #[derive(Clone)]
 struct PendingRequest {
     since: Instant,
     answer: Shared<BoxFuture<'static, PodListOutcome>>,
 }
 
-/// The last answer that was one, and when requests began to fail.
+/// The last successful response, and when requests started to fail.
 #[derive(Default)]
 struct LastAnswer {
     pods: Option<Arc<Pods>>,
     fails_since: Option<Instant>,
 }
 
-/// What comes of a request.
+/// The outcome of a request.
 #[derive(Clone)]
 pub enum PodListOutcome {
     /// The pods of this node.
     Pods(Arc<Pods>),
-    /// The kubelet did not answer.
+    /// The request failed.
     NoAnswer {
         problem: DependencyProblem,
-        /// Whether it may pass without anybody doing something.
+        /// Whether the problem may resolve without intervention.
         is_transient: bool,
-        /// The last list before.
+        /// The last list that was fetched successfully.
         last_known_pods: Option<Arc<Pods>>,
     },
 }
@@ -75,7 +74,7 @@ impl fmt::Debug for KubeletClient {
 }
 
 impl KubeletClient {
-    /// Asks nothing yet.
+    /// Creates a client without doing any I/O.
     pub fn new(host: Host, kubelet: &KubernetesEndpoint) -> Self {
         Self {
             name: format!("the kubelet at {}", kubelet.address),
@@ -85,12 +84,12 @@ impl KubeletClient {
         }
     }
 
-    /// What people call it.
+    /// Returns the kubelet's name for messages.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its pods as of a moment ago, and when there can be a newer answer.
+    /// Returns the earliest time at which a newer list can be fetched, and a recent pod list.
     pub async fn pods(&self) -> (Instant, PodListOutcome) {
         let asked = self.asked(POD_LIST_CACHE_TTL);
         let next = asked
@@ -100,7 +99,7 @@ impl KubeletClient {
         (next, asked.answer.await)
     }
 
-    /// Its pods as of at most `max_cache_age` ago, or a moment ago if that is longer.
+    /// Returns a pod list no older than `max_cache_age` or the default cache TTL, whichever is longer.
     pub async fn pods_no_older_than(&self, max_cache_age: Duration) -> PodListOutcome {
         self.asked(max_cache_age.max(POD_LIST_CACHE_TTL))
             .answer
@@ -166,13 +165,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether a connection failed because of a certificate.
+/// Returns true if the connection failed because of a certificate.
 fn is_untrusted(error: &KubernetesError) -> bool {
     matches!(error, KubernetesError::Http(HttpError::Connect { source, .. })
         if source.kind() == io::ErrorKind::InvalidData)
 }
 
-/// Whether a kubelet that starts again would say so for a while.
+/// Returns true for errors that a restarting kubelet causes temporarily.
 fn is_transient(error: &KubernetesError) -> bool {
     match error {
         KubernetesError::Http(_) => !is_untrusted(error),
@@ -183,7 +182,7 @@ fn is_transient(error: &KubernetesError) -> bool {
 
 fn problem(name: &str, error: &KubernetesError) -> DependencyProblem {
     let description = match error {
-        // It begins with the address.
+        // The error's message starts with the address.
         KubernetesError::Http(error) => format!("the kubelet at {}", describe_with_causes(error)),
         KubernetesError::Status { status, message } => {
             format!("{name} answers {status}: {message}")

@@ -1,7 +1,7 @@
-//! What a kubelet says of its pods.
+//! Parses the kubelet's pod list, finds a process's container in it, and derives the selectors. This module does no
+//! I/O.
 //!
-//! Responsible for: the fields that matter, the container that a process is in, and the selectors that follow. Always
-//! holds: pure; of two pods that have the same container, neither gets anything. Not here: where the list comes from.
+//! If two pods list the same container, it gets no selectors.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::workload::{
     control_groups::{PodContainer, strip_uid_separators},
 };
 
-/// What the selectors are about.
+/// The names of the selectors.
 pub const SELECTOR_NAMES: [&str; 14] = [
     "ns",
     "sa",
@@ -30,13 +30,13 @@ pub const SELECTOR_NAMES: [&str; 14] = [
     "pod-init-image-count",
 ];
 
-/// Names and values of selectors.
+/// Selector names and values.
 pub type SelectorValues = Vec<(&'static str, String)>;
 
 /// The pods of a node.
 #[derive(Deserialize, Debug)]
 pub struct Pods {
-    /// `null` if there are none.
+    /// `null` if there are no pods.
     items: Option<Vec<Pod>>,
 }
 
@@ -89,30 +89,30 @@ struct Container {
     image: String,
     #[serde(rename = "imageID")]
     image_id: String,
-    /// `containerd://ID`; empty until it runs.
+    /// `containerd://ID`, or empty until the container has started.
     #[serde(rename = "containerID")]
     id: String,
 }
 
-/// Why a container that the kubelet lists has no selectors.
+/// The reason why a listed container has no selectors.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ContainerLookupError {
-    /// More than one pod has it.
+    /// More than one pod lists the container.
     #[error("the kubelet lists container {0} more than once")]
     InSeveralPods(String),
-    /// The process is in another pod than the container.
+    /// The process's cgroups indicate a different pod.
     #[error("the kubelet lists container {0} in another pod than the one that the process is in")]
     OtherPod(String),
-    /// It was put into a pod that runs already.
+    /// The container is an ephemeral one, added to a running pod.
     #[error("container {0} is an ephemeral one, for debugging: these have no k8s selectors")]
     EphemeralContainer(String),
 }
 
 impl Pods {
-    /// The selectors of a container; `None` if it is not in the list.
+    /// Returns a container's selectors, or `None` if it is not listed.
     ///
     /// # Errors
-    /// [`ContainerLookupError`].
+    /// See [`ContainerLookupError`].
     pub fn find(
         &self,
         pod_container: &PodContainer,
@@ -136,8 +136,8 @@ impl Pods {
         Ok(Some(pod.selectors(Some(container))))
     }
 
-    /// The selectors of a container that somebody names. One that has no status yet has those of its pod; `None` if the
-    /// pod is not in the list.
+    /// Returns the selectors of a named container, or `None` if its pod is not listed. A container without a status yet
+    /// gets only the pod-level selectors.
     pub fn selectors_by_container_name(&self, name: &ContainerName) -> Option<SelectorValues> {
         let mut pods = self.items.iter().flatten();
         let pod = pods.find(|pod| pod.metadata.has_key(&name.pod))?;
@@ -147,10 +147,10 @@ impl Pods {
 }
 
 impl Pods {
-    /// UID and selectors of a pod that has not ended.
+    /// Returns the UID and selectors of a pod that has not terminated.
     ///
     /// # Errors
-    /// When there is none, or more than one.
+    /// If no pod matches, or more than one does.
     pub fn find_pod(&self, pod: &PodReference) -> Result<(&str, SelectorValues), PodNotAttested> {
         let pods = self.items.iter().flatten();
         let mut found = pods.filter(|one| !one.status.is_over() && one.metadata.is_meant(pod));
@@ -176,12 +176,12 @@ impl Metadata {
 }
 
 impl Status {
-    /// Whether no container of it will run again.
+    /// Returns true if the pod has terminated.
     fn is_over(&self) -> bool {
         matches!(self.phase.as_str(), "Succeeded" | "Failed")
     }
 
-    /// Every container, and whether it is an ephemeral one.
+    /// Returns every container, and whether it is ephemeral.
     fn containers(&self) -> impl Iterator<Item = (&Container, bool)> {
         let lasting = self.container_statuses.iter();
         let lasting = lasting.chain(&self.init_container_statuses);
@@ -197,14 +197,14 @@ impl Container {
         own.is_some_and(|(_runtime, own)| own == id)
     }
 
-    /// By name and by digest, as the runtime tells them.
+    /// Returns selectors for the image's digest and name, as the runtime reports them.
     fn images(&self, name: &'static str) -> [(&'static str, String); 2] {
         [&self.image_id, &self.image].map(|image| (name, image.clone()))
     }
 }
 
 impl Pod {
-    /// What a process in this container has.
+    /// Returns the selectors of a process in this container, or only the pod-level ones for `None`.
     fn selectors(&self, container: Option<&Container>) -> SelectorValues {
         let Self {
             metadata,
