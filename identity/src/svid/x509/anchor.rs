@@ -1,11 +1,9 @@
-//! Which certificates may stand in a trust bundle.
+//! Checks which certificates may be trust anchors in a bundle.
 //!
-//! Responsible for: the checks that a path builder leaves out, because to it an anchor is only a
-//! name and a key: that it is a signing certificate at all, and that an alternative key in it
-//! can be used.
-//! Always holds: a leaf never becomes an anchor, so a bundle cannot make an SVID trust itself;
-//! an anchor with an alternative key that we cannot use does not count as one without.
-//! Not here: validity in time and path length, which are looked at when a chain is verified.
+//! A path builder treats an anchor as just a name and a key, so this module checks that it is a signing certificate and
+//! that any alternative key is usable. A leaf can never become an anchor, so a bundle cannot make an SVID trust itself.
+//! An unusable alternative key is an error, and is not treated as absent. Validity and path length are checked during
+//! chain verification.
 
 use super::certificate::{Certificate, CertificateContent};
 use super::profile::compute_key_id;
@@ -14,11 +12,11 @@ use crate::hybrid::HybridError;
 use crate::hybrid::verify::alternative_spki;
 use crate::jose::jwk::{Jwk, JwkError};
 
-/// Why a certificate may not sign certificates.
+/// The reason why a certificate cannot sign certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SigningCertificateError {
-    /// basicConstraints is absent or does not say cA (X509-SVID section 4.1).
+    /// basicConstraints is absent or does not set cA (X509-SVID section 4.1).
     #[error("cA is not set")]
     NotAnAuthority,
     /// keyUsage is present without keyCertSign (X509-SVID section 4.3).
@@ -26,32 +24,32 @@ pub enum SigningCertificateError {
     NoKeyCertSign,
 }
 
-/// Why a certificate cannot be an anchor.
+/// The reason why a certificate cannot be a trust anchor.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AnchorError {
-    /// Certificates that follow each other cannot be told apart.
+    /// Concatenated certificates cannot be split.
     #[error("not a DER certificate")]
     Malformed(#[source] der::Error),
-    /// The bytes are not exactly one certificate that can be read.
+    /// The bytes are not exactly one valid certificate.
     #[error("certificate cannot be read")]
     Certificate(#[from] CertificateError),
-    /// The certificate is not a certificate authority's.
+    /// The certificate is not a CA certificate.
     #[error("certificate is not a signing certificate")]
     NotSigningCertificate(#[from] SigningCertificateError),
-    /// The public key is of a kind that neither JWK nor the verifier knows.
+    /// The public key's type is not supported by JWK or the verifier.
     #[error("public key cannot be used")]
     PublicKey(#[source] JwkError),
-    /// The alternative key is malformed or of a kind that the verifier does not know.
+    /// The alternative key is malformed or of an unsupported type.
     #[error("alternative public key cannot be used")]
     InvalidAlternativeKey(#[from] HybridError),
 }
 
-/// Checks that a certificate says of itself that it signs certificates. Absent keyUsage is
-/// accepted: old roots that SPIFFE knows nothing of have none (RFC 5280 section 6.1.4 (n)).
+/// Checks that a certificate is marked as a CA. A missing keyUsage is accepted, since older non-SPIFFE roots have none
+/// (RFC 5280 section 6.1.4 (n)).
 ///
 /// # Errors
-/// The rule that the certificate breaks.
+/// See [`SigningCertificateError`].
 pub fn check_signing_certificate(
     content: &CertificateContent<'_>,
 ) -> Result<(), SigningCertificateError> {
@@ -64,10 +62,10 @@ pub fn check_signing_certificate(
     Ok(())
 }
 
-/// Checks that `certificate` may be an anchor, and returns its public key and its id.
+/// Checks that `certificate` may be a trust anchor, and returns its public key and ID.
 ///
 /// # Errors
-/// The rule that the certificate breaks.
+/// See [`AnchorError`].
 pub fn check_anchor(certificate: &[u8]) -> Result<(Jwk, String), AnchorError> {
     let certificate = Certificate::parse(certificate)?;
     check_signing_certificate(&certificate.content)?;
@@ -76,7 +74,7 @@ pub fn check_anchor(certificate: &[u8]) -> Result<(Jwk, String), AnchorError> {
     Ok((public_key, hex::encode(key_id_of(&certificate))))
 }
 
-/// The subject key identifier that a certificate names, or else the one that follows from its key.
+/// Returns a certificate's subject key identifier, or computes one from its key.
 pub(super) fn key_id_of(certificate: &Certificate<'_>) -> Vec<u8> {
     let own = || compute_key_id(certificate.parts.tbs.spki).unwrap_or_default();
     certificate

@@ -1,10 +1,7 @@
-//! Certificates of authorities.
+//! Creates the certificates of authorities and of the trust-domain key, and parses them as [`CaCertificate`].
 //!
-//! Responsible for: making the certificate of an authority and of the trust-domain key, and
-//! [`CaCertificate`], a signing certificate that has been read and checked.
-//! Always holds: an authority that we load signs for one trust domain at most, and its SPIFFE ID
-//! has no path (X509-SVID section 3.2).
-//! Not here: the keys (`crate::authority_key`), and anchors of others (`anchor`).
+//! A parsed authority signs for at most one trust domain, and its SPIFFE ID has no path (X509-SVID section 3.2). Keys
+//! are in `crate::authority_key`, and checks for foreign anchors in `anchor`.
 
 use super::anchor::{SigningCertificateError, check_signing_certificate};
 use super::certificate::Certificate;
@@ -20,23 +17,23 @@ use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
-/// Why a certificate is not an authority's.
+/// An error parsing a CA certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CaCertificateError {
-    /// The certificate cannot be read.
+    /// The certificate cannot be parsed.
     #[error("certificate cannot be read")]
     Certificate(#[from] CertificateError),
-    /// The certificate may not sign certificates.
+    /// The certificate is not a signing certificate.
     #[error("certificate may not sign certificates")]
     NotSigningCertificate(#[from] SigningCertificateError),
-    /// There are several URI names.
+    /// The certificate has several URI SANs.
     #[error("signing certificate has more than one URI name")]
     SeveralUris,
-    /// The URI name is not a SPIFFE ID.
+    /// The URI SAN is not a SPIFFE ID.
     #[error("URI name of the signing certificate is not a SPIFFE ID")]
     SpiffeId(#[source] SpiffeIdError),
-    /// The SPIFFE ID has a path, which only a leaf's may (X509-SVID section 3.2).
+    /// The SPIFFE ID has a path, which is only allowed for a leaf (X509-SVID section 3.2).
     #[error("SPIFFE ID of the signing certificate has a path")]
     SpiffeIdHasPath,
     /// The alternative key cannot be used.
@@ -44,7 +41,7 @@ pub enum CaCertificateError {
     InvalidAlternativeKey(#[from] HybridError),
 }
 
-/// A signing certificate, read and checked.
+/// A parsed and validated signing certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaCertificate {
     certificate: Vec<u8>,
@@ -59,10 +56,10 @@ pub struct CaCertificate {
 }
 
 impl CaCertificate {
-    /// Reads a signing certificate.
+    /// Parses a signing certificate.
     ///
     /// # Errors
-    /// The rule that the certificate breaks.
+    /// See [`CaCertificateError`].
     pub fn parse(der: &[u8]) -> Result<Self, CaCertificateError> {
         let certificate = Certificate::parse(der)?;
         check_signing_certificate(&certificate.content)?;
@@ -95,61 +92,61 @@ impl CaCertificate {
         })
     }
 
-    /// The bytes that were parsed.
+    /// Returns the certificate's DER encoding.
     #[must_use]
     pub fn certificate_der(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// The authority's id: its subject key identifier in hexadecimal, as SPIRE names it.
+    /// Returns the authority's ID, which is its subject key identifier in hex, as in SPIRE.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The subject key identifier itself.
+    /// Returns the raw subject key identifier.
     #[must_use]
     pub fn key_id(&self) -> &[u8] {
         &self.key_id
     }
 
-    /// The subject, a DER name; what it signs has this as issuer, byte for byte.
+    /// Returns the DER-encoded subject, which the certificates it signs use verbatim as their issuer.
     #[must_use]
     pub fn subject(&self) -> &[u8] {
         &self.subject
     }
 
-    /// The key of the native signatures, a DER SubjectPublicKeyInfo.
+    /// Returns the key for native signatures, as a DER SubjectPublicKeyInfo.
     #[must_use]
     pub fn spki(&self) -> &[u8] {
         &self.spki
     }
 
-    /// The key of the alternative signatures, a DER SubjectPublicKeyInfo, if there is one.
+    /// Returns the key for alternative signatures, if any, as a DER SubjectPublicKeyInfo.
     #[must_use]
     pub fn alternative_spki(&self) -> Option<&[u8]> {
         self.alternative_spki.as_deref()
     }
 
-    /// Whether everything it signs bears an alternative signature.
+    /// Returns true if the certificates it signs carry an alternative signature.
     #[must_use]
     pub const fn is_hybrid(&self) -> bool {
         self.alternative_spki.is_some()
     }
 
-    /// From when to when it may sign, and what it signed is valid.
+    /// Returns the validity period, which also bounds that of the certificates it signs.
     #[must_use]
     pub const fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// The trust domain that it signs for; `None` for a foreign authority without SPIFFE ID.
+    /// Returns the trust domain that it signs for, or `None` for a foreign authority without a SPIFFE ID.
     #[must_use]
     pub const fn trust_domain(&self) -> Option<&TrustDomain> {
         self.trust_domain.as_ref()
     }
 
-    /// Whether it names itself as its issuer. Some verifiers, as OpenSSL, trust no other authority.
+    /// Returns true if the certificate is self-issued. Some verifiers, such as OpenSSL, accept only such anchors.
     #[must_use]
     pub const fn is_root(&self) -> bool {
         self.is_root
@@ -165,11 +162,11 @@ impl CaCertificate {
     }
 }
 
-/// Why an authority's certificate could not be made.
+/// An error creating an authority's certificate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SelfSignError {
-    /// What was asked for does not fit the profile.
+    /// The parameters violate the profile.
     #[error("certificate does not fit the profile of authorities")]
     Profile(#[from] ProfileError),
     /// Signing failed.
@@ -177,8 +174,8 @@ pub enum SelfSignError {
     Sign(#[from] SignError),
 }
 
-/// Makes the self-signed certificate of an authority: of one that signs SVIDs, or of the
-/// trust-domain key, which only differ in `subject` and `validity`.
+/// Creates a self-signed certificate for an SVID-signing authority or for the trust-domain key. The two differ only in
+/// `subject` and `validity`.
 ///
 /// # Errors
 /// See [`SelfSignError`].

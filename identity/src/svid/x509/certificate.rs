@@ -1,10 +1,8 @@
-//! Certificates as what they say.
+//! Decodes the fields and extensions of a [`Certificate`] that Mintmark uses.
 //!
-//! Responsible for: [`Certificate`], the fields and extensions that this system looks at.
-//! Always holds: what is looked at was decoded strictly; an extension that is present and
-//! cannot be decoded makes the whole certificate unreadable, never "absent".
-//! Not here: judging what is said (`verify` for chains, `anchor` for authorities, `profile` for
-//! what we issue).
+//! Decoding is strict: if one of these extensions is malformed, the whole certificate is rejected, and the extension is
+//! never treated as absent. Validation is in `verify` for chains, `anchor` for authorities and `profile` for issued
+//! certificates.
 
 use std::time::Duration;
 
@@ -29,54 +27,54 @@ pub(crate) const EXTENDED_KEY_USAGE: ObjectIdentifier = ObjectIdentifier::new_un
 pub(crate) const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 pub(crate) const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
-/// More names than this in one certificate are a sign of abuse.
+/// Limit on the number of SANs in a certificate. More indicate abuse.
 pub const CERTIFICATE_NAMES_MAX: usize = 1_024;
 
-/// A certificate that could be read.
+/// A parsed certificate.
 #[derive(Debug, Clone)]
 pub struct Certificate<'a> {
-    /// The bytes it consists of.
+    /// The raw DER components.
     pub parts: CertificateParts<'a>,
-    /// What it says.
+    /// The decoded fields.
     pub content: CertificateContent<'a>,
 }
 
 impl<'a> Certificate<'a> {
-    /// Reads `der`, which must be exactly one certificate.
+    /// Parses `der`, which must be exactly one certificate.
     ///
     /// # Errors
-    /// The rule that the bytes break.
+    /// See [`CertificateError`].
     pub fn parse(der: &'a [u8]) -> Result<Self, CertificateError> {
         let parts = CertificateParts::parse(der)?;
         let content = CertificateContent::parse(&parts.tbs)?;
         Ok(Self { parts, content })
     }
 
-    /// Whether issuer and subject are the same name.
+    /// Returns true if the issuer and the subject are the same name.
     #[must_use]
     pub fn is_self_issued(&self) -> bool {
         self.parts.tbs.issuer == self.parts.tbs.subject
     }
 }
 
-/// What a certificate says.
+/// The decoded fields of a certificate.
 #[derive(Debug, Clone)]
 pub struct CertificateContent<'a> {
-    /// The serial number in lower-case hexadecimal digits, two for each byte.
+    /// The serial number in lowercase hex, two digits per byte.
     pub serial: String,
-    /// From when to when it is valid.
+    /// The validity period.
     pub validity: Validity,
-    /// All names in the SAN.
+    /// The subject alternative names.
     pub names: SubjectAltNames<'a>,
-    /// Whether and how it may sign certificates.
+    /// The basicConstraints extension.
     pub basic_constraints: Option<BasicConstraints>,
-    /// What its key may be used for.
+    /// The keyUsage extension.
     pub key_usage: Option<KeyUsage>,
-    /// In which roles its subject may act.
+    /// The purposes in the extendedKeyUsage extension.
     pub extended_key_usage: Option<Vec<ObjectIdentifier>>,
-    /// The name of its key.
+    /// The subject key identifier.
     pub subject_key_id: Option<Vec<u8>>,
-    /// The name of the key that signed it.
+    /// The key identifier of the issuer.
     pub authority_key_id: Option<Vec<u8>>,
 }
 
@@ -108,7 +106,7 @@ impl<'a> CertificateContent<'a> {
         })
     }
 
-    /// Whether it is a signing certificate: basicConstraints says cA.
+    /// Returns true if basicConstraints sets cA.
     #[must_use]
     pub fn is_ca(&self) -> bool {
         self.basic_constraints
@@ -120,11 +118,11 @@ impl<'a> CertificateContent<'a> {
 /// The names in a subjectAltName extension.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SubjectAltNames<'a> {
-    /// The URIs in their order; in an SVID exactly one.
+    /// The URIs, in order. An SVID has exactly one.
     pub uris: Vec<&'a str>,
-    /// The DNS names in their order.
+    /// The DNS names, in order.
     pub dns_names: Vec<&'a str>,
-    /// How many names of other kinds there are.
+    /// The number of names of other types.
     pub other_name_count: usize,
 }
 
@@ -174,7 +172,7 @@ where
 
 fn serial_hex(serial: &[u8]) -> der::Result<String> {
     let number = IntRef::from_der(serial)?.as_bytes();
-    // DER puts a zero byte before a positive number whose highest bit is set.
+    // DER prefixes a positive number with a zero byte if its highest bit is set.
     let digits = match number {
         [0, rest @ ..] if !rest.is_empty() => rest,
         all => all,

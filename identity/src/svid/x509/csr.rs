@@ -1,11 +1,8 @@
-//! Certificate signing requests.
+//! Verifies proof of possession in a certificate signing request ([`VerifiedCsr`]), and defines which keys can be
+//! certified ([`AllowedKeyType`]).
 //!
-//! Responsible for: [`VerifiedCsr`], the proof that whoever asks has the private key; and
-//! [`AllowedKeyType`], which keys we certify.
-//! Always holds: size, shape and kind of key are checked before any cryptography runs; only the
-//! key comes from a request. The names in it are shown to those who look for mistakes and
-//! never reach a certificate.
-//! Not here: whose SVID it becomes.
+//! Size, structure and key type are checked before any cryptography. Only the key is taken from a request. Its names
+//! are exposed for comparison and diagnostics, and are never copied into a certificate implicitly.
 
 use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier, UintRef};
 use der::{Decode as _, Reader as _, SliceReader, Tag, TagNumber};
@@ -20,19 +17,18 @@ use super::structure::{
 };
 use crate::key_manager::spki_sha256;
 
-/// The largest request that is looked at; real ones have a few hundred bytes.
+/// Maximum size of a request. Real ones are a few hundred bytes.
 pub const CSR_BYTES_MAX: usize = 16 * 1_024;
 
-/// More attributes than this are a sign of abuse.
+/// Maximum number of attributes. More indicate abuse.
 pub const ATTRIBUTES_MAX: usize = 16;
 
-/// The sizes of RSA keys in bits that we certify. More than the upper bound makes every
-/// handshake a burden on the other side.
+/// The RSA key sizes that can be certified, in bits. Larger keys make every handshake expensive for the peer.
 pub const ALLOWED_RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=4_096;
 
 const EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.9.14");
 
-/// How a request may be signed, by the kind of its key.
+/// The accepted signature algorithms for each key type.
 static SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::ECDSA_P256_SHA256,
     algorithms::ECDSA_P256_SHA384,
@@ -48,28 +44,28 @@ static SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
 ];
 
-/// Why a public key may not be certified.
+/// The reason why a public key cannot be certified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyNotAllowed {
     /// The bytes are not exactly one public key.
     #[error("public key is malformed")]
     Malformed,
-    /// The key is of another kind; Ed25519, for one, is refused because Envoy cannot use it.
+    /// The key type is not supported. Ed25519, for example, is rejected because Envoy cannot use it.
     #[error("public key must be ECDSA P-256, ECDSA P-384 or RSA")]
     UnsupportedAlgorithm,
     /// An RSA key is too small or too large.
     #[error("RSA key has {bits} bits; 2048 to 4096 are allowed")]
     RsaSize {
-        /// Bits of the modulus.
+        /// The size of the modulus in bits.
         bits: usize,
     },
-    /// The public exponent is even, less than 3 or more than 32 bits.
+    /// The public exponent is even, less than 3, or longer than 32 bits.
     #[error("RSA public exponent must be odd, at least 3 and at most 32 bits")]
     RsaExponent,
 }
 
-/// The kinds of keys that we certify.
+/// The key types that can be certified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AllowedKeyType {
     /// ECDSA on P-256.
@@ -78,21 +74,21 @@ pub enum AllowedKeyType {
     EcP384,
     /// RSA with a size in [`ALLOWED_RSA_BITS`].
     Rsa {
-        /// The size of the modulus.
+        /// The size of the modulus in bits.
         bits: usize,
     },
 }
 
 impl AllowedKeyType {
-    /// Looks at a DER SubjectPublicKeyInfo. Whether an EC point lies on its curve is seen when
-    /// the key's signature is verified.
+    /// Classifies a DER SubjectPublicKeyInfo. Whether an EC point is on its curve is checked when a signature is
+    /// verified.
     ///
     /// # Errors
-    /// Why the key may not be certified.
+    /// See [`KeyNotAllowed`].
     pub fn parse(spki: &[u8]) -> Result<Self, KeyNotAllowed> {
         let parts = PublicKeyParts::parse(spki).map_err(|_| KeyNotAllowed::Malformed)?;
         let is = |id: AlgorithmIdentifier| parts.has_algorithm(&id);
-        // Uncompressed points only: nothing else is allowed in certificates that TLS uses.
+        // Only uncompressed points are allowed in TLS certificates.
         let point = |length| match parts.key {
             [0x04, rest @ ..] if rest.len() == length => Ok(()),
             _ => Err(KeyNotAllowed::Malformed),
@@ -136,32 +132,32 @@ fn bit_length(number: &[u8]) -> usize {
     bits.saturating_sub(usize::try_from(unused).unwrap_or_default())
 }
 
-/// Why a request is refused.
+/// The reason why a CSR is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CsrError {
-    /// The request has more bytes than any sensible one.
+    /// The request is too large.
     #[error("request has {length} bytes; at most {CSR_BYTES_MAX} are allowed")]
     TooLarge {
-        /// In bytes.
+        /// The size in bytes.
         length: usize,
     },
     /// The bytes are not exactly one PKCS#10 request in DER.
     #[error("not a PKCS#10 certificate request in DER")]
     Malformed(#[from] der::Error),
-    /// The extensions that it asks for cannot be read.
+    /// The requested extensions cannot be parsed.
     #[error("requested extensions cannot be read")]
     Extensions(#[from] CertificateError),
-    /// There are more attributes than any sensible request has.
+    /// The request has too many attributes.
     #[error("request has more than {ATTRIBUTES_MAX} attributes")]
     TooManyAttributes,
-    /// The key may not be certified.
+    /// The key cannot be certified.
     #[error("public key may not be certified")]
     Key(#[from] KeyNotAllowed),
-    /// The signature is of a kind that does not fit the key or is not safe.
+    /// The signature algorithm does not match the key, or is insecure.
     #[error("request is signed with an algorithm that is not allowed")]
     SignatureAlgorithm,
-    /// The private key that belongs to the public key did not sign the request.
+    /// The signature does not verify with the request's public key.
     #[error("request is not signed by the private key it asks a certificate for")]
     Signature,
 }
@@ -174,16 +170,16 @@ pub struct VerifiedCsr {
     requested_names: RequestedNames,
 }
 
-/// The names and extensions that a request asks for. The names count only when an administrator mints an SVID.
+/// The names and extensions in a request. The names are only used when an administrator mints an SVID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestedNames {
-    /// URIs in their order.
+    /// The URIs, in order.
     pub uris: Vec<String>,
-    /// DNS names in their order.
+    /// The DNS names, in order.
     pub dns_names: Vec<String>,
-    /// How many names of other kinds there are.
+    /// The number of names of other types.
     pub other_name_count: usize,
-    /// Which extensions are asked for.
+    /// The OIDs of the requested extensions.
     pub extensions: Vec<ObjectIdentifier>,
 }
 
@@ -191,7 +187,7 @@ impl VerifiedCsr {
     /// Verifies `der`, which must be exactly one PKCS#10 request.
     ///
     /// # Errors
-    /// Why the request is refused.
+    /// See [`CsrError`].
     pub fn verify(der: &[u8]) -> Result<Self, CsrError> {
         if der.len() > CSR_BYTES_MAX {
             return Err(CsrError::TooLarge { length: der.len() });
@@ -206,25 +202,25 @@ impl VerifiedCsr {
         })
     }
 
-    /// The public key, a DER SubjectPublicKeyInfo.
+    /// Returns the public key as a DER SubjectPublicKeyInfo.
     #[must_use]
     pub fn public_key_spki(&self) -> &[u8] {
         &self.spki
     }
 
-    /// SHA-256 of the public key's SubjectPublicKeyInfo.
+    /// Returns the SHA-256 hash of the SubjectPublicKeyInfo.
     #[must_use]
     pub fn spki_sha256(&self) -> [u8; 32] {
         spki_sha256(&self.spki)
     }
 
-    /// What kind of key it is.
+    /// Returns the key's type.
     #[must_use]
     pub const fn key_type(&self) -> AllowedKeyType {
         self.key
     }
 
-    /// The names that were asked for, to be compared and reported, never granted.
+    /// Returns the requested names, which are not verified and confer no authorization.
     #[must_use]
     pub const fn requested_names(&self) -> &RequestedNames {
         &self.requested_names

@@ -1,12 +1,9 @@
-//! Certificates of the servers among themselves.
+//! Peer certificates, with which servers authenticate to each other as cluster members. The trust-domain key signs one
+//! when a server is admitted.
 //!
-//! Responsible for: the certificate by which a server shows its peers which member of the
-//! cluster it is, signed at admission by the trust-domain key; and the certificate of that key.
-//! Always holds: these certificates chain up to the trust-domain key and to nothing else, which
-//! stands in no bundle; so no SVID passes for a peer certificate and none of these for an SVID.
-//! Their alternative signature is always demanded.
-//! Not here: which members there are. The certificate holds at any time; committed membership
-//! decides who counts.
+//! They chain only to the trust-domain key, which is in no bundle, so an SVID is never accepted as a peer certificate
+//! or vice versa. Their alternative signature is always required. They do not expire; the committed membership
+//! determines which peers are accepted.
 
 use rustls_pki_types::CertificateDer;
 
@@ -21,41 +18,40 @@ use crate::spiffe_id::{SpiffeId, SpiffeIdError};
 use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
-/// What RFC 5280 section 4.1.2.5 writes for "no well-defined expiration date":
-/// 9999-12-31T23:59:59Z.
+/// The value that RFC 5280 section 4.1.2.5 specifies for "no well-defined expiration date": 9999-12-31T23:59:59Z.
 pub const NO_EXPIRY: Timestamp = Timestamp::from_unix_secs(253_402_300_799);
 
 const PREFIX: &str = "/mintmark/peer/";
 
-/// The validity of the trust-domain key's certificate and of peer certificates: always. Servers whose clocks
-/// were set back, even to before their cluster was made, still know each other.
+/// The validity of peer certificates and of the trust-domain key's certificate. It is unlimited, so that servers still
+/// authenticate each other if their clocks are set back, even to before the cluster was created.
 pub const UNLIMITED_VALIDITY: Validity = Validity {
     not_before: Timestamp::UNIX_EPOCH,
     not_after: NO_EXPIRY,
 };
 
-/// Which member of which epoch of a cluster a server is.
+/// Identifies a server as a member of one epoch of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerName {
     /// The cluster's trust domain.
     pub trust_domain: TrustDomain,
-    /// The log epoch in which it was admitted.
+    /// The epoch in which the server was admitted.
     pub epoch: u64,
-    /// Its id in the log; never reused.
+    /// The server's node ID, which is never reused.
     pub node_id: u64,
 }
 
 impl PeerName {
-    /// The SPIFFE ID `spiffe://<trust domain>/mintmark/peer/<epoch>/<node id>`.
+    /// Returns the SPIFFE ID `spiffe://<trust domain>/mintmark/peer/<epoch>/<node id>`.
     ///
     /// # Errors
-    /// Never in practice: trust domain and path fit into a SPIFFE ID.
+    /// Never in practice: the trust domain and the path always fit into a SPIFFE ID.
     pub fn spiffe_id(&self) -> Result<SpiffeId, SpiffeIdError> {
         let path = format!("{PREFIX}{}/{}", self.epoch, self.node_id);
         SpiffeId::from_path(&self.trust_domain, &path)
     }
 
-    /// Reads a peer's SPIFFE ID; `None` if it is not one, in the only spelling there is.
+    /// Parses a peer's SPIFFE ID. Returns `None` unless it is one in canonical form.
     #[must_use]
     pub fn parse(id: &SpiffeId) -> Option<Self> {
         let (epoch, node_id) = id.path().strip_prefix(PREFIX)?.split_once('/')?;
@@ -64,15 +60,15 @@ impl PeerName {
             epoch: epoch.parse().ok()?,
             node_id: node_id.parse().ok()?,
         };
-        // "+1" and "01" are numbers too, but other texts.
+        // "+1" and "01" parse as numbers too, but are not canonical.
         (name.spiffe_id().ok()? == *id).then_some(name)
     }
 }
 
-/// Prepares the certificate of a peer under the certificate of the trust-domain key.
+/// Prepares a peer certificate to be signed by the trust-domain key.
 ///
 /// # Errors
-/// The rule that the request breaks.
+/// See [`ProfileError`].
 pub fn prepare_peer_certificate(
     name: &PeerName,
     public_key_spki: &[u8],
@@ -81,7 +77,7 @@ pub fn prepare_peer_certificate(
     trust_domain_certificate: &CaCertificate,
 ) -> Result<PreparedTbs, ProfileError> {
     let request = LeafRequest {
-        // Trust domain and path are too short for any rule to be broken.
+        // This cannot fail: the trust domain and the path are short enough.
         spiffe_id: name
             .spiffe_id()
             .map_err(|_| ProfileError::SpiffeIdWithoutPath)?,
@@ -94,38 +90,38 @@ pub fn prepare_peer_certificate(
     prepare_leaf(&request, trust_domain_certificate)
 }
 
-/// A peer, verified.
+/// A verified peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedPeer {
-    /// Which member it is.
+    /// The peer's identity.
     pub name: PeerName,
-    /// Its key, a DER SubjectPublicKeyInfo.
+    /// The peer's key, as a DER SubjectPublicKeyInfo.
     pub public_key_spki: Vec<u8>,
-    /// While this holds, verifying the same chain under the same trust-domain keys gives the same: the
-    /// validity that all certificates looked at have in common.
+    /// The intersection of all certificates' validity periods. Within it, verifying the same chain against the same
+    /// trust-domain keys gives the same result.
     pub validity: Validity,
 }
 
-/// Why somebody is not a peer.
+/// An error verifying a peer certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerCertificateError {
-    /// No trust-domain key is known yet, or none that can be read.
+    /// No valid trust-domain key is known.
     #[error("certificate of the trust-domain key is missing or cannot be read")]
     NoTrustDomainKey,
     /// The chain does not verify.
     #[error("peer certificate does not verify")]
     Chain(#[from] X509SvidError),
-    /// The certificate is good and names something else than a peer.
+    /// The certificate's SPIFFE ID is not that of a peer.
     #[error("{0} is not the name of a peer")]
     NotAPeer(SpiffeId),
 }
 
-/// Verifies a peer's chain at `now`. `trust_domain_certificates` are those of the trust-domain
-/// key and, while it is being succeeded, of its successor.
+/// Verifies a peer's chain at `now`. `trust_domain_certificates` holds the certificate of the trust-domain key and,
+/// during a key change, that of its successor.
 ///
 /// # Errors
-/// Why it is not a peer.
+/// See [`PeerCertificateError`].
 pub fn verify_peer_certificate(
     chain: &[CertificateDer<'_>],
     trust_domain_certificates: &[Vec<u8>],

@@ -1,11 +1,10 @@
-//! Preparing and signing.
+//! The two stages of issuance: [`prepare_leaf`] and related functions fix every byte of a certificate, and
+//! [`PreparedTbs::sign`] signs it.
 //!
-//! Responsible for: the first stage of issuance, [`prepare_leaf`] and its kin, which fixes every
-//! byte that an SVID will say; and the second, [`PreparedTbs::sign`].
-//! Always holds: the hash that is committed between the stages is that of the bytes which are
-//! then signed; what was signed is read back and its signatures are verified before it is handed out, but for
-//! the native one if the caller verifies the chain; a prepared certificate can be signed once.
-//! Not here: whether it may be issued at all (the replicated state).
+//! The hash that is committed between the stages is that of the bytes that are then signed, and a prepared certificate
+//! can be signed only once. The result is parsed again and its signatures are verified before it is returned, except
+//! for the native signature if the caller verifies the chain. The replicated state decides whether a certificate may be
+//! issued.
 
 use std::borrow::Cow;
 
@@ -34,45 +33,45 @@ use crate::spiffe_id::SpiffeId;
 use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
-/// What a native signature and the frames of both take at most.
+/// Upper bound on the size of a native signature plus the framing of both signatures.
 const SIGNATURE_OVERHEAD_MAX: usize = 1_024;
 
-/// What an X.509-SVID is to say. All of it comes from the issuer's records but the key, whose
-/// possession was proved.
+/// The contents of an X.509-SVID. Everything comes from the issuer's records except the key, whose possession has been
+/// proved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafRequest {
-    /// Whose SVID it is.
+    /// The SVID's SPIFFE ID.
     pub spiffe_id: SpiffeId,
-    /// The workload's key, a DER SubjectPublicKeyInfo.
+    /// The workload's key, as a DER SubjectPublicKeyInfo.
     pub public_key_spki: Vec<u8>,
     /// A fresh serial number.
     pub serial: Serial,
-    /// Within that of the authority, in whole seconds.
+    /// The validity period, in whole seconds and within the authority's.
     pub validity: Validity,
-    /// DNS names to add to the SPIFFE ID.
+    /// DNS SANs to add alongside the SPIFFE ID.
     pub dns_names: Vec<String>,
-    /// The subject; see [`LeafSubject::for_dns_names`] for the usual one.
+    /// The subject; see [`LeafSubject::for_dns_names`] for the default.
     pub subject: LeafSubject,
 }
 
-/// What the certificate of an authority below another one is to say.
+/// The contents of an intermediate CA certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IntermediateRequest {
     /// The trust domain that it signs for.
     pub trust_domain: TrustDomain,
-    /// The key of its native signatures, a DER SubjectPublicKeyInfo.
+    /// The key for native signatures, as a DER SubjectPublicKeyInfo.
     pub public_key_spki: Vec<u8>,
-    /// The key of its alternative signatures; below a hybrid authority it must have one.
+    /// The key for alternative signatures, which is required under a hybrid authority.
     pub alternative_spki: Option<Vec<u8>>,
     /// A fresh serial number.
     pub serial: Serial,
-    /// Within that of the authority above, in whole seconds.
+    /// The validity period, in whole seconds and within the issuer's.
     pub validity: Validity,
-    /// The serial number is added to it.
+    /// The subject, to which the serial number is added.
     pub subject: CaSubject,
 }
 
-/// Why a certificate cannot be prepared.
+/// An error preparing a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProfileError {
@@ -82,72 +81,72 @@ pub enum ProfileError {
     /// The authority does not sign for this trust domain (X509-SVID section 3.2).
     #[error("authority does not sign for trust domain {0}")]
     ForeignTrustDomain(TrustDomain),
-    /// The validity is empty, not in whole seconds, or beyond what X.509 can write.
+    /// The validity is empty, not in whole seconds, or outside the range of X.509.
     #[error("validity cannot be written in a certificate")]
     UnencodableValidity,
-    /// The certificate would be valid when its authority is not.
+    /// The validity is not within the authority's.
     #[error("validity is not within that of the authority")]
     OutlivesAuthority,
-    /// A DNS name cannot stand in a certificate.
+    /// A DNS name is invalid.
     #[error("{0:?} is not a DNS name")]
     InvalidDnsName(String),
     /// There are too many DNS names.
     #[error("more than {DNS_NAMES_MAX} DNS names")]
     TooManyDnsNames,
-    /// No verifier would read it.
+    /// The certificate would exceed the verifier's size limit.
     #[error("certificate would have more than {CERTIFICATE_BYTES_MAX} bytes")]
     TooLarge,
-    /// The public key may not be certified.
+    /// The public key cannot be certified.
     #[error("public key may not be certified")]
     PublicKey(#[from] KeyNotAllowed),
     /// The public key is the authority's own.
     #[error("public key is that of the authority")]
     ReusesAuthorityKey,
-    /// An authority below a hybrid one has no alternative key, so nothing below it would verify.
+    /// An intermediate under a hybrid authority has no alternative key, so nothing it signs would verify.
     #[error("authority below a hybrid one needs an alternative key")]
     NoAlternativeKey,
-    /// The authority's key is of a kind that we do not sign with.
+    /// The authority's key type is not supported for signing.
     #[error("authority's key is of an unknown kind")]
     UnknownAuthorityKey,
-    /// What was built breaks our own profile.
+    /// The encoded certificate violates the profile.
     #[error("prepared certificate breaks its profile")]
     ProfileMismatch(#[from] ProfileMismatch),
-    /// The encoder refused.
+    /// DER encoding failed.
     #[error("certificate cannot be encoded")]
     Encoding(#[from] der::Error),
 }
 
-/// Why a prepared certificate was not signed.
+/// An error signing a prepared certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SignError {
-    /// The key is not that of the authority it was prepared for.
+    /// The key does not belong to the authority that the certificate was prepared for.
     #[error("key is not that of the authority")]
     WrongKey,
-    /// The key failed.
+    /// The signing operation failed.
     #[error("signing failed")]
     Key(#[from] KeyError),
-    /// What was signed cannot be read back.
+    /// The signed certificate cannot be parsed.
     #[error("signed certificate cannot be read back")]
     Unreadable(#[from] CertificateError),
-    /// What was signed is not what was prepared.
+    /// The signed certificate differs from the prepared one.
     #[error("signed certificate differs from what was prepared")]
     TbsMismatch,
-    /// The native signature does not verify: a fault of key, library or memory.
+    /// The native signature does not verify, which indicates a fault in the key, the library or memory.
     #[error("native signature does not verify")]
     InvalidNativeSignature(#[from] SignatureError),
-    /// The alternative signature does not verify: a fault of key, library or memory.
+    /// The alternative signature does not verify, which indicates a fault in the key, the library or memory.
     #[error("alternative signature does not verify")]
     InvalidAlternativeSignature(#[from] HybridError),
-    /// The encoder refused.
+    /// DER encoding failed.
     #[error("certificate cannot be encoded")]
     Encoding(#[from] der::Error),
 }
 
-/// Prepares a leaf under `authority`.
+/// Prepares a leaf to be signed by `authority`.
 ///
 /// # Errors
-/// The rule that the request breaks.
+/// See [`ProfileError`].
 pub fn prepare_leaf(
     request: &LeafRequest,
     authority: &CaCertificate,
@@ -178,10 +177,10 @@ pub fn prepare_leaf(
     under.prepare(profile)
 }
 
-/// Prepares the certificate of an authority under another one.
+/// Prepares an intermediate CA certificate to be signed by `authority`.
 ///
 /// # Errors
-/// The rule that the request breaks.
+/// See [`ProfileError`].
 pub fn prepare_intermediate(
     request: &IntermediateRequest,
     authority: &CaCertificate,
@@ -207,7 +206,7 @@ pub fn prepare_intermediate(
     under.prepare(CertificateProfile::Authority { alternative_spki })
 }
 
-/// What leaves and intermediates have in common.
+/// The inputs that leaves and intermediates have in common.
 struct IssuerAndKey<'a> {
     authority: &'a CaCertificate,
     trust_domain: &'a TrustDomain,
@@ -253,7 +252,7 @@ impl IssuerAndKey<'_> {
     }
 }
 
-/// A certificate whose every byte but the signatures is fixed.
+/// A certificate that is final except for its signatures.
 #[derive(Debug)]
 pub struct PreparedTbs {
     tbs: Vec<u8>,
@@ -273,7 +272,7 @@ impl PreparedTbs {
             return Err(ProfileError::UnencodableValidity);
         }
         let tbs = build_tbs(draft)?;
-        // Found out only when it is signed, it would have been agreed on in vain.
+        // Check the size now, so that an oversized certificate is not committed and then fails at signing.
         let alternative = draft
             .alternative_algorithm
             .map_or(0, |one| one.signature_length());
@@ -291,49 +290,49 @@ impl PreparedTbs {
         })
     }
 
-    /// What is committed before signing: SHA-256 of the TBSCertificate without the alternative
-    /// signature. [`svid_hash_of_certificate`] finds it again in the certificate.
+    /// Returns the hash that is committed before signing: SHA-256 of the TBSCertificate without the alternative
+    /// signature. [`svid_hash_of_certificate`] recomputes it from the certificate.
     #[must_use]
     pub const fn svid_hash(&self) -> [u8; 32] {
         self.svid_hash
     }
 
-    /// The TBSCertificate without the alternative signature.
+    /// Returns the TBSCertificate without the alternative signature.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.tbs
     }
 
-    /// Whether it will bear an alternative signature.
+    /// Returns true if the certificate will carry an alternative signature.
     #[must_use]
     pub const fn is_hybrid(&self) -> bool {
         self.issuer_alternative_spki.is_some()
     }
 
-    /// Signs with the keys of the authority that it was prepared for, reads the result back and
-    /// verifies it. Returns the certificate.
+    /// Signs with the keys of the authority that it was prepared for, verifies the result, and returns the certificate.
     ///
     /// # Errors
-    /// [`SignError::WrongKey`]; anything else is a fault of key, library or memory.
+    /// [`SignError::WrongKey`] for another authority's key. Any other error indicates a fault in the key, the library
+    /// or memory.
     pub fn sign(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
         self.sign_with_keys(key.native(), key.alternative())
     }
 
-    /// Signs for a caller who verifies the whole chain next, as a relying party does. That covers the native
-    /// signature, so it is not verified here: on a busy server this would be an eighth of the work.
+    /// Signs without verifying the native signature, for a caller that then verifies the whole chain as a relying party
+    /// would. On a busy server, the duplicate check would be an eighth of the work.
     ///
     /// # Errors
-    /// As [`PreparedTbs::sign`].
+    /// As for [`PreparedTbs::sign`].
     pub fn sign_without_native_check(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
         let (certificate, prepared) = self.sign_unchecked(key.native(), key.alternative())?;
         prepared.check_content(&certificate)?;
         Ok(certificate)
     }
 
-    /// The same as [`PreparedTbs::sign`] with an authority's keys that are of other kinds than ours.
+    /// Like [`PreparedTbs::sign`], for an external authority whose key types may differ from Mintmark's.
     ///
     /// # Errors
-    /// As [`PreparedTbs::sign`].
+    /// As for [`PreparedTbs::sign`].
     pub fn sign_with_keys(
         self,
         native: &SigningKey,
@@ -369,7 +368,7 @@ impl PreparedTbs {
         Ok((certificate, self))
     }
 
-    /// Whether `certificate` is what was prepared, correctly signed.
+    /// Checks that `certificate` matches what was prepared and is correctly signed.
     fn check(&self, certificate: &[u8]) -> Result<(), SignError> {
         self.check_content(certificate)?;
         let parts = CertificateParts::parse(certificate)?;
@@ -377,8 +376,8 @@ impl PreparedTbs {
         Ok(())
     }
 
-    /// Whether `certificate` is what was prepared. The alternative signature is verified as well, for a relying party
-    /// with a classical anchor does not look at it.
+    /// Checks that `certificate` matches what was prepared. Also verifies the alternative signature, which a relying
+    /// party with a classical anchor ignores.
     fn check_content(&self, certificate: &[u8]) -> Result<(), SignError> {
         let Some(alternative_spki) = &self.issuer_alternative_spki else {
             let [tbs, ..] = split_certificate(certificate)?;
@@ -389,7 +388,7 @@ impl PreparedTbs {
         Ok(verify_alternative(&parts, alternative_spki)?)
     }
 
-    /// The hash is what was committed. The bytes in memory may have changed since.
+    /// Compares against the committed hash, since the bytes in memory may have been corrupted since.
     fn check_hash(&self, tbs: &[u8]) -> Result<(), SignError> {
         if <[u8; 32]>::from(Sha256::digest(tbs)) != self.svid_hash {
             return Err(SignError::TbsMismatch);
@@ -398,8 +397,8 @@ impl PreparedTbs {
     }
 }
 
-/// The hash that was committed before `certificate` was signed, as an auditor computes it: of
-/// the TBSCertificate without extension 74.
+/// Recomputes the hash that was committed before `certificate` was signed, as an auditor does. It covers the
+/// TBSCertificate without altSignatureValue (extension 74).
 ///
 /// # Errors
 /// [`CertificateError`] if the bytes are not a certificate.
@@ -435,7 +434,7 @@ mod tests {
         prepare_leaf(&request, &authority).unwrap()
     }
 
-    /// What `prepared` becomes when `key` signs it, checked by nobody.
+    /// Signs `prepared` with `key`, bypassing all checks.
     fn sign_unchecked(prepared: &PreparedTbs, key: &AuthorityKey, alternative: &[u8]) -> Vec<u8> {
         let parts = TbsParts::parse(&prepared.tbs).unwrap();
         let tbs = with_extension(

@@ -1,10 +1,7 @@
-//! Our certificate profiles.
+//! Mintmark's certificate profiles: the exact TBSCertificate of authorities and leaves, and a lint that checks it
+//! before it is signed (`prepare`).
 //!
-//! Responsible for: the exact TBSCertificate of authorities and leaves, and the lint that reads
-//! it back before a key is touched and after it was used.
-//! Always holds: the lint decodes from bytes and shares no code with the encoder, so a mistake
-//! in one shows in the other.
-//! Not here: signing (`prepare`), and certificates of others (`verify`).
+//! The lint decodes from bytes independently of the encoder, so a mistake in one is caught by the other.
 
 use std::sync::LazyLock;
 
@@ -30,28 +27,28 @@ use crate::hybrid::{
 use crate::key_manager::{KeyAlgorithm, spki_sha256};
 use crate::validity::Validity;
 
-/// How many bytes of the hash name a key (RFC 7093 section 2, method 1).
+/// Length of a key identifier (RFC 7093 section 2, method 1).
 const KEY_ID_LENGTH: usize = 20;
 
-/// The last second that UTCTime can write is 2049-12-31T23:59:59Z; the last one of any
-/// certificate is 9999-12-31T23:59:59Z (RFC 5280 section 4.1.2.5).
+/// The last second that a certificate can express, 9999-12-31T23:59:59Z (RFC 5280 section 4.1.2.5). UTCTime only
+/// reaches 2049-12-31T23:59:59Z.
 const LAST_SECOND: i64 = 253_402_300_799;
 
-/// What a certificate is for.
+/// The kind of a certificate.
 pub(crate) enum CertificateProfile<'a> {
-    /// Signs certificates of its trust domain.
+    /// A CA certificate for a trust domain.
     Authority {
-        /// The key of its own alternative signatures.
+        /// The authority's own key for alternative signatures.
         alternative_spki: Option<&'a [u8]>,
     },
-    /// Proves an identity.
+    /// An end-entity certificate.
     Leaf {
-        /// More names of the same workload.
+        /// Additional DNS SANs.
         dns_names: &'a [String],
     },
 }
 
-/// Everything that a TBSCertificate says.
+/// The contents of a TBSCertificate.
 pub(crate) struct CertificateDraft<'a> {
     pub profile: CertificateProfile<'a>,
     /// The SPIFFE ID.
@@ -61,26 +58,25 @@ pub(crate) struct CertificateDraft<'a> {
     pub subject: &'a [u8],
     pub spki: &'a [u8],
     pub issuer: &'a [u8],
-    /// `None` in a self-signed certificate, where RFC 5280 section 4.2.1.1 leaves it out.
+    /// `None` for a self-signed certificate, where RFC 5280 section 4.2.1.1 allows omitting it.
     pub issuer_key_id: Option<&'a [u8]>,
     pub native_algorithm: KeyAlgorithm,
     pub alternative_algorithm: Option<AlternativeAlgorithm>,
 }
 
-/// The rule of our own profile that a certificate breaks: a bug in the issuer, caught before it
-/// does harm.
+/// A violation of Mintmark's own profile, which indicates a bug in the issuer that was caught before signing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProfileMismatch {
-    /// What was built cannot be read back.
+    /// The encoded certificate cannot be parsed.
     #[error("certificate cannot be read back")]
     Unreadable(#[from] CertificateError),
-    /// What was built says something else than what was asked for.
+    /// The encoded certificate differs from the request.
     #[error("certificate breaks its profile: {0}")]
     RuleViolated(&'static str),
 }
 
-/// The name of a key: the first 160 bits of the SHA-256 hash of its bits.
+/// Computes a key identifier: the first 160 bits of the SHA-256 hash of the key bits.
 pub(crate) fn compute_key_id(spki: &[u8]) -> der::Result<Vec<u8>> {
     let key = PublicKeyParts::parse(spki)?;
     Ok(spki_sha256(key.key)
@@ -90,7 +86,7 @@ pub(crate) fn compute_key_id(spki: &[u8]) -> der::Result<Vec<u8>> {
         .collect())
 }
 
-/// Whether both ends can be written in a certificate: whole seconds from 1970 to 9999.
+/// Returns true if the period is non-empty and in whole seconds between 1970 and 9999.
 pub(crate) fn is_encodable(validity: Validity) -> bool {
     let whole = |t: Timestamp| t == t.floor_to_second();
     validity.not_before < validity.not_after
@@ -100,7 +96,7 @@ pub(crate) fn is_encodable(validity: Validity) -> bool {
         && whole(validity.not_after)
 }
 
-/// Builds the TBSCertificate, complete but for the alternative signature.
+/// Builds the TBSCertificate, without the alternative signature.
 pub(crate) fn build_tbs(draft: &CertificateDraft<'_>) -> der::Result<Vec<u8>> {
     let extensions = extensions(draft)?;
     let extensions: Vec<&[u8]> = extensions.iter().map(Vec::as_slice).collect();
@@ -123,7 +119,7 @@ pub(crate) fn build_tbs(draft: &CertificateDraft<'_>) -> der::Result<Vec<u8>> {
     ])
 }
 
-/// The AlgorithmIdentifier of native signatures by a key of this kind.
+/// Encodes the signature AlgorithmIdentifier for a native key of this type.
 pub(crate) fn native_algorithm_identifier(native: KeyAlgorithm) -> der::Result<Vec<u8>> {
     encode_sequence(&[native.verification_algorithm().signature_alg_id().as_ref()])
 }
@@ -135,10 +131,10 @@ fn time(at: Timestamp) -> der::Result<Time> {
     Ok(Time::from(date))
 }
 
-/// The extensions that say what a leaf's key is for. They are the same in all leaves.
+/// The key usage and basic constraints extensions, which are identical in all leaves.
 static LEAF_USAGE_EXTENSIONS: LazyLock<der::Result<Vec<u8>>> = LazyLock::new(|| {
-    // digitalSignature alone: SPIRE adds keyEncipherment, which RFC 8813 forbids for EC
-    // keys, and keyAgreement, which only static Diffie-Hellman needs.
+    // Only digitalSignature. SPIRE adds keyEncipherment, which RFC 8813 forbids for EC keys, and keyAgreement, which
+    // only static Diffie-Hellman needs.
     let usage = KeyUsage(KeyUsages::DigitalSignature.into());
     let roles = ExtendedKeyUsage(vec![SERVER_AUTH, CLIENT_AUTH]);
     Ok([
@@ -157,7 +153,7 @@ fn basic_constraints_extension(is_ca: bool) -> der::Result<Vec<u8>> {
     critical_extension(BASIC_CONSTRAINTS, &constraints.to_der()?)
 }
 
-/// The encoded extensions, in pieces that are to be joined.
+/// Encodes the extensions as pieces to be concatenated.
 fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
     let mut list = Vec::new();
     match draft.profile {
@@ -202,7 +198,7 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
     Ok(list)
 }
 
-/// Extension 74 with an alternative signature.
+/// Encodes an alternative signature as altSignatureValue (extension 74).
 pub(crate) fn encode_alternative_signature_extension(signature: &[u8]) -> der::Result<Vec<u8>> {
     non_critical_extension(
         ALT_SIGNATURE_VALUE,
@@ -242,7 +238,7 @@ fn is_empty_name(name: &[u8]) -> bool {
     name == [0x30, 0x00]
 }
 
-/// Reads a TBSCertificate back and compares it with what was asked for.
+/// Parses a TBSCertificate and checks it against the draft.
 pub(crate) fn check_profile(
     tbs: &[u8],
     draft: &CertificateDraft<'_>,

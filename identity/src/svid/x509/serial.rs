@@ -1,9 +1,7 @@
-//! Serial numbers.
+//! The [`Serial`] numbers of issued certificates. The replicated state ensures that they are unique.
 //!
-//! Responsible for: [`Serial`], the number that we give to a certificate.
-//! Always holds: the number is positive and takes exactly 16 bytes, so its DER has one length
-//! and its text is always 32 digits (RFC 5280 section 4.1.2.2 allows up to 20 bytes).
-//! Not here: keeping serials unique, which the replicated state does.
+//! A serial number is positive and exactly 16 bytes long, so its DER encoding has a fixed length and its text always
+//! has 32 digits (RFC 5280 section 4.1.2.2 allows up to 20 bytes).
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,29 +11,29 @@ use der::asn1::UintRef;
 
 use crate::entropy::{Entropy, draw_bytes};
 
-/// The serial number of a certificate that we issue: 126 random bits.
+/// The serial number of an issued certificate, with 126 random bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial([u8; 16]);
 
-/// A text or number that is not a serial number of ours.
+/// An error for a value that is not in Mintmark's serial number format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a serial number: 32 hexadecimal digits that begin with 01 to 7f are expected")]
 pub struct SerialError;
 
 impl Serial {
-    /// Draws a serial number.
+    /// Generates a random serial number.
     #[must_use]
     pub fn draw(entropy: &dyn Entropy) -> Self {
         let [first, rest @ ..]: [u8; 16] = draw_bytes(entropy);
         let mut bytes = [0; 16];
         let (head, tail) = bytes.split_at_mut(1);
-        // The highest bit off makes the number positive, the next one on fixes its length.
+        // Clear the highest bit to make the number positive, and set the next one to fix its length.
         head.fill(first & 0x3f | 0x40);
         tail.copy_from_slice(&rest);
         Self(bytes)
     }
 
-    /// Takes a number that was drawn before.
+    /// Restores a previously generated serial number.
     ///
     /// # Errors
     /// [`SerialError`] if the number is negative or shorter than 16 bytes in DER.
@@ -46,7 +44,7 @@ impl Serial {
         }
     }
 
-    /// The number, big-endian.
+    /// Returns the number as big-endian bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0

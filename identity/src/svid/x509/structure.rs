@@ -1,27 +1,23 @@
-//! Certificates as the bytes they consist of.
+//! Splits certificates, CSRs and public keys into their DER components, and assembles such components. `certificate`
+//! interprets them.
 //!
-//! Responsible for: cutting a certificate, a certification request or a public key into the
-//! byte strings that its structure names, and putting such strings together again.
-//! Always holds: whatever was parsed is strict DER on the levels that are looked at, and every
-//! part is a slice of the original bytes. So hashes and signatures are always over what was
-//! received, never over what a decoder made of it.
-//! Not here: the meaning of the parts (`certificate`).
+//! The levels that are parsed must be strict DER, and every component is a slice of the original bytes. Hashes and
+//! signatures therefore always cover the received bytes, never a re-encoding.
 
 use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier, OctetStringRef};
 use der::{Decode as _, Encode as _, Header, Length, Reader as _, SliceReader, Tag, TagNumber};
 use rustls_pki_types::AlgorithmIdentifier;
 
-/// The largest certificate that is looked at. The largest that anyone issues to us, a hybrid
-/// signing certificate with ML-DSA-87, has about 8 KiB.
+/// Maximum size of a certificate. The largest expected one, a hybrid CA certificate with ML-DSA-87, is about 8 KiB.
 pub const CERTIFICATE_BYTES_MAX: usize = 16 * 1_024;
 
-/// More extensions than this are a sign of abuse; our own certificates have at most ten.
+/// Maximum number of extensions. More indicate abuse; Mintmark's own certificates have at most ten.
 pub const EXTENSIONS_MAX: usize = 64;
 
-/// As many as a hybrid leaf has.
+/// The number of extensions in a hybrid leaf.
 const USUAL_EXTENSION_COUNT: usize = 8;
 
-/// Room for the tag and the length of any element.
+/// Buffer size for the tag and length of any element.
 const HEADER_MAX: usize = 16;
 
 /// `BOOLEAN TRUE`.
@@ -30,67 +26,67 @@ const BOOLEAN_TRUE: &[u8] = &[0x01, 0x01, 0xff];
 /// `[0] { INTEGER 2 }`: the version field of an X.509 v3 certificate.
 pub(crate) const VERSION_3: &[u8] = &[0xa0, 0x03, 0x02, 0x01, 0x02];
 
-/// Why bytes are not a certificate.
+/// An error parsing a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertificateError {
-    /// There are more bytes than any certificate has.
+    /// The certificate is too large.
     #[error("certificate has {length} bytes; at most {CERTIFICATE_BYTES_MAX} are allowed")]
     TooLarge {
-        /// In bytes.
+        /// The size in bytes.
         length: usize,
     },
-    /// The bytes are not exactly one structure in DER.
+    /// The bytes are not exactly one DER structure.
     #[error("not a DER certificate")]
     Malformed(#[from] der::Error),
-    /// The certificate is not of version 3.
+    /// The certificate is not X.509 version 3.
     #[error("certificate is not of version 3")]
     NotVersion3,
-    /// The certificate names different signature algorithms inside and outside of its signature.
+    /// The signature algorithms inside and outside the TBSCertificate differ.
     #[error("signature algorithms inside and outside of the signature differ")]
     SignatureAlgorithmMismatch,
     /// An extension occurs twice (RFC 5280 section 4.2).
     #[error("extension {oid} occurs twice")]
     DuplicateExtension {
-        /// Which one.
+        /// The extension's OID.
         oid: ObjectIdentifier,
     },
-    /// There are more extensions than any certificate needs.
+    /// The certificate has too many extensions.
     #[error("certificate has more than {EXTENSIONS_MAX} extensions")]
     TooManyExtensions,
-    /// An extension that matters does not hold what it should.
+    /// A relevant extension is malformed.
     #[error("extension {oid} is malformed")]
     MalformedExtension {
-        /// Which one.
+        /// The extension's OID.
         oid: ObjectIdentifier,
-        /// What is wrong with it.
+        /// The decoding error.
         #[source]
         source: der::Error,
     },
 }
 
-/// A certificate, cut into its parts.
+/// The DER components of a certificate.
 #[derive(Debug, Clone)]
 pub struct CertificateParts<'a> {
     /// The whole certificate.
     pub der: &'a [u8],
-    /// What the signature is over.
+    /// The signed part.
     pub tbs: TbsParts<'a>,
     /// The signature algorithm, a whole SEQUENCE.
     pub signature_algorithm: &'a [u8],
-    /// The bits of the signature.
+    /// The signature value.
     pub signature: &'a [u8],
 }
 
 impl<'a> CertificateParts<'a> {
-    /// Cuts `der`, which must be exactly one certificate.
+    /// Splits `der`, which must be exactly one certificate.
     ///
     /// # Errors
-    /// The rule that the bytes break.
+    /// See [`CertificateError`].
     pub fn parse(der: &'a [u8]) -> Result<Self, CertificateError> {
         let [tbs, signature_algorithm, signature] = split_certificate(der)?;
         let tbs = TbsParts::parse(tbs)?;
-        // RFC 5280 section 4.1.1.2; else one of them would be unsigned and could be swapped.
+        // RFC 5280 section 4.1.1.2. The outer one is unsigned and could otherwise be swapped.
         if tbs.signature_algorithm != signature_algorithm {
             return Err(CertificateError::SignatureAlgorithmMismatch);
         }
@@ -104,7 +100,8 @@ impl<'a> CertificateParts<'a> {
     }
 }
 
-/// The TBSCertificate, the signature algorithm and the signature, each with its header. Their content is not checked.
+/// Returns the TBSCertificate, the signature algorithm and the signature, each with its header, without checking their
+/// contents.
 pub(crate) fn split_certificate(der: &[u8]) -> Result<[&[u8]; 3], CertificateError> {
     if der.len() > CERTIFICATE_BYTES_MAX {
         return Err(CertificateError::TooLarge { length: der.len() });
@@ -121,7 +118,7 @@ pub(crate) fn split_certificate(der: &[u8]) -> Result<[&[u8]; 3], CertificateErr
     Ok(elements)
 }
 
-/// A TBSCertificate, cut into its parts; each is a whole element with its header.
+/// The DER components of a TBSCertificate, each including its header.
 #[derive(Debug, Clone)]
 pub struct TbsParts<'a> {
     /// The whole TBSCertificate.
@@ -138,21 +135,21 @@ pub struct TbsParts<'a> {
     pub subject: &'a [u8],
     /// The subject's public key.
     pub spki: &'a [u8],
-    /// The unique identifiers of version 2, if any, as they stand there.
+    /// The raw version 2 unique identifiers, if any.
     pub unique_ids: Vec<&'a [u8]>,
-    /// The extensions in their order.
+    /// The extensions, in order.
     pub extensions: Vec<ExtensionParts<'a>>,
 }
 
 impl<'a> TbsParts<'a> {
-    /// Cuts `der`, which must be exactly one TBSCertificate.
+    /// Splits `der`, which must be exactly one TBSCertificate.
     ///
     /// # Errors
-    /// The rule that the bytes break.
+    /// See [`CertificateError`].
     pub fn parse(der: &'a [u8]) -> Result<Self, CertificateError> {
         let mut reader = SliceReader::new(der)?;
         let parts = reader.sequence(|reader| {
-            // Version 1 has no version field, and no extensions, which an SVID needs.
+            // Version 1 has neither a version field nor the extensions that an SVID needs.
             if reader.peek_byte() != VERSION_3.first().copied() || reader.tlv_bytes()? != VERSION_3
             {
                 reader.drain(reader.remaining_len())?;
@@ -184,7 +181,7 @@ impl<'a> TbsParts<'a> {
         Ok(parts)
     }
 
-    /// The extension with this OID, if there is one.
+    /// Returns the extension with this OID, if present.
     #[must_use]
     pub fn extension(&self, oid: ObjectIdentifier) -> Option<&ExtensionParts<'a>> {
         self.extensions
@@ -193,16 +190,16 @@ impl<'a> TbsParts<'a> {
     }
 }
 
-/// An extension, cut into its parts.
+/// The DER components of an extension.
 #[derive(Debug, Clone, Copy)]
 pub struct ExtensionParts<'a> {
     /// The whole extension.
     pub der: &'a [u8],
-    /// Which extension it is.
+    /// The extension's OID.
     pub oid: ObjectIdentifier,
-    /// Whether who does not understand it must refuse the certificate.
+    /// Whether a verifier that does not recognize it must reject the certificate.
     pub critical: bool,
-    /// Value of the extension.
+    /// The extension's value.
     pub value: &'a [u8],
 }
 
@@ -225,7 +222,7 @@ impl<'a> ExtensionParts<'a> {
     }
 }
 
-/// The extensions inside an element that holds a SEQUENCE OF Extension and nothing else.
+/// Parses exactly one SEQUENCE OF Extension.
 pub(crate) fn parse_extensions(der: &[u8]) -> Result<Vec<ExtensionParts<'_>>, CertificateError> {
     let mut reader = SliceReader::new(der)?;
     let extensions = reader.sequence(|reader| {
@@ -249,20 +246,20 @@ pub(crate) fn parse_extensions(der: &[u8]) -> Result<Vec<ExtensionParts<'_>>, Ce
     Ok(extensions)
 }
 
-/// A SubjectPublicKeyInfo, cut into its parts.
+/// The DER components of a SubjectPublicKeyInfo.
 #[derive(Debug, Clone, Copy)]
 pub struct PublicKeyParts<'a> {
     /// The algorithm identifier, a whole SEQUENCE.
     pub algorithm: &'a [u8],
-    /// The bits of the key.
+    /// The raw key.
     pub key: &'a [u8],
 }
 
 impl<'a> PublicKeyParts<'a> {
-    /// Cuts `spki`, which must be exactly one SubjectPublicKeyInfo.
+    /// Splits `spki`, which must be exactly one SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes are malformed.
     pub fn parse(spki: &'a [u8]) -> der::Result<Self> {
         let mut reader = SliceReader::new(spki)?;
         let (algorithm, key) = reader.sequence(|reader| {
@@ -275,36 +272,36 @@ impl<'a> PublicKeyParts<'a> {
         })
     }
 
-    /// Whether the algorithm is `id`, byte for byte, parameters included.
+    /// Returns true if the algorithm equals `id` byte for byte, including its parameters.
     #[must_use]
     pub fn has_algorithm(&self, id: &AlgorithmIdentifier) -> bool {
         has_algorithm_id(self.algorithm, id)
     }
 }
 
-/// Whether a whole AlgorithmIdentifier is `id`, byte for byte, parameters included.
+/// Returns true if an encoded AlgorithmIdentifier equals `id` byte for byte, including its parameters.
 pub(crate) fn has_algorithm_id(algorithm: &[u8], id: &AlgorithmIdentifier) -> bool {
     AnyRef::from_der(algorithm).is_ok_and(|any| any.value() == id.as_ref())
 }
 
-/// The bits of a BIT STRING that consists of whole bytes, as keys and signatures do.
+/// Returns the contents of a BIT STRING that must have no unused bits, as for keys and signatures.
 pub(crate) fn bit_string_bytes(bits: BitStringRef<'_>) -> der::Result<&[u8]> {
     bits.as_bytes()
         .ok_or_else(|| Tag::BitString.value_error().into())
 }
 
-/// The next element with its header, which must carry `tag`.
+/// Reads the next element, which must have `tag`, including its header.
 pub(crate) fn read_element<'a>(reader: &mut SliceReader<'a>, tag: Tag) -> der::Result<&'a [u8]> {
     Tag::peek(reader)?.assert_eq(tag)?;
     reader.tlv_bytes()
 }
 
-/// Whether there is a next element and it carries `tag`.
+/// Returns true if there is a next element and it has `tag`.
 pub(crate) fn next_has_tag(reader: &SliceReader<'_>, tag: Tag) -> bool {
     !reader.is_finished() && Tag::peek(reader).is_ok_and(|next| next == tag)
 }
 
-/// An element with `tag` around `parts`.
+/// Encodes an element with `tag` and the concatenation of `parts`.
 pub(crate) fn encode_element(tag: Tag, parts: &[&[u8]]) -> der::Result<Vec<u8>> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut buffer = [0; HEADER_MAX];
@@ -317,7 +314,7 @@ pub(crate) fn encode_element(tag: Tag, parts: &[&[u8]]) -> der::Result<Vec<u8>> 
     Ok(bytes)
 }
 
-/// An Extension (RFC 5280 section 4.1).
+/// Encodes an Extension (RFC 5280 section 4.1).
 pub(crate) fn encode_extension(
     oid: ObjectIdentifier,
     is_critical: bool,
@@ -325,7 +322,7 @@ pub(crate) fn encode_extension(
 ) -> der::Result<Vec<u8>> {
     let (mut oid_buffer, mut value_buffer) = ([0; HEADER_MAX], [0; HEADER_MAX]);
     let oid = oid.as_bytes();
-    // DER leaves out the default, which is false.
+    // DER omits the default value, which is false.
     let critical: &[u8] = if is_critical { BOOLEAN_TRUE } else { &[] };
     encode_sequence(&[
         encode_header(Tag::ObjectIdentifier, oid.len(), &mut oid_buffer)?,
@@ -340,7 +337,7 @@ fn encode_header(tag: Tag, length: usize, buffer: &mut [u8; HEADER_MAX]) -> der:
     Header::new(tag, Length::try_from(length)?).encode_to_slice(buffer)
 }
 
-/// A SEQUENCE of `parts`.
+/// Encodes a SEQUENCE of `parts`.
 pub(crate) fn encode_sequence(parts: &[&[u8]]) -> der::Result<Vec<u8>> {
     encode_element(Tag::Sequence, parts)
 }
@@ -363,7 +360,7 @@ mod tests {
 
     #[test]
     fn explicit_default_of_critical_is_kept_as_it_is() {
-        // SEQUENCE { OID 2.5.29.14, BOOLEAN FALSE, OCTET STRING "" }: not DER, but seen.
+        // SEQUENCE { OID 2.5.29.14, BOOLEAN FALSE, OCTET STRING "" }: not valid DER, but it occurs in practice.
         let der = [
             0x30, 0x0a, 0x06, 0x03, 0x55, 0x1d, 0x0e, 0x01, 0x01, 0x00, 0x04, 0x00,
         ];

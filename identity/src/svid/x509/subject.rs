@@ -1,9 +1,7 @@
-//! Subjects of certificates.
+//! Encodes the subject field ([`CaSubject`] and [`LeafSubject`]), and formats foreign names for display.
 //!
-//! Responsible for: [`CaSubject`] and [`LeafSubject`], what stands in the subject field, and
-//! its encoding; showing a foreign name to a human.
-//! Always holds: every attribute has the type that RFC 5280 appendix A wants.
-//! Not here: identity. Nobody is to authorise by a subject; the SPIFFE ID stands in the SAN.
+//! Each attribute uses the string type that RFC 5280 appendix A requires. A subject must not be used for authorization;
+//! the identity is the SPIFFE ID in the SAN.
 
 use std::sync::LazyLock;
 
@@ -15,8 +13,7 @@ use x509_cert::name::Name;
 use super::serial::Serial;
 use super::structure::{encode_element, encode_sequence};
 
-/// Stands in the subject of every authority of a development cluster, so that `doctor` finds
-/// one that has strayed into production.
+/// Appears in the subject of every development authority, so that `doctor` can detect one in production.
 pub const DEVELOPMENT_SUBJECT_MARKER: &str = "DEV, not for production";
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
@@ -25,19 +22,18 @@ const COUNTRY: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.6");
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
 const ORGANIZATIONAL_UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
 
-/// The longest commonName in characters (RFC 5280 appendix A.1, ub-common-name).
+/// Maximum length of a commonName in characters (RFC 5280 appendix A.1, ub-common-name).
 const COMMON_NAME_MAX: usize = 64;
 
-/// The subject of an authority. Its serialNumber attribute, the serial number of the
-/// certificate in decimals, is added when the certificate is made: authorities that follow each
-/// other differ in name, and path builders need not try them all.
+/// The subject of an authority. The certificate's serial number is added in decimal as the serialNumber attribute, so
+/// that successive authorities have distinct names and path builders need not try them all.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CaSubject {
     is_development: bool,
 }
 
 impl CaSubject {
-    /// The subject of authorities of a development cluster.
+    /// Returns the subject for a development cluster's authorities.
     #[must_use]
     pub const fn development() -> Self {
         Self {
@@ -59,20 +55,20 @@ impl CaSubject {
 /// The subject of a leaf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeafSubject {
-    /// None; then the SAN is critical.
+    /// An empty subject, which makes the SAN critical.
     Empty,
-    /// Country and organization, and a name for software that knows nothing of SANs.
+    /// Country and organization, and optionally a common name for software that ignores SANs.
     DistinguishedName(Option<String>),
 }
 
 impl LeafSubject {
-    /// A subject without attributes.
+    /// Returns a subject without attributes.
     #[must_use]
     pub const fn empty() -> Self {
         Self::Empty
     }
 
-    /// The usual subject: with the first DNS name as common name if it is short enough to be one.
+    /// Returns the default subject, with the first DNS name as its common name if that is short enough.
     #[must_use]
     pub fn for_dns_names(dns_names: &[String]) -> Self {
         let first = dns_names.first();
@@ -97,7 +93,7 @@ impl Default for LeafSubject {
     }
 }
 
-/// A DER name in the notation of RFC 4514 for humans; one that cannot be read, in hexadecimal.
+/// Formats a DER name in RFC 4514 notation, or in hex if it cannot be parsed.
 #[must_use]
 pub fn format_distinguished_name(name: &[u8]) -> String {
     match Name::from_der(name) {
@@ -106,7 +102,7 @@ pub fn format_distinguished_name(name: &[u8]) -> String {
     }
 }
 
-/// The common name in a DER name; the last one if there are several, as Go's library has it.
+/// Returns the common name of a DER name. If there are several, returns the last, as Go's library does.
 #[must_use]
 pub fn common_name(name: &[u8]) -> Option<String> {
     let name = Name::from_der(name).ok()?;
@@ -115,7 +111,7 @@ pub fn common_name(name: &[u8]) -> Option<String> {
     Some(text.into())
 }
 
-/// What all subjects with attributes begin with.
+/// The leading attributes of every non-empty subject.
 static ORGANIZATION_ATTRIBUTES: LazyLock<der::Result<Vec<u8>>> =
     LazyLock::new(|| Ok([printable(COUNTRY, "US")?, text(ORGANIZATION, "Mintmark")?].concat()));
 

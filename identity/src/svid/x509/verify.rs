@@ -1,10 +1,9 @@
-//! Deciding whether a certificate chain is a valid X.509-SVID.
+//! X.509-SVID verification.
 //!
-//! Responsible for: [`verify_x509_svid_with_policy`], the one function that every verifier calls: path
-//! building by `webpki`, and all the rules that it leaves to its caller. Always holds: the trust
-//! domain of the leaf's SPIFFE ID picks the anchors, no other bundle is looked at; limits come
-//! before cryptography; time comes in as an argument; what is returned was verified, all of it. Not
-//! here: whether the verified identity may do anything (authorisation).
+//! Every verifier goes through the logic of [`verify_x509_svid_with_policy`], which uses `webpki` for path building and
+//! applies the rules that it leaves to its caller. Only the bundle of the leaf's own trust domain is consulted. Limits
+//! are checked before any cryptography, the time is an argument, and everything that is returned has been verified.
+//! Authorizing the identity is up to the caller.
 
 pub mod foreign;
 mod path;
@@ -26,146 +25,146 @@ use crate::validity::Validity;
 
 pub(crate) use path::{PathAnchor, PathRequirements, verify_chain};
 
-/// The most certificates in a chain, the leaf included.
+/// Maximum number of certificates in a chain, including the leaf.
 pub const CHAIN_CERTIFICATES_MAX: usize = 16;
 
-/// In which role the SVID's owner acts.
+/// The role in which an SVID is presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Usage {
-    /// It connects: extendedKeyUsage, if there is one, allows clientAuth.
+    /// A TLS client: extendedKeyUsage, if present, must allow clientAuth.
     Client,
-    /// It accepts connections: extendedKeyUsage, if there is one, allows serverAuth.
+    /// A TLS server: extendedKeyUsage, if present, must allow serverAuth.
     Server,
-    /// Outside of a connection: either will do.
+    /// Outside a connection: either purpose is accepted.
     Either,
 }
 
-/// What a verifier demands beyond the rules.
+/// Optional requirements beyond the specification.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerificationPolicy {
-    /// Trust domains whose anchors must all have an alternative key: the end of a migration to
-    /// hybrid signatures, when classical anchors are still in the bundle.
+    /// Trust domains whose chains must end at an anchor with an alternative key. This completes a migration to hybrid
+    /// signatures while classical anchors are still in the bundle.
     pub hybrid_required_domains: BTreeSet<TrustDomain>,
-    /// Refuse what chains up to a tainted anchor instead of waiting for its revocation.
+    /// Whether to reject chains to a tainted anchor instead of waiting for its revocation.
     pub refuse_tainted: bool,
 }
 
-/// Somebody's X.509-SVID, verified.
+/// A verified X.509-SVID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedX509Svid {
-    /// Who it is.
+    /// The SVID's SPIFFE ID.
     pub spiffe_id: SpiffeId,
-    /// The serial number in lower-case hexadecimal digits.
+    /// The serial number in lowercase hex.
     pub serial: String,
-    /// From when to when the leaf is valid.
+    /// The leaf's validity period.
     pub validity: Validity,
-    /// What the validity of all certificates from the leaf to the anchor has in common. In it, the same
-    /// chain verifies by the same bundle again.
+    /// The intersection of the validity periods from the leaf to the anchor. Within it, the same chain verifies again
+    /// with the same bundle.
     pub chain_validity: Validity,
-    /// The id of the authority that signed the leaf: its subject key identifier in hexadecimal.
+    /// The ID of the authority that signed the leaf: its subject key identifier in hex.
     pub authority_id: String,
-    /// The id of the anchor; the same as `authority_id` unless there are intermediates.
+    /// The ID of the anchor, which equals `authority_id` unless there are intermediates.
     pub anchor_id: String,
-    /// Whether an alternative signature was verified on every certificate below the anchor.
+    /// Whether an alternative signature was verified on every certificate except the anchor.
     pub hybrid: bool,
-    /// The leaf's key, a DER SubjectPublicKeyInfo.
+    /// The leaf's key, as a DER SubjectPublicKeyInfo.
     pub public_key_spki: Vec<u8>,
 }
 
-/// Why a chain is nobody's X.509-SVID.
+/// The reason why a chain is not a valid X.509-SVID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum X509SvidError {
-    /// There is no certificate.
+    /// The chain is empty.
     #[error("certificate chain is empty")]
     EmptyChain,
-    /// There are more certificates than any chain has.
+    /// The chain has too many certificates.
     #[error(
         "certificate chain has {length} certificates; at most {CHAIN_CERTIFICATES_MAX} are allowed"
     )]
     ChainTooLong {
-        /// Number of certificates, the leaf included.
+        /// The number of certificates, including the leaf.
         length: usize,
     },
-    /// The leaf cannot be read.
+    /// The leaf cannot be parsed.
     #[error("leaf certificate cannot be read")]
     Leaf(#[source] CertificateError),
-    /// An intermediate cannot be read.
+    /// An intermediate cannot be parsed.
     #[error("intermediate certificate cannot be read")]
     Intermediate(#[source] CertificateError),
-    /// The leaf has no URI name, so no SPIFFE ID.
+    /// The leaf has no URI SAN, and therefore no SPIFFE ID.
     #[error("certificate has no SPIFFE ID: there is no URI name in it")]
     NoSpiffeId,
-    /// The leaf has several URI names (X509-SVID section 2).
+    /// The leaf has several URI SANs (X509-SVID section 2).
     #[error("certificate has more than one URI name")]
     SeveralUris,
-    /// The leaf's URI name is not a SPIFFE ID.
+    /// The leaf's URI SAN is not a SPIFFE ID.
     #[error("URI name of the certificate is not a SPIFFE ID")]
     SpiffeId(#[source] SpiffeIdError),
-    /// The leaf's SPIFFE ID is that of a whole trust domain (X509-SVID section 5.2).
+    /// The leaf's SPIFFE ID has no path (X509-SVID section 5.2).
     #[error("SPIFFE ID of the certificate has no path")]
     SpiffeIdWithoutPath,
-    /// A signing certificate presents itself as a leaf (X509-SVID section 5.2).
+    /// A signing certificate is presented as the leaf (X509-SVID section 5.2).
     #[error("certificate is a signing certificate, which never authenticates anybody")]
     LeafIsCa,
-    /// The leaf does not say what its key may be used for (X509-SVID section 4.3).
+    /// The leaf has no keyUsage (X509-SVID section 4.3).
     #[error("certificate has no keyUsage")]
     NoKeyUsage,
-    /// The leaf's key may not be used to authenticate (X509-SVID section 4.3).
+    /// The leaf's keyUsage lacks digitalSignature (X509-SVID section 4.3).
     #[error("keyUsage of the certificate lacks digitalSignature")]
     NoDigitalSignature,
-    /// The leaf's key may sign certificates or revocation lists (X509-SVID section 5.2).
+    /// The leaf's keyUsage allows signing certificates or CRLs (X509-SVID section 5.2).
     #[error("keyUsage of the certificate includes keyCertSign or cRLSign")]
     LeafHasCaKeyUsage,
-    /// The leaf, or an intermediate, may not be used in this role.
+    /// The extendedKeyUsage of the leaf or an intermediate does not allow this role.
     #[error("extendedKeyUsage does not allow this role")]
     WrongExtendedKeyUsage,
     /// There is no bundle for the leaf's trust domain.
     #[error("there is no bundle for trust domain {0}")]
     NoBundle(TrustDomain),
-    /// The bundle of the leaf's trust domain has no anchors, so it does not do X.509-SVIDs.
+    /// The bundle of the leaf's trust domain has no X.509 authorities.
     #[error("bundle of trust domain {0} has no X.509 authorities")]
     NoAuthorities(TrustDomain),
     /// No path leads to an anchor of the leaf's trust domain.
     #[error("certificate was not signed by an authority of trust domain {0}")]
     UnknownAuthority(TrustDomain),
-    /// A signature does not match.
+    /// A signature is invalid.
     #[error("signature of a certificate in the chain does not match")]
     Signature,
-    /// The leaf, or an intermediate, was valid in the past.
+    /// The leaf or an intermediate has expired.
     #[error("certificate expired at {not_after}")]
     Expired {
-        /// The last moment at which it was valid.
+        /// The end of its validity.
         not_after: Timestamp,
     },
-    /// The leaf, or an intermediate, will be valid in the future.
+    /// The leaf or an intermediate is not valid yet.
     #[error("certificate is not valid before {not_before}")]
     NotYetValid {
-        /// The first moment at which it is valid.
+        /// The start of its validity.
         not_before: Timestamp,
     },
-    /// An intermediate may not sign certificates (RFC 5280 section 6.1.4).
+    /// An intermediate is not allowed to sign certificates (RFC 5280 section 6.1.4).
     #[error("intermediate certificate lacks keyCertSign")]
     IntermediateLacksKeyCertSign,
-    /// An intermediate is another trust domain's: it signs for nobody else's identities.
+    /// An intermediate belongs to a different trust domain than the leaf.
     #[error("intermediate certificate is of another trust domain")]
     ForeignIntermediate,
-    /// More intermediates have one name than a path could need.
+    /// Too many intermediates have the same subject.
     #[error("too many intermediate certificates of one name")]
     TooManyIntermediatesWithSameName,
-    /// The anchor is outside its validity.
+    /// The anchor is outside its validity period.
     #[error("authority {id} is outside its validity")]
     AnchorExpired {
         /// As in [`BundleCertificate::id`](crate::bundle::BundleCertificate::id).
         id: String,
     },
-    /// The anchor is being withdrawn, and the policy refuses such.
+    /// The anchor is tainted, and the policy rejects tainted anchors.
     #[error("authority {id} is tainted")]
     AnchorTainted {
         /// As in [`BundleCertificate::id`](crate::bundle::BundleCertificate::id).
         id: String,
     },
-    /// There are more intermediates than the anchor allows.
+    /// The path exceeds the anchor's path length constraint.
     #[error("path is longer than authority {id} allows")]
     PathTooLong {
         /// As in [`BundleCertificate::id`](crate::bundle::BundleCertificate::id).
@@ -174,13 +173,13 @@ pub enum X509SvidError {
     /// The alternative signatures do not verify.
     #[error("hybrid verification failed")]
     Hybrid(#[from] HybridError),
-    /// An authority below the same root signed it, which is revoked or not the cluster's own.
+    /// The leaf's issuer chains to a trusted root, but is revoked or not one of the cluster's authorities.
     #[error("certificate was signed by authority {id}, which is revoked or not the cluster's own")]
     ForeignAuthority {
-        /// What the authority calls itself.
+        /// The ID that the issuer claims.
         id: String,
     },
-    /// Another rule of RFC 5280 is broken.
+    /// The path violates another rule of RFC 5280.
     #[error("certificate path is invalid: {0}")]
     InvalidCertificatePath(String),
 }
@@ -188,7 +187,7 @@ pub enum X509SvidError {
 /// Verifies a chain, leaf first, with the default policy.
 ///
 /// # Errors
-/// Why it is nobody's X.509-SVID.
+/// See [`X509SvidError`].
 pub fn verify_x509_svid(
     chain: &[CertificateDer<'_>],
     bundles: &BundleSet,
@@ -201,7 +200,7 @@ pub fn verify_x509_svid(
 /// Verifies a chain, leaf first, at `now`.
 ///
 /// # Errors
-/// Why it is nobody's X.509-SVID.
+/// See [`X509SvidError`].
 pub fn verify_x509_svid_with_policy(
     chain: &[CertificateDer<'_>],
     bundles: &BundleSet,
@@ -212,7 +211,7 @@ pub fn verify_x509_svid_with_policy(
     verify_signed_by(None, chain, bundles, now, usage, policy)
 }
 
-/// The same, if one of these authorities signed the leaf; `None` stands for all that the bundle leads to.
+/// Also requires the leaf's issuer to be one of `authorities`. `None` accepts any issuer that chains to the bundle.
 pub(crate) fn verify_signed_by(
     authorities: Option<&BTreeSet<CertificateHash>>,
     chain: &[CertificateDer<'_>],
@@ -224,7 +223,7 @@ pub(crate) fn verify_signed_by(
     X509SvidVerifier::new(bundles).verify_signed_by(authorities, chain, now, usage, policy)
 }
 
-/// Verifies many chains by the same bundles. It parses the anchors of a bundle only once.
+/// Verifies many chains against the same bundles, parsing each bundle's anchors only once.
 #[derive(Debug)]
 pub struct X509SvidVerifier<'a> {
     bundles: &'a BundleSet,
@@ -232,7 +231,7 @@ pub struct X509SvidVerifier<'a> {
 }
 
 impl<'a> X509SvidVerifier<'a> {
-    /// Nothing is parsed until a chain needs it.
+    /// Creates a verifier. Anchors are parsed on first use.
     #[must_use]
     pub const fn new(bundles: &'a BundleSet) -> Self {
         Self {
@@ -241,16 +240,16 @@ impl<'a> X509SvidVerifier<'a> {
         }
     }
 
-    /// The bundles that it trusts.
+    /// Returns the trusted bundles.
     #[must_use]
     pub const fn bundles(&self) -> &'a BundleSet {
         self.bundles
     }
 
-    /// The same as [`verify_x509_svid`].
+    /// Equivalent to [`verify_x509_svid`].
     ///
     /// # Errors
-    /// Why it is nobody's X.509-SVID.
+    /// See [`X509SvidError`].
     pub fn verify(
         &mut self,
         chain: &[CertificateDer<'_>],
@@ -292,14 +291,14 @@ impl<'a> X509SvidVerifier<'a> {
     }
 }
 
-/// How far the clock of a node may be behind the server that issued its SVID.
+/// How far a node's clock may lag behind the server that issued its SVID.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(60);
 
-/// Verifies an SVID that this node was given for itself or its workloads. One that begins in a moment is taken
-/// as well: a clock that is a little behind must not keep anybody from its own identity.
+/// Verifies an SVID that was issued to this node or one of its workloads. An SVID that is about to become valid is
+/// accepted too, so that a slightly slow clock does not lock a node out of its own identity.
 ///
 /// # Errors
-/// Why it is nobody's X.509-SVID.
+/// See [`X509SvidError`].
 pub fn verify_own_x509_svid(
     chain: &[CertificateDer<'_>],
     bundles: &BundleSet,
@@ -309,7 +308,7 @@ pub fn verify_own_x509_svid(
     verify_allowing_slow_clock(now, |now| verify_x509_svid(chain, bundles, now, usage))
 }
 
-/// Verifies as `verify` does, which takes the time, and once more when what it looks at begins in a moment.
+/// Calls `verify` with `now`, and again with the start of the validity if that is only slightly in the future.
 pub(crate) fn verify_allowing_slow_clock(
     now: Timestamp,
     verify: impl Fn(Timestamp) -> Result<VerifiedX509Svid, X509SvidError>,
@@ -324,7 +323,7 @@ pub(crate) fn verify_allowing_slow_clock(
     }
 }
 
-/// Checks the limits of the chain, and everything that the leaf alone tells.
+/// Checks the chain's limits and all rules that depend only on the leaf.
 pub(crate) fn check_leaf<'a>(
     chain: &'a [CertificateDer<'_>],
 ) -> Result<(Certificate<'a>, SpiffeId), X509SvidError> {

@@ -1,10 +1,8 @@
-//! An X.509-SVID together with its private key.
+//! [`X509Svid`], the credential that a workload, agent or server presents.
 //!
-//! Responsible for: [`X509Svid`], what a workload, an agent or a server presents as its own.
-//! Always holds: the leaf is one that every verifier would let pass, the intermediates may
-//! sign, and the private key belongs to the leaf; so a wrong delivery is noticed when it
-//! arrives, not in the first handshake (X509-SVID section 5.2, X509-N6).
-//! Not here: whether the chain leads to an anchor, which the other side's bundles decide.
+//! The leaf satisfies the SVID rules, the intermediates are signing certificates, and the private key matches the leaf.
+//! A bad SVID is therefore detected on receipt instead of in the first handshake (X509-SVID section 5.2, X509-N6). The
+//! chain is not verified against an anchor; peers do that with their own bundles.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,26 +19,26 @@ use crate::secret::SecretBytes;
 use crate::spiffe_id::SpiffeId;
 use crate::validity::Validity;
 
-/// Why an SVID that was delivered cannot be used.
+/// An error loading a received SVID.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum X509SvidLoadError {
-    /// The certificates that follow each other cannot be told apart.
+    /// The concatenated certificates cannot be split.
     #[error("certificate chain is not a sequence of DER certificates")]
     Malformed(#[source] der::Error),
-    /// The leaf breaks a rule.
+    /// The leaf is not a valid SVID.
     #[error("leaf is not an X.509-SVID")]
     Leaf(#[from] X509SvidError),
-    /// An intermediate cannot be read.
+    /// An intermediate cannot be parsed.
     #[error("intermediate certificate cannot be read")]
     Intermediate(#[source] CertificateError),
-    /// An intermediate may not sign certificates.
+    /// An intermediate is not a signing certificate.
     #[error("intermediate certificate may not sign certificates: cA or keyCertSign is not set")]
     IntermediateNotSigning,
-    /// The private key cannot be read.
+    /// The private key cannot be parsed.
     #[error("private key is malformed or of an unknown kind")]
     PrivateKey,
-    /// The private key is not the leaf's.
+    /// The private key does not match the leaf.
     #[error("private key does not belong to the certificate")]
     KeyMismatch,
 }
@@ -56,11 +54,10 @@ pub struct X509Svid {
 }
 
 impl X509Svid {
-    /// Checks an SVID as it was delivered: certificates one after the other, leaf first, and a
-    /// private key in PKCS#8.
+    /// Loads an SVID from concatenated DER certificates, leaf first, and a PKCS#8 private key.
     ///
     /// # Errors
-    /// Why it cannot be used.
+    /// See [`X509SvidLoadError`].
     pub fn parse(chain: &[u8], private_key: SecretBytes) -> Result<Self, X509SvidLoadError> {
         Self::new(
             split(chain).map_err(X509SvidLoadError::Malformed)?,
@@ -68,10 +65,10 @@ impl X509Svid {
         )
     }
 
-    /// Checks an SVID: certificates, leaf first, and a private key in PKCS#8.
+    /// Loads an SVID from a list of certificates, leaf first, and a PKCS#8 private key.
     ///
     /// # Errors
-    /// Why it cannot be used.
+    /// See [`X509SvidLoadError`].
     pub fn new(
         chain: Vec<CertificateDer<'static>>,
         private_key: SecretBytes,
@@ -95,37 +92,37 @@ impl X509Svid {
         })
     }
 
-    /// Who it is.
+    /// Returns the SVID's SPIFFE ID.
     #[must_use]
     pub const fn spiffe_id(&self) -> &SpiffeId {
         &self.spiffe_id
     }
 
-    /// From when to when the leaf is valid.
+    /// Returns the leaf's validity period.
     #[must_use]
     pub const fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// The leaf's serial number in lower-case hexadecimal digits.
+    /// Returns the leaf's serial number in lowercase hex.
     #[must_use]
     pub fn serial(&self) -> &str {
         &self.serial
     }
 
-    /// The certificates, leaf first.
+    /// Returns the certificates, leaf first.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.certified.cert
     }
 
-    /// The private key in PKCS#8.
+    /// Returns the PKCS#8 private key.
     #[must_use]
     pub const fn private_key(&self) -> &SecretBytes {
         &self.private_key
     }
 
-    /// The same for rustls.
+    /// Returns the chain and key in the form that rustls uses.
     #[must_use]
     pub const fn certified_key(&self) -> &Arc<CertifiedKey> {
         &self.certified

@@ -1,9 +1,8 @@
-//! Certificates that are no SVIDs.
+//! Verifies node certificates that are not SVIDs against a list of CAs, regardless of their names. Proof of possession
+//! is in `x509pop`.
 //!
-//! Responsible for: whether one of some listed authorities vouches for a machine's certificate, whatever names are in it.
-//! Always holds: limits come before cryptography; every issuer that is returned stood in the path that was verified, or has
-//! the name and key of one that did.
-//! Not here: SVIDs (`verify`), and who shows the certificate (`x509pop`).
+//! Limits are checked before any cryptography. Every returned issuer was in the verified path, or has the same name and
+//! key as one that was.
 
 use std::cell::RefCell;
 
@@ -19,46 +18,46 @@ use crate::svid::x509::anchor::check_signing_certificate;
 use crate::svid::x509::certificate::Certificate;
 use crate::svid::x509::structure::{CERTIFICATE_BYTES_MAX, CertificateError};
 
-/// A certificate that an authority vouches for.
+/// A verified certificate that need not be an SVID.
 #[derive(Debug, Clone)]
 pub struct NonSvidCertificate<'a> {
     /// The leaf of the chain.
     pub certificate: Certificate<'a>,
-    /// The certificates of those who vouch for it, in DER, from its issuer up.
+    /// The DER certificates of its issuers, from the direct issuer up.
     pub issuers: Vec<Vec<u8>>,
 }
 
-/// Why nobody vouches for a certificate.
+/// An error verifying a non-SVID certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NonSvidCertificateError {
-    /// There is none, or there are more than any chain has.
+    /// The chain is empty or too long.
     #[error("there are {0} certificates instead of 1 to {CHAIN_CERTIFICATES_MAX}")]
     ChainLength(usize),
-    /// It cannot be read.
+    /// A certificate cannot be parsed.
     #[error("the certificate cannot be read")]
     Unreadable(#[from] CertificateError),
-    /// It does not say that its key signs anything but certificates.
+    /// The leaf is a CA, or its keyUsage lacks digitalSignature.
     #[error("the certificate is not for digital signatures")]
     NoDigitalSignature,
     /// No path leads to a listed authority.
     #[error("none of the listed authorities vouches for the certificate")]
     UnknownIssuer,
-    /// It, or an intermediate, was valid in the past.
+    /// The leaf or an intermediate has expired.
     #[error("the certificate or one above it expired at {0}")]
     Expired(Timestamp),
-    /// It, or an intermediate, will be valid in the future.
+    /// The leaf or an intermediate is not valid yet.
     #[error("the certificate or one above it is not valid before {0}")]
     NotYetValid(Timestamp),
-    /// An issuer breaks a rule.
+    /// An issuer is invalid.
     #[error(transparent)]
     Issuer(#[from] X509SvidError),
-    /// Another rule of RFC 5280 is broken.
+    /// The path violates another rule of RFC 5280.
     #[error("the certificate path is invalid: {0}")]
     InvalidCertificatePath(String),
 }
 
-/// The certificates of machines are for many purposes.
+/// Accepts any extendedKeyUsage, since node certificates serve many purposes.
 struct AnyPurpose;
 
 impl ExtendedKeyUsageValidator for AnyPurpose {
@@ -67,10 +66,10 @@ impl ExtendedKeyUsageValidator for AnyPurpose {
     }
 }
 
-/// Verifies a chain, leaf first, by these authorities.
+/// Verifies a chain, leaf first, against these authorities.
 ///
 /// # Errors
-/// Why nobody vouches for it.
+/// See [`NonSvidCertificateError`].
 pub fn verify_non_svid_certificate<'a>(
     chain: &'a [CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
@@ -131,8 +130,8 @@ pub fn verify_non_svid_certificate<'a>(
     })
 }
 
-/// The issuers in a path, if each of them may sign. An authority that was renewed with the same key counts as well: which
-/// of the two certificates the path leads to is chance.
+/// Returns the issuers of a path after checking that each may sign. Renewals of the anchor with the same key are
+/// included, since the path could have ended at any of them.
 fn path_issuers(
     path: &VerifiedPath<'_>,
     anchor: Option<&PathAnchor<'_>>,
@@ -215,7 +214,7 @@ mod tests {
     fn those_who_vouch_are_listed_from_the_issuer_up() {
         let root_key = KeyPair::generate().unwrap();
         let root = authority("root").self_signed(&root_key).unwrap();
-        // The same authority, renewed.
+        // The same authority, renewed with the same key.
         let renewed = authority("root").self_signed(&root_key).unwrap();
         let root_issuer = Issuer::new(authority("root"), &root_key);
         let middle_key = KeyPair::generate().unwrap();

@@ -1,11 +1,8 @@
-//! Building and judging the path from a leaf to an anchor.
+//! Builds and validates the path from a leaf to an anchor. `verify` selects the anchors and checks the leaf.
 //!
-//! Responsible for: calling `webpki`, and checking on each path that it offers what it leaves
-//! out: the intermediates' key usage, the anchor's validity and path length, and the
-//! alternative signatures.
-//! Always holds: the path that is judged is the path that was built, certificate by
-//! certificate; a path that fails a rule does not stop the search for a better one.
-//! Not here: choosing the anchors, and what the leaf alone tells (`verify`).
+//! `webpki` builds the candidate paths. This module checks what it omits on exactly those certificates: the
+//! intermediates' key usage, the anchor's validity and path length, and the alternative signatures. If a path fails a
+//! check, the search continues with the next candidate.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -28,7 +25,7 @@ use crate::svid::x509::structure::CertificateParts;
 use crate::trust_domain::TrustDomain;
 use crate::validity::Validity;
 
-/// How certificates may be signed.
+/// The accepted native signature algorithms.
 pub(super) static NATIVE_SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::ECDSA_P256_SHA256,
     algorithms::ECDSA_P256_SHA384,
@@ -51,7 +48,7 @@ pub(super) static NATIVE_SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgor
     algorithms::ML_DSA_87,
 ];
 
-/// An anchor, read again: to `webpki` it is only a name and a key.
+/// A fully parsed anchor, of which `webpki` uses only the name and the key.
 #[derive(Debug)]
 pub(crate) struct PathAnchor<'a> {
     pub(super) certificate: Certificate<'a>,
@@ -61,7 +58,7 @@ pub(crate) struct PathAnchor<'a> {
 }
 
 impl<'a> PathAnchor<'a> {
-    /// `None` if the certificate may not be an anchor.
+    /// Returns `None` if the certificate cannot be an anchor.
     pub(crate) fn parse(der: &'a [u8], tainted: bool) -> Option<Self> {
         let certificate = Certificate::parse(der).ok()?;
         check_signing_certificate(&certificate.content).ok()?;
@@ -86,7 +83,7 @@ impl<'a> PathAnchor<'a> {
         self.certificate.content.validity
     }
 
-    /// A clone would copy the name and the key.
+    /// Borrows the trust anchor, since a clone would copy the name and the key.
     fn borrow_trust_anchor(&self) -> TrustAnchor<'_> {
         let anchor = &self.trust_anchor;
         TrustAnchor {
@@ -100,7 +97,7 @@ impl<'a> PathAnchor<'a> {
         hex::encode(key_id_of(&self.certificate))
     }
 
-    /// Whether the other has the same name and key, so that both verify the same certificates.
+    /// Returns true if both have the same name and key, and therefore verify the same certificates.
     pub(super) fn has_same_name_and_key(&self, other: &Self) -> bool {
         self.certificate.parts.tbs.subject == other.certificate.parts.tbs.subject
             && self.certificate.parts.tbs.spki == other.certificate.parts.tbs.spki
@@ -129,15 +126,15 @@ impl<'a> PathAnchor<'a> {
     }
 }
 
-/// What is demanded of a path.
+/// The requirements on a path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PathRequirements<'a> {
     pub now: Timestamp,
     pub usage: Usage,
-    /// Refuse anchors without an alternative key.
+    /// Whether to reject anchors without an alternative key.
     pub require_hybrid: bool,
     pub refuse_tainted: bool,
-    /// The only authorities whose leaves are accepted.
+    /// If set, the only authorities whose leaves are accepted.
     pub authorities: Option<&'a BTreeSet<CertificateHash>>,
 }
 
@@ -148,22 +145,23 @@ struct PathToAnchor {
     anchor_id: String,
 }
 
-/// Intermediates of one name that are looked at: a key and its successor, or one certificate crosswise.
+/// Maximum number of intermediates with the same subject, enough for a key and its successor, or a cross-signed
+/// certificate.
 const SAME_NAME_MAX: usize = 2;
 
-/// The intermediates that may stand in a path. `webpki` tries them in every order, and reads them again each
-/// time: with many of one name, one chain of strangers costs seconds, before anything of it is verified.
+/// Selects the intermediates that can be part of a path. `webpki` tries every ordering and reparses them each time, so
+/// an attacker's chain with many of the same subject would cost seconds before anything is verified.
 pub(super) fn candidate_intermediates<'a>(
     intermediates: &'a [CertificateDer<'_>],
     anchors: &[PathAnchor<'_>],
 ) -> Result<Vec<CertificateDer<'a>>, X509SvidError> {
     let mut kept: Vec<CertificateParts<'a>> = Vec::new();
     for der in intermediates {
-        // No path is accepted with a certificate that cannot be read.
+        // An unparsable certificate cannot be part of a valid path.
         let Ok(parts) = CertificateParts::parse(der.as_ref()) else {
             continue;
         };
-        // Nor does a path lead through what is an anchor itself.
+        // Nor can a path pass through an anchor.
         let mut known = anchors.iter().map(|anchor| anchor.certificate.parts.der);
         if known.any(|der| der == parts.der) || kept.iter().any(|other| other.der == parts.der) {
             continue;
@@ -189,7 +187,7 @@ pub(crate) fn verify_chain(
     requirements: PathRequirements<'_>,
 ) -> Result<VerifiedX509Svid, X509SvidError> {
     let (end_entity, intermediates) = chain.split_first().ok_or(X509SvidError::EmptyChain)?;
-    // A leaf that stands in the bundle itself would be trusted without being signed by anybody.
+    // A leaf that is itself in the bundle would be trusted without any signature.
     if anchors
         .iter()
         .any(|anchor| anchor.certificate.parts.der == leaf.parts.der)
@@ -238,7 +236,7 @@ pub(crate) fn verify_chain(
         Some(&check),
     );
     if let Err(error) = result {
-        // A path that was good but for our own rules says more than the search that went on.
+        // An error from the additional checks is more informative than the failure of the continued search.
         return Err(refusal
             .take()
             .unwrap_or_else(|| from_webpki(error, trust_domain)));
@@ -258,7 +256,7 @@ pub(crate) fn verify_chain(
     })
 }
 
-/// Checks one candidate path, whose native signatures, validity, names and constraints hold.
+/// Checks a candidate path whose native signatures, validity, names and constraints `webpki` has verified.
 fn check_path(
     path: &webpki::VerifiedPath<'_>,
     anchor: Option<&PathAnchor<'_>>,
@@ -283,8 +281,8 @@ fn check_path(
         {
             return Err(X509SvidError::IntermediateLacksKeyCertSign);
         }
-        // Trust domains may have an authority above them in common. Only the name is compared: other oddities
-        // of an intermediate's ID break no chain.
+        // Trust domains may share an upstream CA. Only the domain name is compared, so that other irregularities in an
+        // intermediate's ID do not break the chain.
         let names = intermediate.content.names.uris.iter();
         let mut domains = names.filter_map(|uri| uri.strip_prefix("spiffe://")?.split('/').next());
         if domains.any(|domain| !domain.eq_ignore_ascii_case(trust_domain.as_str())) {
@@ -322,7 +320,7 @@ fn check_path(
 }
 
 impl ExtendedKeyUsageValidator for Usage {
-    /// Absent is fine, present must allow the role (decision A-21).
+    /// Accepts an absent extendedKeyUsage; if present, it must allow the role (decision A-21).
     fn validate(&self, purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
         // id-kp-serverAuth and id-kp-clientAuth, 1.3.6.1.5.5.7.3.1 and .2.
         const SERVER: KeyPurposeId<'_> = KeyPurposeId::new(&[0x2b, 6, 1, 5, 5, 7, 3, 1]);
@@ -340,7 +338,7 @@ impl ExtendedKeyUsageValidator for Usage {
                 return Ok(());
             }
         }
-        // The plain variant is deprecated for its lack of detail, which we would not use.
+        // The plain variant is deprecated because it lacks detail, which is not needed here.
         #[expect(
             deprecated,
             reason = "the variant with context cannot be built from outside"
@@ -351,7 +349,7 @@ impl ExtendedKeyUsageValidator for Usage {
 }
 
 pub(super) fn unix_time(now: Timestamp) -> UnixTime {
-    // Before 1970 nothing was valid, nor is it at its first second.
+    // Clamp times before 1970 to the epoch.
     let seconds = u64::try_from(now.unix_secs()).unwrap_or_default();
     UnixTime::since_unix_epoch(Duration::from_secs(seconds))
 }
