@@ -45,6 +45,7 @@ pub enum FetchError {
     #[error("{url} cannot be asked")]
     ClientSetup {
         url: EndpointUrl,
+        /// The underlying error.
         source: BoxError,
     },
     /// There is no bundle with which to authenticate the endpoint.
