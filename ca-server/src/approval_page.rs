@@ -1,9 +1,10 @@
-//! The WebAuthn pages of the HTTP listener: `/approve/REQUEST` and `/authenticator`.
+//! Where people approve with an authenticator: `/approve/REQUEST` and `/authenticator` of the HTTP listener.
 //!
-//! There is no login and no cookie. The signature identifies the approver, so there is no session for another site to
-//! abuse, and `apply()` verifies it on every server. The displayed description is derived from the same bytes whose
-//! hash is signed. Viewing a request requires its random ID. The pages are disabled until an admin configures their
-//! URL.
+//! Always: nobody signs in, and there is no cookie: the signature says who approves, so there is no session that another site
+//! could use. The words are made from the bytes whose hash is signed. Only whoever knows the random ID of a request sees it. The
+//! page does not exist unless an admin has said where it is.
+//!
+//! Not here: whether the signature counts, which `apply()` decides on every server.
 
 use std::sync::Arc;
 
@@ -39,7 +40,7 @@ use crate::status_page::{content_security_policy, to_page_response};
 
 const STYLE: &str = include_str!("approval_page/style.css");
 const SCRIPT: &str = include_str!("approval_page/sign.js");
-/// Maximum size of a submitted assertion.
+/// The longest signature with what it is over.
 const BODY_MAX: usize = 16 * 1024;
 
 struct ApprovalPages {
@@ -47,7 +48,7 @@ struct ApprovalPages {
     policy: String,
 }
 
-/// Returns the router for the pages.
+/// The routes of the pages.
 pub fn approval_router(context: ServerContext) -> Router {
     let pages = ApprovalPages {
         context,
@@ -60,7 +61,7 @@ pub fn approval_router(context: ServerContext) -> Router {
         .with_state(Arc::new(pages))
 }
 
-/// A WebAuthn assertion as submitted by the page.
+/// What an authenticator answered, as the page sends it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SignedForm {
@@ -82,13 +83,13 @@ impl SignedForm {
     }
 }
 
-/// Identifies the operator who registers an authenticator.
+/// For whom an authenticator is added.
 #[derive(Deserialize)]
 struct RegistrationQuery {
     operator: String,
 }
 
-/// An API error rendered as an HTTP response.
+/// Why a page is not shown, or takes no signature.
 struct PageError(ApiError);
 
 impl From<ApiError> for PageError {
@@ -116,7 +117,7 @@ fn missing(item_name: &str) -> ApiError {
 }
 
 impl ApprovalPages {
-    /// Rate-limits an unauthenticated request, and checks that this server is current and the pages are enabled.
+    /// Counts a question of somebody without an identity.
     fn admit(&self, info: &ConnectionInfo) -> Result<(Caller, ApprovalPageOrigin), ApiError> {
         let source = match &info.peer {
             ConnectionPeer::Tcp(address) => address.ip().to_string(),
@@ -137,7 +138,7 @@ impl ApprovalPages {
     }
 }
 
-/// Writes the start of a page, up to the attributes of its `main` element.
+/// The beginning of a page, up to the attributes of its main element.
 fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -> HtmlWriter {
     let mut html = HtmlWriter::default();
     html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
@@ -152,7 +153,7 @@ fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -
     html
 }
 
-/// Writes the button and the end of a page.
+/// The end of a page, with its button.
 fn end(html: &mut HtmlWriter, button: &'static str) {
     html.markup("<button type=\"button\">")
         .markup(button)

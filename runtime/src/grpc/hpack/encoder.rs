@@ -1,17 +1,17 @@
-//! A test encoder that exercises all HPACK features: both tables, Huffman coding and size updates.
+//! An encoder for tests that uses everything HPACK has: both tables, Huffman code, size updates.
 
 use super::huffman::{CODE_LENGTHS, CODES_BY_LENGTH, SYMBOLS_BY_CODE};
 use super::table::HeaderTable;
 use super::write_integer;
 
-/// How to encode one field.
+/// How one field is written.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FieldEncoding {
     pub(crate) representation: Representation,
-    /// Whether to use a table index if one matches.
+    /// Whether an index is used where there is one.
     pub(crate) prefer_table_index: bool,
     pub(crate) huffman: bool,
-    /// A size update to emit if this is the block's first field.
+    /// A size update before the field, if it is the block's first.
     pub(crate) table_size_update: Option<usize>,
 }
 
@@ -32,7 +32,7 @@ impl Encoder {
         Self(HeaderTable::new(table_size))
     }
 
-    /// Encodes the fields as one block.
+    /// A block of these fields.
     pub(crate) fn encode<'a>(
         &mut self,
         fields: impl IntoIterator<Item = (&'a [u8], &'a [u8], FieldEncoding)>,
@@ -48,7 +48,7 @@ impl Encoder {
         block
     }
 
-    /// Returns the index of the first matching table entry.
+    /// The index of the first field that is so.
     fn find(&self, is_wanted: impl Fn((&[u8], &[u8])) -> bool) -> Option<usize> {
         (1..)
             .map_while(|index| Some((index, self.0.get(index).ok()?)))
@@ -94,7 +94,7 @@ fn write_string(block: &mut Vec<u8>, text: &[u8], huffman: bool) {
     }
 }
 
-/// Returns a symbol's code, left-aligned in a 32-bit window, and its length.
+/// The code of a symbol, in the upper bits of a 32-bit window.
 pub(crate) fn huffman_code_of_symbol(symbol: u16) -> (u64, usize) {
     let length = usize::from(CODE_LENGTHS[usize::from(symbol)]);
     let level = CODES_BY_LENGTH[length];
@@ -105,7 +105,7 @@ pub(crate) fn huffman_code_of_symbol(symbol: u16) -> (u64, usize) {
     (level.first_code + ((place as u64) << (32 - length)), length)
 }
 
-/// Huffman-encodes a string, including padding.
+/// A string in Huffman code, with its padding.
 pub(crate) fn huffman_encode(text: &[u8]) -> Vec<u8> {
     let mut coded = Vec::new();
     let (mut bits, mut count) = (0_u64, 0);
