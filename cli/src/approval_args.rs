@@ -7,14 +7,14 @@ use clap::Args;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-/// What a command says to those who approve it.
+/// Flags for actions that may require approval.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ApprovalArgs {
-    /// Reason that people are shown who have to approve the action. It is stored in clear.
+    /// Reason shown to approvers. Stored unencrypted.
     #[arg(long, global = true, value_name = "TEXT", help_heading = "Approvals")]
     pub reason: Option<String>,
-    /// Do the action at once, without approval, for this reason. Everybody is alerted, and somebody else has to confirm it
-    /// within a day.
+    /// Perform the action immediately, without approval, for the given reason. This raises an alert, and another
+    /// operator must confirm the action within a day.
     #[arg(
         long,
         global = true,

@@ -6,7 +6,7 @@ use crate::command;
 use crate::connect::ConnectArgs;
 use crate::output::OutputFormat;
 
-/// Short-lived SPIFFE identities for programs, and a log of who got which.
+/// A SPIFFE certificate authority that issues short-lived workload identities and keeps a verifiable audit log.
 #[derive(Debug, Parser)]
 #[command(
     name = "mintmark",
@@ -35,7 +35,7 @@ Exit codes:
 Every error has a code. `mintmark help MM-1203` explains it."
 )]
 pub struct Cli {
-    /// Flags that every command takes.
+    /// Flags accepted by every command.
     #[command(flatten)]
     pub global: GlobalArgs,
     #[command(subcommand)]
@@ -85,10 +85,10 @@ fn with_whole_paragraphs(help: &str) -> String {
     text
 }
 
-/// Flags of every command.
+/// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
 pub struct GlobalArgs {
-    /// Format of the output.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -98,13 +98,13 @@ pub struct GlobalArgs {
         help_heading = "Output"
     )]
     pub output: OutputFormat,
-    /// Whether `html` was given: only reports have it.
+    /// Whether `html` was requested as the output format. Only reports support it.
     #[arg(skip)]
     pub html: bool,
-    /// Print tables without their titles.
+    /// Omit table headers.
     #[arg(long, global = true, help_heading = "Output")]
     pub no_headers: bool,
-    /// When to use colour. NO_COLOR turns it off.
+    /// When to use colour. Setting NO_COLOR disables it.
     #[arg(
         long,
         global = true,
@@ -113,7 +113,7 @@ pub struct GlobalArgs {
         help_heading = "Output"
     )]
     pub color: Color,
-    /// How the daemons are found.
+    /// Flags for connecting to the server and the agent.
     #[command(flatten)]
     pub args: ConnectArgs,
 }
@@ -121,32 +121,32 @@ pub struct GlobalArgs {
 /// When to use colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Color {
-    /// Only on a terminal.
+    /// Use colour only on a terminal.
     #[default]
     Auto,
-    /// Even if the output goes to a file or a pipe.
+    /// Use colour even if the output is redirected to a file or a pipe.
     Always,
-    /// Not even on a terminal.
+    /// Never use colour.
     Never,
 }
 
-/// All commands.
+/// Top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Set up a server on this machine: the first of a new cluster, or one that joins.
+    /// Set up a server on this machine, to create a new cluster or join an existing one.
     Init(command::init::InitArgs),
-    /// Run a cluster and an agent on this machine, for development and tests.
+    /// Run a local cluster and agent for development and testing.
     Dev(command::dev::DevArgs),
-    /// Run a ca-server.
+    /// Run a CA server.
     #[command(subcommand)]
     Server(command::daemon::ServerCommand),
-    /// Run a node agent; list, ban and evict agents.
+    /// Run and manage node agents.
     #[command(subcommand)]
     Agent(command::agent::AgentCommand),
-    /// Register workloads.
+    /// Register workloads and manage their entries.
     #[command(subcommand)]
     Entry(command::entry::EntryCommand),
-    /// Make tokens that let nodes and servers join.
+    /// Create join tokens for agents and servers.
     #[command(subcommand)]
     Token(command::token::TokenCommand),
     /// Show the trust bundle.
@@ -155,106 +155,106 @@ pub enum Command {
     /// Fetch, mint, inspect and verify X.509-SVIDs.
     #[command(subcommand)]
     X509(command::x509::X509Command),
-    /// Keep certificate files up to date for programs such as nginx, and notify them.
+    /// Keep certificate files up to date for services such as nginx, and reload them on renewal.
     Export(command::export::ExportArgs),
     /// Fetch, mint and validate JWT-SVIDs.
     #[command(subcommand)]
     Jwt(command::jwt::JwtCommand),
-    /// Show how services outside are told to trust this cluster's identities.
+    /// Configure external services to trust this cluster's JWT-SVIDs.
     #[command(subcommand)]
     Oidc(command::oidc::OidcCommand),
-    /// Run a command with an identity where no agent runs, such as in a CI job.
+    /// Run a command with an SVID obtained by token exchange, for example in a CI job with no agent.
     Exchange(command::exchange::ExchangeArgs),
-    /// Run a command with secrets: passwords and keys that the cluster, OpenBao or Vault keeps.
+    /// Run a command with secrets from the cluster, OpenBao or Vault.
     Run(command::run::RunArgs),
-    /// Store secrets for workloads, and choose who gets which.
+    /// Store secrets and control which workloads can read them.
     #[command(subcommand)]
     Secret(command::secret::SecretCommand),
-    /// Choose whose tokens can be exchanged for identities.
+    /// Manage the issuers whose tokens can be exchanged for SVIDs.
     #[command(subcommand)]
     Issuer(command::issuer::IssuerCommand),
-    /// Let programs act for you at other services.
+    /// Allow workloads to act on your behalf at other services.
     #[command(subcommand)]
     Delegation(command::delegation::DelegationCommand),
-    /// Show the signing authorities, and withdraw one whose key may have leaked.
+    /// List, rotate and revoke signing authorities.
     #[command(subcommand)]
     Authority(command::authority::AuthorityCommand),
-    /// Show the cluster's servers, and remove one.
+    /// Inspect and manage the cluster and its servers.
     #[command(subcommand)]
     Cluster(command::cluster::ClusterCommand),
-    /// Copy the whole cluster into an encrypted file, and start again from one.
+    /// Create, verify and restore encrypted backups of the cluster.
     #[command(subcommand)]
     Backup(command::backup::BackupCommand),
-    /// Let workloads of this trust domain and of others trust each other.
+    /// Manage federation with other trust domains.
     #[command(subcommand)]
     Federation(command::federation::FederationCommand),
-    /// Take over entries and trust from a SPIRE server.
+    /// Import entries, authorities and federations from a SPIRE server.
     #[command(subcommand)]
     Import(command::import::ImportCommand),
-    /// Turn on roles for people and tools.
+    /// Enable role-based access control and configure approvals.
     #[command(subcommand)]
     Governance(command::governance::GovernanceCommand),
-    /// Give roles to operators, and take them back.
+    /// Grant and revoke operator roles.
     #[command(subcommand)]
     Grant(command::grant::GrantCommand),
-    /// Review who has which role.
+    /// Review and confirm role grants.
     #[command(subcommand)]
     Access(command::access::AccessCommand),
-    /// List operators who signed in, and suspend one.
+    /// List, suspend and resume operators.
     #[command(subcommand)]
     Operator(command::operator::OperatorCommand),
-    /// Approve critical actions that others ask for.
+    /// Review, approve and deny requests for critical actions.
     #[command(subcommand)]
     Request(command::request::RequestCommand),
-    /// Approve with a security key, a phone or a computer, and withdraw one that was lost.
+    /// Manage the WebAuthn authenticators used for approvals, such as security keys.
     #[command(subcommand)]
     Authenticator(command::authenticator::AuthenticatorCommand),
-    /// Refuse actions by rules of your own, or have others approve them.
+    /// Manage the Rego policy that denies actions or requires approval for them.
     #[command(subcommand)]
     Policy(command::policy::PolicyCommand),
-    /// Read and verify the audit log.
+    /// Search, export and verify the audit log.
     #[command(subcommand)]
     Audit(command::audit::AuditCommand),
-    /// Show auditors which controls are in place, with proofs.
+    /// Generate and verify compliance reports for auditors.
     #[command(subcommand)]
     Report(command::report::ReportCommand),
-    /// Keep the deadlines, the notes and the evidence of an incident.
+    /// Track the deadlines, notes and evidence of security incidents.
     #[command(subcommand)]
     Incident(command::incident::IncidentCommand),
-    /// Run a witness for the audit logs of others: it confirms that they only grow.
+    /// Run a witness that verifies that other clusters' audit logs are append-only.
     #[command(subcommand)]
     Witness(command::witness::WitnessCommand),
-    /// Explain which identities a process or user gets, who gets an identity, and why.
+    /// Explain which identities a process or user receives, or which workloads receive an identity.
     Explain(command::explain::ExplainArgs),
-    /// Find out what is wrong, or not yet safe, with this machine's server and agent, and with the cluster.
+    /// Diagnose faults and insecure settings in the cluster and in the local server and agent.
     Doctor(command::doctor::DoctorArgs),
-    /// List what expires next, and what follows.
+    /// List upcoming expirations and their impact.
     Expiring(command::expiring::ExpiringArgs),
-    /// Open a page in the browser that says what expires, who has which identity, and who changed what.
+    /// Open a web console for browsing identities, expirations and changes.
     Ui(command::ui::UiArgs),
-    /// Check a configuration file.
+    /// Validate configuration files.
     #[command(subcommand)]
     Config(command::config::ConfigCommand),
-    /// Sign in to a cluster elsewhere, to administer it.
+    /// Sign in to a remote cluster.
     Login(command::login::LoginArgs),
-    /// End the session that `mintmark login` began.
+    /// End the session started by `mintmark login`.
     Logout,
-    /// Show who you are to the cluster, and what you may do.
+    /// Show your identity and permissions in the cluster.
     Whoami,
-    /// Create and revoke API keys, with which tools sign in.
+    /// Manage API keys for automation.
     #[command(subcommand)]
     Key(command::key::KeyCommand),
-    /// Name clusters, and choose the one that commands go to.
+    /// Manage named clusters and select the default one.
     #[command(subcommand)]
     Context(command::context::ContextCommand),
-    /// Connect standard input and output to a daemon's private socket, for `kubectl mintmark`.
+    /// Relay standard input and output to a daemon's admin socket, for `kubectl mintmark`.
     #[command(hide = true)]
     Relay(command::relay::RelayArgs),
-    /// Print the version and what this binary was built with.
+    /// Print version and build information.
     Version,
-    /// Print a script for shell completion.
+    /// Generate a shell completion script.
     Completions(command::completions::CompletionsArgs),
-    /// Write the man pages.
+    /// Generate man pages.
     Man(command::man::ManArgs),
 }
 

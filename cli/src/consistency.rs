@@ -14,13 +14,13 @@ use tonic::metadata::MetadataValue;
 use crate::connect::send_request;
 use crate::failure::{Exit, Failure};
 
-/// How fresh an answer has to be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
-    /// What this server has applied so far. Works without a quorum.
+    /// Read the state that this server has applied so far. Works without a quorum.
     Local,
-    /// Everything that any server had acknowledged before the request. Needs a quorum.
+    /// Include every write acknowledged by any server before the request. Requires a quorum.
     #[default]
     Linearizable,
 }
@@ -28,7 +28,7 @@ pub enum Consistency {
 /// The `--consistency` flag.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct ConsistencyArgs {
-    /// How fresh the answer has to be.
+    /// Read consistency.
     #[arg(long, value_enum, default_value_t)]
     pub consistency: Consistency,
 }

@@ -33,7 +33,7 @@ use crate::output::{Output, OutputFormat};
 /// What the program is called when kubectl runs it.
 const PLUGIN: &str = "kubectl-mintmark";
 
-/// Identities of pods, and whether Mintmark is well in this cluster.
+/// Manage pod identities and check the health of Mintmark in a Kubernetes cluster.
 #[derive(Debug, Parser)]
 #[command(
     name = PLUGIN,
@@ -55,10 +55,10 @@ pub struct PluginCli {
     command: PluginCommand,
 }
 
-/// Flags of every command.
+/// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
 pub struct PluginOptions {
-    /// Format of the output.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -68,10 +68,10 @@ pub struct PluginOptions {
         help_heading = "Output"
     )]
     output: OutputFormat,
-    /// Print tables without their titles.
+    /// Omit table headers.
     #[arg(long, global = true, help_heading = "Output")]
     no_headers: bool,
-    /// When to use colour. NO_COLOR turns it off.
+    /// When to use colour. Setting NO_COLOR disables it.
     #[arg(
         long,
         global = true,
@@ -82,7 +82,7 @@ pub struct PluginOptions {
     pub color: Color,
     #[command(flatten)]
     kubectl: Kubectl,
-    /// Namespace in which Mintmark is installed (default: it is searched for).
+    /// Namespace in which Mintmark is installed (default: discovered automatically).
     #[arg(
         long,
         global = true,
@@ -96,28 +96,28 @@ pub struct PluginOptions {
 
 #[derive(Debug, Subcommand)]
 enum PluginCommand {
-    /// Explain which identities a pod gets, or why it gets none.
+    /// Explain which identities a pod receives, or why it receives none.
     #[command(subcommand)]
     Explain(ExplainCommand),
-    /// Register workloads.
+    /// Register workloads and manage their entries.
     #[command(subcommand)]
     Entry(command::entry::EntryCommand),
-    /// Find out what is wrong, or not yet safe, with the servers and agents.
+    /// Diagnose faults and insecure settings in the servers and agents.
     Doctor(DoctorArgs),
 }
 
 #[derive(Debug, Subcommand)]
 enum ExplainCommand {
-    /// Why a pod has an identity, or has none.
+    /// Explain why a pod does or does not receive an identity.
     #[command(visible_alias = "pods")]
     Pod(ExplainPodArgs),
 }
 
-/// What counts as a failure.
+/// Arguments of `kubectl mintmark doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  kubectl mintmark doctor --fail-on warning -o json")]
 struct DoctorArgs {
-    /// The least severity that makes the command fail.
+    /// Minimum severity that makes the command fail.
     #[arg(long, value_enum, default_value = "critical", value_name = "SEVERITY")]
     fail_on: Severity,
 }

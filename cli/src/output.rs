@@ -23,22 +23,22 @@ const ERROR: Style = AnsiColor::Red.on_default().bold();
 /// Titles of tables.
 const TITLES: Style = Style::new().bold();
 
-/// How data is printed.
+/// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum OutputFormat {
-    /// Aligned text, for people.
+    /// Human-readable aligned text.
     // Of a report, the form for people is a page.
     #[default]
     #[value(alias = "html")]
     Table,
-    /// A table with more columns.
+    /// A table with additional columns.
     Wide,
-    /// Only IDs, one a line, for scripts.
+    /// IDs only, one per line, for scripts.
     Name,
-    /// JSON. A stream prints one object on each line.
+    /// JSON. Streams print one object per line.
     #[value(alias = "cyclonedx")]
     Json,
-    /// The same fields as JSON has.
+    /// YAML, with the same fields as JSON.
     Yaml,
 }
 

@@ -40,16 +40,16 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Flags of the commands that set up a daemon.
 #[derive(Debug, Clone, Args)]
 pub struct SetupArgs {
-    /// Keep everything below this directory, and do without root and systemd.
+    /// Keep all files under this directory, without requiring root or systemd.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Write the files, but start nothing.
+    /// Write the files without starting the daemon.
     #[arg(long, conflicts_with = "foreground")]
     pub only_write: bool,
-    /// Run in the foreground, as in a container.
+    /// Run in the foreground, for example in a container.
     #[arg(long)]
     pub foreground: bool,
-    /// How long to wait until it is ready.
+    /// How long to wait for the daemon to become ready.
     #[arg(long, default_value = "2m", value_name = "DURATION")]
     pub wait: Seconds,
 }

@@ -21,10 +21,10 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
-/// Commands about reviews.
+/// Subcommands of `mintmark access`.
 #[derive(Debug, Subcommand)]
 pub enum AccessCommand {
-    /// List grants that somebody should look at: those that lapse soon, have lapsed, or have neither an end nor a review date.
+    /// List grants that need review: those due soon, already lapsed, or with neither an expiry nor a review date.
     #[command(after_help = "\
 Examples:
   mintmark access review
@@ -33,7 +33,7 @@ Examples:
 
 A grant with a review date lapses then, unless somebody confirms it.")]
     Review(ReviewArgs),
-    /// Confirm grants: they stay until their next review.
+    /// Confirm grants, keeping them valid until their next review.
     #[command(after_help = "\
 Examples:
   mintmark access confirm 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d
@@ -44,7 +44,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct ReviewArgs {
-    /// List grants whose review is due within this time.
+    /// List grants that are due for review within this period.
     #[arg(long, value_name = "DURATION", default_value = "30d")]
     within: DurationText,
     /// List all grants.
@@ -56,10 +56,10 @@ pub struct ReviewArgs {
 
 #[derive(Debug, Args)]
 pub struct ConfirmArgs {
-    /// IDs of the grants, from `mintmark access review`.
+    /// Grant IDs, from `mintmark access review`.
     #[arg(value_name = "GRANT_ID", required = true)]
     ids: Vec<GrantId>,
-    /// When the next review is due: 90d or a date.
+    /// When the next review is due, as a duration such as 90d or a date.
     #[arg(long, value_name = "END", default_value = "90d")]
     review_by: EndTime,
 }

@@ -36,7 +36,7 @@ const PAGE_SIZE: i32 = 500;
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 100_000;
 
-/// Commands about agents.
+/// Subcommands of `mintmark agent`.
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
     /// Run a node agent in the foreground.
@@ -53,33 +53,33 @@ Examples:
     /// List attested nodes.
     #[command(after_help = "Examples:\n  mintmark agent list\n  mintmark agent list -o wide")]
     List(ConsistencyArgs),
-    /// Show one attested node.
+    /// Show an attested node.
     #[command(
         after_help = "Example:\n  mintmark agent show spiffe://example.org/spire/agent/join_token/…"
     )]
     Show {
-        /// SPIFFE ID of the agent, its last digits, or the name of its node.
+        /// Agent to show: its SPIFFE ID, the last characters of the ID, or its node name.
         id: String,
         #[command(flatten)]
         freshness: ConsistencyArgs,
     },
-    /// Ban an agent: it gets nothing more. Its machine can return only with a new join token.
+    /// Ban an agent from receiving SVIDs. The node needs a new join token to rejoin.
     #[command(
         after_help = "Examples:\n  mintmark agent ban node/web-1\n  mintmark agent ban spiffe://example.org/spire/agent/join_token/…"
     )]
     Ban {
-        /// SPIFFE ID of the agent, its last digits, or the name of its node.
+        /// Agent to ban: its SPIFFE ID, the last characters of the ID, or its node name.
         id: String,
     },
-    /// Remove an agent and its record. To return, it needs a new join token.
+    /// Evict an agent and delete its record. The node needs a new join token to rejoin.
     #[command(
         after_help = "Example:\n  mintmark agent evict spiffe://example.org/spire/agent/join_token/…"
     )]
     Evict {
-        /// SPIFFE ID of the agent, its last digits, or the name of its node.
+        /// Agent to evict: its SPIFFE ID, the last characters of the ID, or its node name.
         id: String,
     },
-    /// Remove the agents that are gone: their SVIDs expired long ago.
+    /// Remove agents whose SVIDs expired long ago.
     #[command(after_help = "\
 An agent that was switched off comes back by itself within 30 days. Once it is removed, it needs a new join token.
 Banned agents stay, and so do their bans.

@@ -43,10 +43,10 @@ pub use search::{CHANGE_ACTIONS, DateOrAge, parse_serial, read_leaves_between, s
 pub use signed_log::tampered_log_error;
 use witness_quorum::{Cosigner, WitnessQuorum, cosigner_field};
 
-/// Commands about the audit log.
+/// Subcommands of `mintmark audit`.
 #[derive(Debug, Subcommand)]
 pub enum AuditCommand {
-    /// Print the leaves of the log, which record one event each.
+    /// Print audit events, by default the most recent.
     #[command(after_help = "\
 Examples:
   mintmark audit tail
@@ -54,7 +54,7 @@ Examples:
   mintmark audit tail --from 0 -o json > audit.jsonl
   mintmark audit tail --follow --from 1742        resumes after leaf 1741")]
     Tail(TailArgs),
-    /// Find leaves: by identity, certificate, agent, entry, actor, event or time.
+    /// Search audit events by identity, certificate, agent, entry, actor, action or time.
     #[command(after_help = "\
 Examples:
   mintmark audit list --spiffe-id spiffe://example.org/web --since 24h
@@ -67,13 +67,13 @@ Examples:
 
 A leaf has to match all the flags that you give.")]
     List(search::ListArgs),
-    /// Show which SVIDs of an identity were valid at some time, and which agents had them.
+    /// Show which SVIDs of an identity were valid at a given time, and which agents held them.
     #[command(after_help = "\
 Examples:
   mintmark audit who-held spiffe://example.org/web
   mintmark audit who-held spiffe://example.org/web --at 2027-01-31T18:00:00Z -o wide")]
     WhoHeld(who_held::WhoHeldArgs),
-    /// Recompute the log from its leaves and check the signed checkpoint.
+    /// Verify the audit log by recomputing its Merkle tree and checking the signed checkpoint.
     #[command(after_help = "\
 Examples:
   mintmark audit verify
@@ -91,7 +91,7 @@ With a policy, enough witnesses must have cosigned the log too:
 
 The exit code is 8 if the log does not verify; the output says which leaf is wrong, or which witness is missing.")]
     Verify(VerifyArgs),
-    /// Print a proof that an SVID is in the log, for somebody who has no access to the cluster.
+    /// Print an inclusion proof for an SVID that can be verified without access to the cluster.
     #[command(after_help = "\
 Examples:
   mintmark audit prove svid.pem > svid.tlog-proof
@@ -100,7 +100,7 @@ Examples:
 
 The proof has the form of C2SP tlog-proof. It contains the leaf of this SVID, and no other.")]
     Prove(prove::ProveArgs),
-    /// Copy the log to a folder, as files that any web server can serve. Run it again to add what is new.
+    /// Copy the log to a directory of static files for a web server. Run it again to update the copy.
     #[command(after_help = "\
 Examples:
   mintmark audit copy /srv/www/log                hashes and checkpoint: for everybody
@@ -110,7 +110,7 @@ Examples:
 
 The files have the layout of C2SP tlog-tiles. Everything is checked before it is written.")]
     Copy(copy::CopyArgs),
-    /// Look for what somebody should know of: refused sign-ins, minted identities, new admins and more.
+    /// Scan the log for suspicious activity, such as failed sign-ins, minted SVIDs and new admins.
     #[command(after_help = "\
 Examples:
   mintmark audit detect --since 30d
@@ -120,7 +120,7 @@ Examples:
 The rules are in the form of Sigma, which other systems that read logs know too. The leader of the cluster runs the same
 rules all the time. The exit code is 8 if a rule of level high or critical found something.")]
     Detect(detect::DetectArgs),
-    /// Write a part of the log into one file, with everything needed to check it.
+    /// Export a time range of the log to a self-contained, verifiable archive.
     #[command(after_help = "\
 Examples:
   mintmark audit export case-17.tar --since 2027-01-01 --until 2027-02-01
@@ -145,17 +145,17 @@ pub struct VerifyArgs {
 
 #[derive(Debug, Args)]
 pub struct TailArgs {
-    /// Number of the first leaf (default: print the last ones).
+    /// Index of the first event (default: print the most recent events).
     #[arg(long, value_name = "INDEX")]
     from: Option<u64>,
-    /// Keep running, and print new leaves as they are written.
+    /// Keep running and print new events as they are written.
     #[arg(short, long)]
     follow: bool,
-    /// Print at most this many leaves: from --from on, else the last ones, or with --follow the next.
+    /// Maximum number of events to print: starting at --from if given, otherwise the most recent or, with --follow, the
+    /// next.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// How fresh the log has to be (default: linearizable, or local with --follow, which catches up
-    /// anyway).
+    /// Read consistency (default: linearizable, or local with --follow, which catches up anyway).
     #[arg(long, value_enum)]
     consistency: Option<Consistency>,
 }

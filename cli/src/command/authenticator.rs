@@ -30,10 +30,10 @@ use crate::time_format::format_unix_millis;
 /// How long somebody may take at the browser.
 pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Commands about authenticators.
+/// Subcommands of `mintmark authenticator`.
 #[derive(Debug, Subcommand)]
 pub enum AuthenticatorCommand {
-    /// Approve with another authenticator from now on. A browser opens, which asks for it.
+    /// Register an authenticator for approvals, using your browser.
     #[command(after_help = "\
 An authenticator is a security key, a phone or a computer that asks for a PIN, a finger or a face. If approvals are on, somebody
 else has to approve this.
@@ -44,15 +44,15 @@ Examples:
   mintmark authenticator add --name 'blue security key'
   mintmark authenticator add --name laptop --no-browser")]
     Add(AddArgs),
-    /// List authenticators: all of them if you oversee the cluster, otherwise your own.
+    /// List your authenticators, or all authenticators if you have a cluster-wide oversight role.
     #[command(after_help = "Example:\n  mintmark authenticator list")]
     List,
-    /// Let an authenticator approve nothing any more. Nobody can add it again.
+    /// Revoke an authenticator permanently. It cannot be registered again.
     #[command(
         after_help = "Example:\n  mintmark authenticator withdraw 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d"
     )]
     Withdraw {
-        /// ID of the authenticator, from `mintmark authenticator list`.
+        /// Authenticator ID, from `mintmark authenticator list`.
         #[arg(value_name = "AUTHENTICATOR_ID")]
         id: String,
     },
@@ -60,13 +60,13 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct AddArgs {
-    /// Name by which you know it again.
+    /// Display name for the authenticator.
     #[arg(long, value_name = "NAME")]
     name: String,
-    /// Only print the address, and open no browser.
+    /// Print the URL instead of opening a browser.
     #[arg(long)]
     no_browser: bool,
-    /// Port of this machine to which the browser comes back (default: any that is free).
+    /// Local port for the browser callback (default: any free port).
     #[arg(
         long,
         value_name = "PORT",

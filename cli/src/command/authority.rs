@@ -19,7 +19,7 @@ use crate::failure::{Failure, invalid_response_error};
 use crate::output::TableRow;
 use crate::remote::session::is_session_signed_by_revoked_authority;
 
-/// Commands about authorities.
+/// Subcommands of `mintmark authority`.
 #[derive(Debug, Subcommand)]
 pub enum AuthorityCommand {
     /// List the authorities and their states.
@@ -27,13 +27,13 @@ pub enum AuthorityCommand {
         after_help = "Examples:\n  mintmark authority list\n  mintmark authority list -o wide"
     )]
     List(ConsistencyArgs),
-    /// Prepare the next authority now. It starts to sign when it is due and everybody can verify it.
+    /// Prepare the next authority now. It becomes active when it is due and all verifiers trust it.
     #[command(after_help = "Example:\n  mintmark authority prepare x509")]
     Prepare {
-        /// What the authority will sign.
+        /// Kind of authority to prepare.
         kind: AuthorityKindArg,
     },
-    /// Replace the authorities and everything that they signed, without interruption.
+    /// Rotate the authorities and reissue the SVIDs they signed, without downtime.
     #[command(after_help = "\
 The cluster prepares new authorities, activates them when every agent knows them, and taints the old
 ones, so that agents replace what those signed. It revokes the old X.509 authority once no agent has an
@@ -49,8 +49,7 @@ Examples:
   mintmark authority rotate --status
   mintmark authority rotate --abort")]
     Rotate(rotate::RotateArgs),
-    /// Withdraw an authority whose key may have leaked: it stops signing, and agents replace what it
-    /// signed.
+    /// Mark an authority as compromised. It stops signing, and agents renew the SVIDs it signed.
     #[command(after_help = "\
 If the authority is active, the cluster prepares and activates another one. That takes a few seconds,
 during which no SVID of this kind is issued. SVIDs that the tainted authority signed stay valid until
@@ -61,11 +60,11 @@ Examples:
   mintmark authority list
   mintmark authority revoke 3f1c9a0be77d4c51a8f2660e9d4b1c0d5e6f7a8b")]
     Taint {
-        /// Full ID of the authority, from `mintmark authority list`.
+        /// Full authority ID, from `mintmark authority list`.
         #[arg(value_name = "AUTHORITY_ID")]
         id: String,
     },
-    /// Withdraw a tainted authority for good: the cluster accepts nothing that it signed any more.
+    /// Revoke a tainted authority permanently. The cluster rejects everything it signed.
     #[command(after_help = "\
 Only a tainted authority can be revoked, and only after another has taken its place. The authority leaves
 the trust bundle, so a workload that still has an old SVID is rejected until its agent has fetched a new
@@ -78,13 +77,13 @@ the root.
 Example:
   mintmark authority revoke 3f1c9a0be77d4c51a8f2660e9d4b1c0d5e6f7a8b")]
     Revoke {
-        /// Full ID of the authority, from `mintmark authority list`.
+        /// Full authority ID, from `mintmark authority list`.
         #[arg(value_name = "AUTHORITY_ID")]
         id: String,
     },
 }
 
-/// What an authority signs.
+/// The kind of SVID that an authority signs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum AuthorityKindArg {
     /// X.509-SVIDs.

@@ -25,10 +25,10 @@ pub use self::restore::{
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Commands about backups.
+/// Subcommands of `mintmark backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Make a key that decrypts backups, and print its public half.
+    /// Generate a backup encryption key pair and print the public key.
     #[command(after_help = "\
 Keep the file away from the servers: whoever has it and a backup has every key of the cluster. `age-keygen` makes the
 same kind of key.
@@ -37,27 +37,27 @@ Examples:
   mintmark backup keygen backup-key.txt
   mintmark backup keygen backup-key.age --passphrase")]
     Keygen {
-        /// Where the secret key goes.
+        /// Output file for the private key.
         #[arg(value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
         passphrase: NewPassphraseArgs,
     },
-    /// Copy the state, the keys and the audit log of the running cluster into a file.
+    /// Back up the state, keys and audit log of the running cluster to a file.
     #[command(after_help = "\
 Run this on a server. The servers keep working. `mintmark backup keygen FILE`, on another machine, prints the key.
 
 Example:
   mintmark backup create cluster.age --recipient age1…")]
     Create {
-        /// The file to write.
+        /// Output file.
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Public key that the file is encrypted for. Can be repeated.
+        /// Public key to encrypt the backup to. Can be repeated.
         #[arg(long = "recipient", value_name = "KEY", required = true)]
         recipients: Vec<String>,
     },
-    /// Read a whole backup, and show what it contains.
+    /// Verify a backup and summarize its contents.
     #[command(after_help = "\
 Anybody who knows the public key can make a backup of another cluster. --pin proves that this one is of yours. The key can
 come from a password store: --identity <(pass show backup-key).
@@ -65,7 +65,7 @@ come from a password store: --identity <(pass show backup-key).
 Example:
   mintmark backup verify cluster.age --identity backup-key.txt --pin PIN")]
     Verify(BackupFileArgs),
-    /// Print the registration entries of a backup, for `mintmark entry apply`.
+    /// Print the registration entries in a backup as input for `mintmark entry apply`.
     #[command(after_help = "\
 This brings back entries that were deleted by mistake, while the cluster keeps running. Entries that still exist are left
 out with --except, so that they keep their present version.
@@ -75,7 +75,7 @@ Examples:
   mintmark backup entries cluster.age --identity backup-key.txt --except present.yaml > missing.yaml
   mintmark entry apply -f missing.yaml")]
     Entries(EntriesArgs),
-    /// Start the cluster again from a backup, on a machine that has no server yet.
+    /// Restore the cluster from a backup, on a machine with no existing server.
     #[command(after_help = "\
 The configuration is one for the first server of a cluster, with an empty data directory. What was banned, deleted or
 revoked after the backup is forgotten, unless you name a copy of the audit log. --dry-run shows what it has. If something

@@ -20,10 +20,10 @@ use crate::output::OutputFormat;
 /// What a PEM block with a SubjectPublicKeyInfo is called (RFC 7468 section 13).
 const PUBLIC_KEY: &str = "PUBLIC KEY";
 
-/// Commands about bundles.
+/// Subcommands of `mintmark bundle`.
 #[derive(Debug, Subcommand)]
 pub enum BundleCommand {
-    /// Print the bundle of this trust domain, or of another one that it federates with.
+    /// Print the bundle of this trust domain or of a federated one.
     #[command(after_help = "\
 Examples:
   mintmark bundle show > bundle.pem
@@ -32,16 +32,16 @@ Examples:
   mintmark bundle show -o json                    everything the server says about it
   mintmark bundle show --trust-domain partner.example")]
     Show {
-        /// PEM certificates, the SPIFFE bundle document, or the keys of JWT-SVIDs. With -o json or yaml, PEM is a field.
+        /// Bundle format. With -o json or yaml, the PEM text is printed as a field.
         #[arg(long, value_enum, default_value_t)]
         format: BundleFormat,
-        /// The other trust domain.
+        /// Federated trust domain whose bundle to print.
         #[arg(long, value_name = "NAME")]
         trust_domain: Option<TrustDomain>,
     },
 }
 
-/// How a bundle is written.
+/// The encoding of a bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum BundleFormat {
     /// The X.509 authorities as PEM.
@@ -49,7 +49,7 @@ pub enum BundleFormat {
     Pem,
     /// The SPIFFE bundle document (JSON): X.509 and JWT authorities, sequence, refresh hint.
     Spiffe,
-    /// The keys that verify JWT-SVIDs, as a plain JWK Set for services outside.
+    /// The JWT-SVID verification keys as a plain JWK Set, for external services.
     Jwks,
 }
 

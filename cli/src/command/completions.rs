@@ -16,7 +16,7 @@ Examples:
 
 Open a new terminal afterwards. The Debian package brings these scripts along.")]
 pub struct CompletionsArgs {
-    /// The shell that will read the script.
+    /// Shell to generate completions for.
     shell: Shell,
 }
 

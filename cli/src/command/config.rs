@@ -24,10 +24,10 @@ const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
 /// The code of a daemon's error that has none of its own.
 const DAEMON_FAILED: &str = "MM-3016";
 
-/// Commands about configuration files.
+/// Subcommands of `mintmark config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Check the configuration of a server, an agent or `mintmark export`, without starting it.
+    /// Validate the configuration of a server, an agent or `mintmark export` without starting it.
     #[command(after_help = "\
 What the daemon would refuse is an error, and the exit code is 2. What it accepts but may not be what you want is a
 warning. So is a kubelet or a container engine that the agent would ask, if it does not answer on this machine.
@@ -36,21 +36,21 @@ Examples:
   mintmark config check /etc/mintmark/server.toml
   mintmark config check --kind agent ./new.yaml")]
     Check {
-        /// The file, TOML or YAML.
+        /// Configuration file, in TOML or YAML.
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Whose configuration it is, if its keys do not show that.
+        /// Kind of configuration (default: inferred from its keys).
         #[arg(long, value_enum)]
         kind: Option<DaemonKindArg>,
     },
 }
 
-/// Whose configuration a file is.
+/// The daemon that a configuration file is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DaemonKindArg {
-    /// A server's.
+    /// Server configuration.
     Server,
-    /// An agent's.
+    /// Agent configuration.
     Agent,
 }
 

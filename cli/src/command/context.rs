@@ -20,10 +20,10 @@ use crate::output::{TableRow, print_note};
 use crate::remote::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
 use crate::remote::{RemoteCluster, trust};
 
-/// Commands about contexts.
+/// Subcommands of `mintmark context`.
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
-    /// Add a cluster under a name, after its servers have proved that they belong to it.
+    /// Authenticate a cluster's servers and save the cluster as a named context.
     #[command(after_help = "\
 On a server, `mintmark context invite` prints the whole line, with the trust domain and the pin of its key. Without a pin, the
 servers have to show an SVID that the trust bundle of your own identity verifies. Their pin is remembered from then on.
@@ -31,48 +31,48 @@ servers have to show an SVID that the trust bundle of your own identity verifies
 Example:
   mintmark context add prod --server ca1.example.org --identity ./ops-tls --use")]
     Add(AddArgs),
-    /// Send commands to this cluster unless they name another.
+    /// Set the default context.
     #[command(after_help = "\
 Examples:
   mintmark context use prod
   mintmark context use local        the private socket of this machine's server")]
     Use {
-        /// Name of the context.
+        /// Context name.
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// List the contexts.
+    /// List contexts.
     #[command(after_help = "Example:\n  mintmark context list")]
     List,
-    /// Forget a cluster, and the identity that you got by signing in there.
+    /// Remove a context and its saved sign-in session.
     #[command(after_help = "Example:\n  mintmark context remove prod")]
     Remove {
-        /// Name of the context.
+        /// Context name.
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Print the line with which a colleague adds this cluster. It holds no secret.
+    /// Print a command that lets a colleague add this cluster. It contains no secrets.
     #[command(after_help = "Example:\n  mintmark context invite")]
     Invite {
-        /// Name that the context gets there (default: the trust domain's).
+        /// Context name to use in the printed command (default: the trust domain name).
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
 }
 
-/// What is known of a cluster that gets a name. Its servers and the identity are flags that all commands have.
+/// Arguments of `mintmark context add`. The servers and the identity come from global flags.
 #[derive(Debug, Args)]
 pub struct AddArgs {
-    /// Name of the context.
+    /// Context name.
     #[arg(value_name = "NAME")]
     name: String,
-    /// Name of the trust domain.
+    /// Trust domain name.
     #[arg(long, value_name = "NAME", requires = "pin")]
     trust_domain: Option<TrustDomain>,
-    /// Hash of the cluster's own key, as `mintmark cluster status` shows it.
+    /// Hash of the trust domain key, as shown by `mintmark cluster status`.
     #[arg(long, value_name = "HEX", value_parser = parse_pin, requires = "trust_domain")]
     pin: Option<TrustDomainKeyPin>,
-    /// Send commands there from now on.
+    /// Make this the default context.
     #[arg(long = "use")]
     make_current: bool,
 }

@@ -16,21 +16,21 @@ use crate::output::print_note;
 /// The code of a daemon's error that has none of its own.
 const DAEMON_FAILED: &str = "MM-3016";
 
-/// Commands about servers.
+/// Subcommands of `mintmark server`.
 #[derive(Debug, Subcommand)]
 pub enum ServerCommand {
-    /// Run a ca-server in the foreground.
+    /// Run a CA server in the foreground.
     #[command(after_help = "Example:\n  mintmark server run --config /etc/mintmark/server.toml")]
     Run(RunArgs),
 }
 
-/// How a daemon is run.
+/// Arguments for running a daemon.
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// Configuration file, TOML or YAML.
+    /// Configuration file, in TOML or YAML.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Stop when standard input closes, that is, when the parent process ends.
+    /// Exit when standard input closes, which happens when the parent process exits.
     #[arg(long, hide = true)]
     pub exit_with_parent: bool,
 }

@@ -14,10 +14,10 @@ use crate::failure::Failure;
 use crate::output::TableRow;
 use crate::shell::quote;
 
-/// Commands about delegations.
+/// Subcommands of `mintmark delegation`.
 #[derive(Debug, Subcommand)]
 pub enum DelegationCommand {
-    /// Let a program get tokens that say that it acts for you.
+    /// Allow a workload to obtain tokens to act on your behalf.
     #[command(after_help = "\
 This ends with your session: when you sign out, sign in again, or after twelve hours. You need the role tenant, developer or
 admin for the program.
@@ -25,26 +25,26 @@ admin for the program.
 Example:
   mintmark delegation create spiffe://example.org/assistant --audience https://mail.example.org --until 2h")]
     Create {
-        /// SPIFFE ID of the program.
+        /// SPIFFE ID of the workload.
         #[arg(value_name = "SPIFFE_ID")]
         program: SpiffeId,
-        /// Service at which it may act for you.
+        /// Service at which the workload may act on your behalf.
         #[arg(long)]
         audience: String,
-        /// When it ends, such as 2h (default: with your session).
+        /// When the delegation expires, such as 2h (default: when your session ends).
         #[arg(long, value_name = "TIME")]
         until: Option<EndTime>,
     },
-    /// List the programs that may act for you.
+    /// List the workloads that may act on your behalf.
     #[command(after_help = "Example:\n  mintmark delegation list")]
     List,
-    /// Let a program no longer act for you. Tokens that it has end within five minutes.
+    /// Revoke a delegation. Tokens already issued expire within five minutes.
     #[command(after_help = "Example:\n  mintmark delegation end spiffe://example.org/assistant")]
     End {
-        /// SPIFFE ID of the program.
+        /// SPIFFE ID of the workload.
         #[arg(value_name = "SPIFFE_ID")]
         program: SpiffeId,
-        /// Only at this service (default: at all).
+        /// Revoke the delegation for this service only (default: all services).
         #[arg(long)]
         audience: Option<String>,
     },

@@ -62,28 +62,28 @@ Examples:
 A directory remembers the flags of its first start. Later starts need only --dir, and refuse flags
 that differ.")]
 pub struct DevArgs {
-    /// Number of ca-servers (default: 1).
+    /// Number of servers (default: 1).
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub servers: Option<u8>,
-    /// Keep the state in this directory, and continue from it at the next start.
+    /// Store state in this directory and reuse it on the next start.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Name of the trust domain (default: a new one).
+    /// Trust domain name (default: generated).
     #[arg(long, value_name = "NAME", value_parser = TrustDomain::from_id_or_name)]
     pub trust_domain: Option<TrustDomain>,
-    /// Lifetime of X.509-SVIDs (default: 2m).
+    /// X.509-SVID TTL (default: 2m).
     #[arg(long, value_name = "DURATION")]
     pub x509_ttl: Option<Seconds>,
-    /// Lifetime of authorities, at least six times that of SVIDs.
+    /// Authority TTL. Must be at least six times the SVID TTL.
     #[arg(long, value_name = "DURATION")]
     pub ca_ttl: Option<Seconds>,
-    /// Post-quantum signatures (default: off).
+    /// Post-quantum signature mode (default: off).
     #[arg(long, value_enum)]
     pub pq: Option<PostQuantumMode>,
-    /// Run a command as soon as it can fetch an SVID, and stop the cluster when it ends.
+    /// Run a command once it can fetch an SVID, and stop the cluster when the command exits.
     #[arg(long, requires = "command")]
     pub exec: bool,
-    /// The command for --exec, after `--`.
+    /// Command for --exec, given after `--`.
     #[arg(last = true, value_name = "CMD", requires = "exec")]
     pub command: Vec<String>,
 }

@@ -39,10 +39,10 @@ use document::{EntryDocument, SelectorDocument, spiffe_id_to_wire};
 use field_formats::ExpiryArg;
 use requests::BatchOutcomes;
 
-/// Commands about entries.
+/// Subcommands of `mintmark entry`.
 #[derive(Debug, Subcommand)]
 pub enum EntryCommand {
-    /// Register a workload, or many from a file.
+    /// Register a workload, or several from a file.
     #[command(after_help = "\
 Examples:
   mintmark entry create --parent-id spiffe://example.org/node/a \\
@@ -56,7 +56,7 @@ A file in YAML or JSON, whose keys are the names of the flags with _ for -:
       parent_id: spiffe://example.org/node/a
       selectors: [\"unix:user:www-data\"]")]
     Create(CreateArgs),
-    /// Show one entry.
+    /// Show an entry.
     #[command(after_help = "\
 The `revision` of an entry goes up with each change. That of a new entry may be above 1, because it begins above those of
 all deleted entries.
@@ -64,7 +64,7 @@ all deleted entries.
 Example:
   mintmark entry show 6f1c… -o yaml")]
     Show {
-        /// Identifier of the entry, or its first or last digits.
+        /// Entry ID, or a prefix or suffix of it.
         id: String,
         #[command(flatten)]
         freshness: ConsistencyArgs,
@@ -77,7 +77,7 @@ Examples:
   mintmark entry list --spiffe-id spiffe://example.org/web -o json
   mintmark entry list --consistency local         what this server knows, even without a quorum")]
     List(FilterArgs),
-    /// Change an entry. Fields that you do not give stay as they are.
+    /// Update an entry. Unspecified fields are left unchanged.
     #[command(after_help = "\
 --selector replaces all selectors that the entry has: repeat the flag for each one that it needs.
 
@@ -88,7 +88,7 @@ Examples:
   mintmark entry update 6f1c… --admin=false
   mintmark entry update --file entries.yaml")]
     Update(UpdateArgs),
-    /// Make the cluster's entries match files. Entries that already match are left alone.
+    /// Create or update entries to match files. Entries that already match are left unchanged.
     #[command(after_help = "\
 Examples:
   mintmark entry apply -f entries/                 all YAML and JSON files of a directory
@@ -102,14 +102,14 @@ created for the same SPIFFE ID and the same parent or selectors.
 
 If a file has the `revision` of an entry, and somebody has changed the entry since, nothing is applied (exit code 6).")]
     Apply(apply::ApplyArgs),
-    /// Show how the cluster's entries differ from files.
+    /// Show the differences between files and the cluster's entries.
     #[command(after_help = "\
 Example:
   mintmark entry diff -f entries/ --prune
 
 The exit code is 8 if they differ.")]
     Diff(apply::EntryFilesArgs),
-    /// Print entries as a file that `entry apply` takes.
+    /// Print entries in the format accepted by `entry apply`.
     #[command(after_help = "\
 Examples:
   mintmark entry export > entries.yaml
@@ -118,7 +118,7 @@ Examples:
     /// Delete entries. Agents drop their SVIDs within a second.
     #[command(after_help = "Example:\n  mintmark entry delete 6f1c… 90ab…")]
     Delete {
-        /// Identifiers, their first or last digits, or SPIFFE IDs that one entry gives.
+        /// Entry IDs, prefixes or suffixes of them, or SPIFFE IDs that match exactly one entry.
         #[arg(required = true)]
         ids: Vec<String>,
     },
@@ -129,89 +129,89 @@ Examples:
     Count(FilterArgs),
 }
 
-/// Fields of an entry as flags.
+/// Flags that set the fields of an entry.
 #[derive(Debug, Clone, Default, Args)]
 pub struct FieldArgs {
-    /// SPIFFE ID that the workload gets.
+    /// SPIFFE ID to issue to the workload.
     #[arg(long)]
     spiffe_id: Option<String>,
-    /// SPIFFE ID of the agent, node alias or server that may hand it out.
+    /// SPIFFE ID of the parent: the agent, node alias or server authorized to serve this entry.
     #[arg(long)]
     parent_id: Option<String>,
-    /// Selector that the workload must have. Repeat the flag to require several.
+    /// Selector that the workload must match. Repeat to require several.
     #[arg(long = "selector", value_name = "KIND:VALUE")]
     selectors: Vec<String>,
-    /// Lifetime of X.509-SVIDs, such as 10m (default: the cluster's).
+    /// X.509-SVID TTL, such as 10m (default: the cluster setting).
     #[arg(long, value_name = "DURATION")]
     x509_svid_ttl: Option<Seconds>,
-    /// Lifetime of JWT-SVIDs (default: the cluster's).
+    /// JWT-SVID TTL (default: the cluster setting).
     #[arg(long, value_name = "DURATION")]
     jwt_svid_ttl: Option<Seconds>,
-    /// Other trust domain that the workload can trust, from `mintmark federation list`. Can be repeated.
+    /// Federated trust domain for the workload to trust, from `mintmark federation list`. Can be repeated.
     #[arg(long = "federates-with", value_name = "TRUST-DOMAIN")]
     federates_with: Vec<String>,
-    /// DNS name in the X.509-SVID. Can be repeated, up to 64 times.
+    /// DNS name to include in the X.509-SVID. Can be repeated up to 64 times.
     #[arg(long = "dns-name", value_name = "NAME")]
     dns_names: Vec<String>,
-    /// Label by which a workload tells its SVIDs apart.
+    /// Label that lets a workload distinguish between its SVIDs.
     #[arg(long)]
     hint: Option<String>,
-    /// When the entry expires: 8h from now, a date such as 2027-01-31, or seconds since 1970.
+    /// When the entry expires: a duration such as 8h, a date such as 2027-01-31, or a Unix timestamp in seconds.
     #[arg(long, value_name = "TIME")]
     expires_at: Option<ExpiryArg>,
-    /// Let this identity administer the cluster. `--admin=false` takes the right back.
+    /// Allow this identity to administer the cluster. Use `--admin=false` to revoke this right.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     admin: Option<bool>,
-    /// Mark the entry as a downstream cluster's, as SPIRE does. Then only admins may change it, and no broker gets it.
+    /// Set SPIRE's downstream flag. Only admins can change such an entry, and it is not served to brokers.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     downstream: Option<bool>,
-    /// Mark the SVID as one to store, as SPIRE does. Mintmark's agents then give it to nobody.
+    /// Set SPIRE's store-SVID flag. Mintmark agents do not serve such an SVID to any workload.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     store_svid: Option<bool>,
 }
 
-/// `entry create`.
+/// Arguments of `mintmark entry create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     #[command(flatten)]
     fields: FieldArgs,
-    /// Identifier of the entry (default: a new one).
+    /// Entry ID (default: generated).
     #[arg(long)]
     entry_id: Option<String>,
-    /// JSON or YAML file with entries, or - for standard input.
+    /// Read entries from a JSON or YAML file, or - for standard input.
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["FieldArgs", "entry_id"])]
     file: Option<PathBuf>,
 }
 
-/// `entry update`.
+/// Arguments of `mintmark entry update`.
 #[derive(Debug, Args)]
 pub struct UpdateArgs {
-    /// Identifier of the entry, or its first or last digits.
+    /// Entry ID, or a prefix or suffix of it.
     #[arg(required_unless_present = "file")]
     id: Option<String>,
     #[command(flatten)]
     fields: FieldArgs,
-    /// JSON or YAML file with complete entries, or - for standard input.
+    /// Read complete entries from a JSON or YAML file, or - for standard input.
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["FieldArgs", "id"])]
     file: Option<PathBuf>,
 }
 
-/// Which entries.
+/// Flags that filter entries.
 #[derive(Debug, Args)]
 pub struct FilterArgs {
-    /// Only entries for this SPIFFE ID.
+    /// Filter by SPIFFE ID.
     #[arg(long)]
     spiffe_id: Option<String>,
-    /// Only entries with this parent.
+    /// Filter by parent ID.
     #[arg(long)]
     parent_id: Option<String>,
-    /// Only entries that have this selector. Repeat the flag to require several.
+    /// Filter by selector. Repeat to require several.
     #[arg(long = "selector", value_name = "KIND:VALUE")]
     selectors: Vec<String>,
-    /// Only entries with this hint.
+    /// Filter by hint.
     #[arg(long)]
     hint: Option<String>,
-    /// Only downstream entries.
+    /// Include only downstream entries.
     #[arg(long)]
     downstream: bool,
     #[command(flatten)]

@@ -59,19 +59,20 @@ Examples:
   mintmark exchange --audience sts.amazonaws.com -- sh -c 'AWS_WEB_IDENTITY_TOKEN_FILE=$MINTMARK_TOKEN_FILE aws s3 ls'
   mintmark exchange --write tls                    for later steps of a job; delete the folder afterwards")]
 pub struct ExchangeArgs {
-    /// File with the token, or - for standard input.
+    /// Read the token from a file, or - for standard input.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Audience to ask GitHub for, as `mintmark issuer list` shows it (default: mintmark:TRUST-DOMAIN).
+    /// Audience of the token to request from GitHub, as shown by `mintmark issuer list` (default:
+    /// mintmark:TRUST-DOMAIN).
     #[arg(long, value_name = "AUDIENCE")]
     token_audience: Option<String>,
-    /// The identity, if the token gives several.
+    /// Identity to request, if the token matches several.
     #[arg(long, value_name = "ID")]
     spiffe_id: Option<SpiffeId>,
-    /// Also get a JWT-SVID for this service. Can be repeated.
+    /// Also fetch a JWT-SVID for this audience. Can be repeated.
     #[arg(long)]
     audience: Vec<String>,
-    /// Name of the trust domain. With --pin and --server, no context is needed.
+    /// Trust domain name. Combine with --pin and --server to connect without a context.
     #[arg(
         long,
         value_name = "NAME",
@@ -79,13 +80,13 @@ pub struct ExchangeArgs {
         env = "MINTMARK_TRUST_DOMAIN"
     )]
     trust_domain: Option<TrustDomain>,
-    /// Hash of the cluster's own key, from `mintmark context invite`.
+    /// Hash of the trust domain key, from `mintmark context invite`.
     #[arg(long, value_name = "HEX", value_parser = parse_pin, requires = "trust_domain", env = "MINTMARK_PIN")]
     pin: Option<TrustDomainKeyPin>,
-    /// Write the files to this directory, and leave them there.
+    /// Write the files to this directory and keep them after exit.
     #[arg(long, value_name = "DIR", required_unless_present = "command")]
     write: Option<PathBuf>,
-    /// Command to run, behind --.
+    /// Command to run, given after --.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }

@@ -38,7 +38,7 @@ Examples:
   mintmark expiring
   mintmark expiring --limit 5 -o json")]
 pub struct ExpiringArgs {
-    /// Show at most this many.
+    /// Maximum number of items to list.
     #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
     #[command(flatten)]

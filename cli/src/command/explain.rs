@@ -37,16 +37,16 @@ Examples:
 With -o wide it shows all entries that are near, and all selectors."
 )]
 pub struct ExplainArgs {
-    /// A process on this node.
+    /// Explain the identities of a process on this node.
     #[arg(long, group = "target", value_parser = pid)]
     pid: Option<i32>,
-    /// Any process of this user on this node.
+    /// Explain the identities of this user's processes on this node.
     #[arg(long, group = "target", value_parser = uid)]
     uid: Option<u32>,
-    /// A SPIFFE ID: where it is registered, and whether this node serves it.
+    /// Show where a SPIFFE ID is registered and whether this node serves it.
     #[arg(long, group = "target")]
     spiffe_id: Option<SpiffeId>,
-    /// Any process with this selector, wherever it runs. Repeat the flag for all that it has.
+    /// Explain the identities of a process with this selector, on any node. Repeat for each of its selectors.
     #[arg(long = "selector", group = "target", value_name = "KIND:VALUE", value_parser = Selector::parse)]
     selectors: Vec<Selector>,
 }

@@ -56,10 +56,10 @@ A configuration file has a table for each program. Its keys are the names of the
 pub struct ExportArgs {
     #[command(flatten)]
     export_spec: SvidFileExportSpec,
-    /// TOML or YAML file that describes many exports.
+    /// TOML or YAML file that defines multiple exports.
     #[arg(long, value_name = "FILE", conflicts_with = "SvidFileExportSpec")]
     config: Option<PathBuf>,
-    /// Write the files, notify the program, and exit.
+    /// Write the files, notify the service, and exit.
     #[arg(long)]
     once: bool,
     /// How long --once waits for the identity.
@@ -67,44 +67,44 @@ pub struct ExportArgs {
     timeout: Seconds,
 }
 
-/// One export as people write it, by flags or in a file.
+/// The unvalidated settings of one export, from flags or a configuration file.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SvidFileExportSpec {
-    /// Directory for the files.
+    /// Output directory.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     dir: Option<PathBuf>,
-    /// The identity to write (default: the agent's first).
+    /// Identity to export (default: the first one returned by the agent).
     #[arg(long, value_name = "ID", conflicts_with = "hint")]
     spiffe_id: Option<String>,
-    /// Choose the identity by its hint.
+    /// Select the identity by hint.
     #[arg(long)]
     hint: Option<String>,
-    /// Also write combined.pem, with certificate and key in one file.
+    /// Also write combined.pem, containing both the certificate and the key.
     #[arg(long)]
     combined: bool,
     /// Also write keystore.p12 and truststore.p12, for Java.
     #[arg(long)]
     pkcs12: bool,
-    /// File with the password of the PKCS#12 stores (default: changeit).
+    /// File containing the password for the PKCS#12 stores (default password: changeit).
     #[arg(long, value_name = "FILE", requires = "pkcs12")]
     pkcs12_password_file: Option<PathBuf>,
-    /// User that owns the files. The default group is the user's own.
+    /// Owner of the files. The group defaults to the user's primary group.
     #[arg(long, value_name = "USER[:GROUP]")]
     owner: Option<String>,
-    /// Mode of the files with the key, such as 0640 (default: 0600).
+    /// Permissions of files that contain the private key, such as 0640 (default: 0600).
     #[arg(long)]
     mode: Option<String>,
-    /// Command to run in a shell when the files were replaced. It finds them in $MINTMARK_EXPORT_DIR.
+    /// Shell command to run after the files are updated. $MINTMARK_EXPORT_DIR is set to their directory.
     #[arg(long, value_name = "CMD", group = "tell")]
     on_renew: Option<String>,
-    /// Systemd unit to reload when the files were replaced.
+    /// Systemd unit to reload after the files are updated.
     #[arg(long, value_name = "UNIT", group = "tell")]
     reload: Option<String>,
-    /// Signal to send when the files were replaced, such as HUP.
+    /// Signal to send after the files are updated, such as HUP.
     #[arg(long, group = "tell", requires = "pid_file")]
     signal: Option<String>,
-    /// PID file of the process that gets the signal.
+    /// PID file of the process to signal.
     #[arg(long, value_name = "FILE", requires = "signal")]
     pid_file: Option<PathBuf>,
 }

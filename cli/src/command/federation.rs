@@ -30,10 +30,10 @@ use crate::output::print_note;
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 1_000;
 
-/// Commands about other trust domains.
+/// Subcommands of `mintmark federation`.
 #[derive(Debug, Subcommand)]
 pub enum FederationCommand {
-    /// Print the command that federates another trust domain with this one.
+    /// Print a command for another trust domain to run to federate with this one.
     #[command(after_help = "\
 Send the line to the operators of the other trust domain, over a way on which nobody can change it: it says whom they trust.
 It contains no secret. The server needs a bundle endpoint, `federation.listen` in its configuration.
@@ -55,37 +55,37 @@ Examples:
       --endpoint-id spiffe://partner.example/spire/server --bundle partner.pem
   mintmark federation accept partner.example --bundle partner.pem     only this bundle, until you change it")]
     Accept(AcceptArgs),
-    /// List the trust domains that this one federates with.
+    /// List federated trust domains.
     #[command(
         after_help = "Examples:\n  mintmark federation list\n  mintmark federation list -o wide"
     )]
     List(ConsistencyArgs),
-    /// Show one of them, and how its bundle stands.
+    /// Show a federated trust domain and the status of its bundle.
     #[command(after_help = "Example:\n  mintmark federation show partner.example")]
     Show {
-        /// Name of the trust domain.
+        /// Trust domain name.
         trust_domain: TrustDomain,
         #[command(flatten)]
         freshness: ConsistencyArgs,
     },
-    /// Fetch the bundle of another trust domain now.
+    /// Fetch the bundle of a federated trust domain now.
     #[command(after_help = "\
 The servers do so by themselves, as often as the bundle says.
 
 Example:
   mintmark federation refresh partner.example")]
     Refresh {
-        /// Name of the trust domain.
+        /// Trust domain name.
         trust_domain: TrustDomain,
     },
-    /// End a federation. Workloads lose the bundle at once.
+    /// Remove a federation. Workloads lose the bundle immediately.
     #[command(after_help = "\
 Entries may go on naming the trust domain. The other side still trusts this one until it does the same.
 
 Example:
   mintmark federation remove partner.example")]
     Remove {
-        /// Name of the trust domain.
+        /// Trust domain name.
         trust_domain: TrustDomain,
     },
 }

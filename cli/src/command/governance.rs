@@ -22,10 +22,10 @@ use crate::time_format::format_optional_unix_millis;
 /// The command that changes the rule.
 const CHANGE_RULE: &str = "mintmark governance approvals";
 
-/// Commands about governance.
+/// Subcommands of `mintmark governance`.
 #[derive(Debug, Subcommand)]
 pub enum GovernanceCommand {
-    /// Make the first admin. From then on roles can be granted, and people can sign in.
+    /// Create the first admin grant, which enables roles and sign-in.
     #[command(after_help = "\
 This works only over a server's private socket. Whoever has an X.509-SVID of an entry marked admin keeps every right.
 
@@ -33,7 +33,7 @@ Examples:
   mintmark governance enable --who oidc:group:platform-admins
   mintmark governance enable --who spiffe:id:spiffe://example.org/ops")]
     Enable(EnableArgs),
-    /// Show what critical actions need, and change it.
+    /// Show or change the approval requirements for critical actions.
     #[command(after_help = "\
 Critical actions take something from everybody, or give power: revoke an authority, remove a server, change the settings,
 grant a role. By default, one admin can do them. With --require, other people have to approve them first. If you are the
@@ -47,40 +47,40 @@ Examples:
   mintmark governance approvals --require 1 --authenticators
   mintmark governance approvals --off")]
     Approvals(ApprovalsArgs),
-    /// Show whether roles can be granted, and how many there are.
+    /// Show whether governance is enabled, and the number of grants.
     #[command(after_help = "Example:\n  mintmark governance status")]
     Status(ConsistencyArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct EnableArgs {
-    /// Selector that the first admin has, such as oidc:group:platform-admins. Repeat the flag to require several.
+    /// Selector that the first admin must match, such as oidc:group:platform-admins. Repeat to require several.
     #[arg(long, value_name = "SELECTOR", required = true)]
     who: Vec<Selector>,
-    /// When this role lapses unless somebody grants it again: 90d or a date.
+    /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
     #[arg(long, value_name = "END")]
     review_by: Option<EndTime>,
 }
 
 #[derive(Debug, Args)]
 pub struct ApprovalsArgs {
-    /// So many other people have to approve a critical action.
+    /// Number of other people who must approve a critical action.
     #[arg(long, value_name = "PEOPLE", value_parser = clap::value_parser!(u32).range(1..=5))]
     require: Option<u32>,
-    /// Instead of approvals, wait this long before a critical action, so that somebody can stop it.
+    /// Instead of requiring approval, delay critical actions by this long so that they can be cancelled.
     #[arg(long, value_name = "DURATION", conflicts_with = "require")]
     delay: Option<Seconds>,
-    /// Forbid --emergency, by which an action is done first and confirmed later.
+    /// Disallow --emergency, which performs an action first and has it confirmed afterwards.
     #[arg(long)]
     no_emergencies: bool,
-    /// Accept approvals only from authenticators: security keys, phones or computers that ask for a PIN, a finger or a face.
+    /// Accept approvals only from WebAuthn authenticators that verify the user with a PIN or biometrics.
     #[arg(long, requires = "require")]
     authenticators: bool,
-    /// Address under which browsers reach the servers' page for authenticators. It is in all their signatures: if you change its
-    /// name, everybody has to add theirs again.
+    /// URL at which browsers reach the servers' approval page. Authenticators are bound to its host name, so changing
+    /// the name requires registering them all again.
     #[arg(long, value_name = "URL")]
     page: Option<String>,
-    /// Stop asking for approvals.
+    /// Disable approvals.
     #[arg(long, conflicts_with_all = ["require", "delay", "no_emergencies"])]
     off: bool,
 }

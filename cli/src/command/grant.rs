@@ -24,10 +24,10 @@ use crate::output::TableRow;
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 100_000;
 
-/// Commands about grants.
+/// Subcommands of `mintmark grant`.
 #[derive(Debug, Subcommand)]
 pub enum GrantCommand {
-    /// Give a role to everybody who has certain selectors, or confirm a grant.
+    /// Grant a role to everyone who matches the given selectors, or confirm an existing grant.
     #[command(after_help = "\
 If there is a grant for the same selectors, role and scope, this command updates it. That is how to confirm a grant after
 a review.
@@ -50,22 +50,22 @@ A file has one table for each grant:
   scope = \"/acme\"
   review_by = \"90d\"")]
     Create(CreateArgs),
-    /// List the grants.
+    /// List grants.
     #[command(after_help = "Examples:\n  mintmark grant list\n  mintmark grant list -o json")]
     List(ConsistencyArgs),
-    /// Show one grant.
+    /// Show a grant.
     #[command(after_help = "Example:\n  mintmark grant show 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Show {
-        /// ID of the grant, from `mintmark grant list`.
+        /// Grant ID, from `mintmark grant list`.
         #[arg(value_name = "GRANT_ID")]
         id: GrantId,
         #[command(flatten)]
         freshness: ConsistencyArgs,
     },
-    /// Delete grants. The roles that they gave end at once.
+    /// Delete grants, revoking their roles immediately.
     #[command(after_help = "Example:\n  mintmark grant delete 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Delete {
-        /// IDs of the grants, from `mintmark grant list`.
+        /// Grant IDs, from `mintmark grant list`.
         #[arg(value_name = "GRANT_ID", required = true)]
         ids: Vec<GrantId>,
     },

@@ -44,10 +44,10 @@ use crate::failure::Failure;
 /// Where SPIRE's server has its private socket unless its configuration says otherwise.
 const SPIRE_SOCKET: &str = "/tmp/spire-server/private/api.sock";
 
-/// Commands that import.
+/// Subcommands of `mintmark import`.
 #[derive(Debug, Subcommand)]
 pub enum ImportCommand {
-    /// Take entries, authorities and federations from a SPIRE server of the same trust domain.
+    /// Import entries, authorities and federations from a SPIRE server in the same trust domain.
     #[command(after_help = "\
 The command only adds what is missing here. It says what differs, and what it cannot take. Nothing changes on the SPIRE
 server, except with --both-ways.
@@ -66,12 +66,12 @@ With files that SPIRE's command line has written:
     Spire(SpireArgs),
 }
 
-/// What is taken.
+/// A kind of record to import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RecordKind {
     /// The authorities that sign SPIRE's SVIDs.
     Authorities,
-    /// Other trust domains, and their bundles.
+    /// Federated trust domains and their bundles.
     Federations,
     /// Registration entries.
     Entries,
@@ -79,19 +79,19 @@ pub enum RecordKind {
 
 #[derive(Debug, Args)]
 pub struct SpireArgs {
-    /// Files with the output of SPIRE's commands in JSON, or - for standard input (default: ask the server).
+    /// Files of JSON output from SPIRE's commands, or - for standard input (default: query the SPIRE server).
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Private socket of the SPIRE server.
+    /// Admin socket of the SPIRE server.
     #[arg(long, value_name = "PATH", default_value = SPIRE_SOCKET, conflicts_with = "files")]
     spire_socket: PathBuf,
-    /// Take only this. Can be repeated.
+    /// Import only this kind of record. Can be repeated.
     #[arg(long, value_enum, value_name = "KIND")]
     only: Vec<RecordKind>,
-    /// Also add this cluster's authorities to the bundle of the SPIRE server, so that workloads of both sides accept each other.
+    /// Also add this cluster's authorities to SPIRE's bundle, so that workloads on both sides trust each other.
     #[arg(long, conflicts_with = "files")]
     both_ways: bool,
-    /// Only show what would change.
+    /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
 }

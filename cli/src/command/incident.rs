@@ -32,10 +32,10 @@ use document::IncidentDocument;
 /// Evidence begins so long before somebody noticed the incident.
 const EVIDENCE_LOOKBACK: Duration = Duration::from_hours(24);
 
-/// Commands about incidents.
+/// Subcommands of `mintmark incident`.
 #[derive(Debug, Subcommand)]
 pub enum IncidentCommand {
-    /// Open an incident. The clocks of its duties run from the moment when somebody noticed it.
+    /// Open an incident. Notification deadlines count from the time of detection.
     #[command(after_help = "\
 Duties:
   gdpr      tell the data protection authority within 72 hours (article 33)
@@ -49,19 +49,19 @@ Examples:
 
 The text is stored unencrypted, so do not name anybody. Metrics show the deadlines, and an alert warns of them.")]
     Open(OpenArgs),
-    /// Add a note, or say that a duty is done.
+    /// Add a note to an incident, or mark a notification duty as done.
     #[command(after_help = "\
 Examples:
   mintmark incident note 3 'Key revoked, no use of it in the log'
   mintmark incident note 3 'Sent to the authority, reference 2027-114' --done gdpr")]
     Note {
-        /// Number of the incident.
+        /// Incident number.
         #[arg(value_name = "NUMBER")]
         number: u64,
-        /// What happened, in one line. Do not name anybody.
+        /// One-line note. Do not include personal names.
         #[arg(value_name = "TEXT")]
         text: String,
-        /// Duty that was done.
+        /// Mark this notification duty as done.
         #[arg(long, value_name = "DUTY")]
         done: Option<DutyArg>,
     },
@@ -69,20 +69,20 @@ Examples:
     List,
     /// Show an incident with its deadlines and notes.
     Show {
-        /// Number of the incident.
+        /// Incident number.
         #[arg(value_name = "NUMBER")]
         number: u64,
     },
-    /// Close an incident. It stays in the list.
+    /// Close an incident. It remains in the list.
     Close {
-        /// Number of the incident.
+        /// Incident number.
         #[arg(value_name = "NUMBER")]
         number: u64,
-        /// How it ended, in one line.
+        /// One-line summary of the resolution.
         #[arg(value_name = "TEXT", default_value = "")]
         text: String,
     },
-    /// Write the evidence into one file: the incident, and the log of that time with its proofs.
+    /// Export an incident and the audit events of its period, with proofs, to an archive.
     #[command(after_help = "\
 Examples:
   mintmark incident export 3 incident-3.tar
@@ -94,37 +94,37 @@ Check it on any machine with `mintmark audit verify FILE --vkey KEY`.")]
 
 #[derive(Debug, Args)]
 pub struct OpenArgs {
-    /// What happened, in one line.
+    /// One-line description of the incident.
     #[arg(value_name = "TEXT")]
     text: String,
-    /// When somebody noticed it, in UTC: 09:40, 2h (ago), or 2027-01-31T09:40:00Z (default: now).
+    /// Time of detection in UTC, such as 09:40, 2h (ago) or 2027-01-31T09:40:00Z (default: now).
     #[arg(long, value_name = "TIME")]
     aware: Option<DetectionTime>,
-    /// Duty that applies. Can be repeated (default: gdpr).
+    /// Notification duty that applies. Can be repeated (default: gdpr).
     #[arg(long = "duty", value_name = "DUTY")]
     duties: Vec<DutyArg>,
-    /// Time within which a contract says that customers have to be told.
+    /// Contractual deadline for notifying customers.
     #[arg(long, value_name = "DURATION")]
     contract: Option<DurationText>,
 }
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// Number of the incident.
+    /// Incident number.
     #[arg(value_name = "NUMBER")]
     number: u64,
-    /// The file to write.
+    /// Output file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Leaves since then (default: a day before somebody noticed the incident).
+    /// Export events since this time (default: one day before detection).
     #[arg(long, value_name = "TIME")]
     since: Option<DateOrAge>,
-    /// Configuration file of the server, which is added without its secrets.
+    /// Server configuration file to include, with secrets redacted.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// A duty with a time of its own.
+/// A notification duty, each with its own deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DutyArg {
     Gdpr,

@@ -23,7 +23,7 @@ use crate::join_token;
 use crate::output::{print_error, print_note};
 use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start_instructions};
 
-/// What to set up: the first server of a cluster, or one that joins.
+/// Set up a server on this machine, to create a new cluster or join an existing one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 In a terminal, the command asks for what is missing. It writes the configuration, starts the server (with systemd where
@@ -36,37 +36,37 @@ Examples:
   mintmark init --trust-domain example.org --address 127.0.0.1 --dir ./server-1
   mintmark init --join ca1.example.org:8081 --trust-domain example.org --pin 5f0c… --token-file -")]
 pub struct InitArgs {
-    /// Name of the trust domain, such as example.org.
+    /// Trust domain name, such as example.org.
     #[arg(long, value_name = "NAME")]
     trust_domain: Option<String>,
-    /// Name or IP address under which other machines reach this one. Add the port if it is not 8081.
+    /// Host name or IP address at which other machines reach this server. The port defaults to 8081.
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Option<String>,
-    /// The same for the other servers. The port is the next one unless you say otherwise.
+    /// Address at which other servers reach this server. The port defaults to the one after that of --address.
     #[arg(long, value_name = "HOST[:PORT]")]
     peer_address: Option<String>,
-    /// Name of the server, as operators see it (default: the name of the machine).
+    /// Display name of the server (default: the host name).
     #[arg(long)]
     name: Option<String>,
-    /// Join the cluster of this server instead of making a new one. `mintmark token server` prints the whole line.
+    /// Join the cluster of this server instead of creating one. `mintmark token server` prints the full command.
     #[arg(long, value_name = "HOST:PORT", requires_all = ["pin", "trust_domain"])]
     join: Option<String>,
-    /// File with the token with which the server joins, or - to read it from standard input.
+    /// Read the join token from a file, or - for standard input.
     #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// The token itself, for scripts. Other users of this machine can see it while the command runs.
+    /// Join token, for scripts. It is visible to other local users while the command runs.
     #[arg(long, requires = "join")]
     token: Option<String>,
-    /// Hash of the cluster's own key, by which the server recognises it.
+    /// Hash of the trust domain key, used to authenticate the cluster.
     #[arg(long, requires = "join")]
     pin: Option<String>,
-    /// How many servers the cluster will have. The command prints a line for each that is missing.
+    /// Planned number of servers. A join command is printed for each missing server.
     #[arg(long, default_value_t = 3, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=9))]
     servers: u8,
-    /// Name of a machine that gets an agent. The command prints a line for it. Can be repeated.
+    /// Name of a node to print an agent join command for. Can be repeated.
     #[arg(long = "agent", value_name = "NAME", default_value = "agent-1")]
     agents: Vec<String>,
-    /// How long the printed lines work.
+    /// TTL of the join tokens in the printed commands.
     #[arg(long, default_value = "1h", value_name = "DURATION")]
     token_ttl: Seconds,
     #[command(flatten)]

@@ -20,10 +20,11 @@ const GITLAB: &str = "https://gitlab.com";
 /// The claim that every token has about its holder.
 const SUBJECT: &str = "sub";
 
-/// Commands about issuers of tokens.
+/// Subcommands of `mintmark issuer`.
 #[derive(Debug, Subcommand)]
 pub enum IssuerCommand {
-    /// Accept the tokens of a CI system, a Kubernetes cluster or another issuer. Entries below it say who gets what.
+    /// Trust the tokens of a CI system, Kubernetes cluster or other issuer. Entries under the issuer map its tokens to
+    /// identities.
     #[command(after_help = "\
 An issuer alone gives nobody an identity: create entries for its tokens. `docs/guides/ci-jobs.md` has examples.
 
@@ -34,57 +35,57 @@ Examples:
   mintmark issuer add circle --platform other --url https://oidc.circleci.com/org/ORG \\
       --owner-claim oidc.circleci.com/project-id")]
     Add(AddArgs),
-    /// List the issuers.
+    /// List issuers.
     #[command(after_help = "Example:\n  mintmark issuer list")]
     List,
-    /// Accept no more tokens of an issuer. SVIDs that were given for its tokens end within an hour.
+    /// Stop accepting an issuer's tokens. SVIDs already issued for them expire within an hour.
     #[command(after_help = "Example:\n  mintmark issuer remove github")]
     Remove {
-        /// Name of the issuer.
+        /// Issuer name.
         #[arg(value_name = "NAME")]
         name: String,
     },
 }
 
-/// Who makes the tokens.
+/// The platform that issues the tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PlatformArg {
     /// GitHub Actions.
     Github,
     /// GitLab CI.
     Gitlab,
-    /// Service accounts of Kubernetes.
+    /// Kubernetes service accounts.
     Kubernetes,
-    /// Anybody else.
+    /// Any other issuer.
     Other,
 }
 
-/// What is known of an issuer.
+/// Arguments of `mintmark issuer add`.
 #[derive(Debug, Args)]
 pub struct AddArgs {
-    /// Name of the issuer: a part of the parent of its entries.
+    /// Issuer name, which becomes part of the parent ID of its entries.
     #[arg(value_name = "NAME")]
     name: String,
-    /// Who makes the tokens (default: as the name says).
+    /// Platform that issues the tokens (default: inferred from the name).
     #[arg(long, value_enum)]
     platform: Option<PlatformArg>,
-    /// The issuer, exactly as the claim `iss` of its tokens says (default: github.com's or gitlab.com's).
+    /// Issuer URL, exactly as in the `iss` claim of its tokens (default: that of github.com or gitlab.com).
     #[arg(long)]
     url: Option<String>,
-    /// The audience that tokens must have, and no other (default: mintmark:TRUST-DOMAIN).
+    /// The only audience that tokens may have (default: mintmark:TRUST-DOMAIN).
     #[arg(long, value_name = "AUDIENCE")]
     audience: Option<String>,
-    /// File with the issuer's keys (a JWK Set), if the servers cannot read them at the issuer.
+    /// JWK Set file with the issuer's keys, if the servers cannot fetch them from the issuer.
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
-    /// For `other`: claim that says whose a token is; entries need a selector for one of these (default: sub). Can be
-    /// repeated.
+    /// Claim that identifies a token's owner, for platform `other`. Entries must have a selector for one such claim
+    /// (default: sub). Can be repeated.
     #[arg(long, value_name = "CLAIM")]
     owner_claim: Vec<String>,
-    /// For `other`: another claim that entries can name. Can be repeated.
+    /// Additional claim that entries can select on, for platform `other`. Can be repeated.
     #[arg(long, value_name = "CLAIM")]
     claim: Vec<String>,
-    /// Change the issuer with this name.
+    /// Replace the existing issuer with this name.
     #[arg(long)]
     replace: bool,
 }

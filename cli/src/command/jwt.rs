@@ -21,7 +21,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::OutputFormat;
 use crate::workload_api::workload_api_failure;
 
-/// Commands about JWT-SVIDs.
+/// Subcommands of `mintmark jwt`.
 #[derive(Debug, Subcommand)]
 pub enum JwtCommand {
     /// Fetch JWT-SVIDs for this process from the agent.
@@ -33,10 +33,10 @@ Examples:
   mintmark jwt fetch --audience sts.amazonaws.com --write /run/web/token --watch
                                                    keep a file current, for SDKs that read one")]
     Fetch {
-        /// Service that the token is for. Can be repeated.
+        /// Audience of the token. Can be repeated.
         #[arg(long, required = true)]
         audience: Vec<String>,
-        /// Only this identity, if the process has several. Or that of a person who lets the process act for them.
+        /// Identity to fetch if the process has several, or the identity of a user who has delegated to the process.
         #[arg(long)]
         spiffe_id: Option<SpiffeId>,
         /// Write the token to this file, readable only by you, instead of printing it.
@@ -46,28 +46,28 @@ Examples:
         #[arg(long, requires = "write")]
         watch: bool,
     },
-    /// Ask the agent whether a token is valid.
+    /// Validate a JWT-SVID with the agent.
     #[command(after_help = "Example:\n  mintmark jwt validate --audience billing eyJhbGciOi…")]
     Validate {
-        /// Service that the token must be for.
+        /// Expected audience.
         #[arg(long)]
         audience: String,
-        /// The JWT-SVID to check.
+        /// JWT-SVID to validate.
         token: String,
     },
-    /// Mint a token for any identity of the trust domain. The audit log records who did it.
+    /// Mint a JWT-SVID for any identity in the trust domain. The caller is recorded in the audit log.
     #[command(after_help = "\
 Example:
   mintmark jwt mint --spiffe-id spiffe://example.org/ops \\
       --audience billing --ttl 1m")]
     Mint {
-        /// SPIFFE ID that the token names.
+        /// SPIFFE ID of the token's subject.
         #[arg(long)]
         spiffe_id: String,
-        /// Service that the token is for. Can be repeated.
+        /// Audience of the token. Can be repeated.
         #[arg(long, required = true)]
         audience: Vec<String>,
-        /// Lifetime of the token (default: the cluster's).
+        /// Token TTL (default: the cluster setting).
         #[arg(long, value_name = "DURATION")]
         ttl: Option<Seconds>,
     },

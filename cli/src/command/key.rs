@@ -15,10 +15,10 @@ use crate::failure::Failure;
 use crate::output::TableRow;
 use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
-/// Commands about API keys.
+/// Subcommands of `mintmark key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// Create a key for a tool. It is shown only once.
+    /// Create an API key. It is shown only once.
     #[command(after_help = "\
 A key has no rights by itself: give its id a role with a grant for `key:id:ID`. Workloads that an agent serves need no key:
 they show their SVID.
@@ -27,46 +27,46 @@ Examples:
   mintmark key create deployments --ttl 30d --write deploy.key
   mintmark login --api-key-file deploy.key         on the tool's machine")]
     Create {
-        /// What the key is for, in a few words.
+        /// Short description of the key's purpose.
         #[arg(value_name = "LABEL")]
         label: String,
         #[command(flatten)]
         secret_args: SecretArgs,
     },
-    /// List the keys.
+    /// List API keys.
     #[command(after_help = "Example:\n  mintmark key list")]
     List,
-    /// Give a key a new secret. The old one stays valid for a while.
+    /// Rotate the secret of an API key. The old secret remains valid for the overlap period.
     #[command(after_help = "\
 Examples:
   mintmark key rotate 4f… --ttl 30d --write deploy.key
   mintmark key rotate 4f… --ttl 30d --overlap 0")]
     Rotate {
-        /// Id of the key, from `mintmark key list`.
+        /// Key ID, from `mintmark key list`.
         #[arg(value_name = "ID")]
         id: String,
-        /// How long the old secret stays valid. 0 ends it at once.
+        /// How long the old secret remains valid. Use 0 to invalidate it immediately.
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = overlap)]
         overlap: u64,
         #[command(flatten)]
         secret_args: SecretArgs,
     },
-    /// Revoke a key, and end every session that began with it.
+    /// Revoke an API key and end all sessions started with it.
     #[command(after_help = "Example:\n  mintmark key revoke 4f…")]
     Revoke {
-        /// Id of the key, from `mintmark key list`.
+        /// Key ID, from `mintmark key list`.
         #[arg(value_name = "ID")]
         id: String,
     },
 }
 
-/// How a secret is made.
+/// Flags for generating the secret of an API key.
 #[derive(Debug, Args)]
 pub struct SecretArgs {
-    /// How long it can be used, at most 90 days.
+    /// How long the key is valid, at most 90 days.
     #[arg(long, value_name = "DURATION")]
     ttl: Seconds,
-    /// Write it to this file, readable only by you, instead of printing it.
+    /// Write the key to this file, readable only by you, instead of printing it.
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
 }

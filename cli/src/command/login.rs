@@ -47,7 +47,7 @@ const OPTIONAL_SCOPES: [&[&str]; 3] = [
     &["offline_access", "groups"],
 ];
 
-/// How to sign in.
+/// Arguments of `mintmark login`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 This opens a browser at the identity provider of the cluster. The identity lasts an hour and is renewed while the provider
@@ -65,14 +65,13 @@ pub struct LoginArgs {
     /// Sign in with the API key in this file, or - for standard input.
     #[arg(long, value_name = "FILE")]
     api_key_file: Option<PathBuf>,
-    /// Only print the address, and open no browser.
+    /// Print the URL instead of opening a browser.
     #[arg(long, conflicts_with = "api_key_file")]
     no_browser: bool,
-    /// Port of this machine to which the provider sends the browser back (default: as the cluster says, else any that is
-    /// free).
+    /// Local port for the identity provider's redirect (default: the cluster setting, otherwise any free port).
     #[arg(long, value_name = "PORT", conflicts_with = "api_key_file")]
     callback_port: Option<u16>,
-    /// File with the secret of the client at the provider, or - for standard input. Few providers want one.
+    /// Read the OIDC client secret from a file, or - for standard input. Most providers do not require one.
     #[arg(long, value_name = "FILE", env = CLIENT_SECRET_FILE)]
     client_secret_file: Option<PathBuf>,
 }

@@ -13,7 +13,7 @@ use crate::failure::{Exit, Failure};
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  mintmark man /usr/local/share/man/man1")]
 pub struct ManArgs {
-    /// Directory for the pages; it is created if it does not exist.
+    /// Output directory. Created if it does not exist.
     #[arg(value_name = "DIR")]
     directory: PathBuf,
 }

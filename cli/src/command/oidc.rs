@@ -21,10 +21,10 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{OutputFormat, print_note};
 
-/// Commands about services outside that trust this cluster.
+/// Subcommands of `mintmark oidc`.
 #[derive(Debug, Subcommand)]
 pub enum OidcCommand {
-    /// Print what a service outside needs to trust an identity, as commands or a file for it.
+    /// Print the commands or configuration that make an external service trust an identity.
     #[command(after_help = "\
 Before, choose an issuer and serve its documents: see docs/guides/tokens.md.
 
@@ -34,16 +34,16 @@ Examples:
     Setup(SetupArgs),
 }
 
-/// Who is to trust whom.
+/// Arguments of `mintmark oidc setup`.
 #[derive(Debug, Args)]
 pub struct SetupArgs {
-    /// The service that is to accept the tokens.
+    /// Service to configure.
     #[arg(value_enum)]
     service: RelyingParty,
-    /// The identity that it is to trust.
+    /// Identity for the service to trust.
     #[arg(long, value_name = "ID")]
     spiffe_id: SpiffeId,
-    /// Audience of the tokens (default: the service's usual one).
+    /// Token audience (default: the service's standard audience).
     #[arg(long)]
     audience: Option<String>,
 }

@@ -23,36 +23,36 @@ use crate::output::TableRow;
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 100_000;
 
-/// Commands about operators.
+/// Subcommands of `mintmark operator`.
 #[derive(Debug, Subcommand)]
 pub enum OperatorCommand {
     /// List the operators who have signed in.
     #[command(after_help = "Examples:\n  mintmark operator list\n  mintmark operator list -o wide")]
     List(ConsistencyArgs),
-    /// Shut an operator out: every call is refused from then on, and open streams end within a second.
+    /// Suspend an operator. All further calls are denied, and open streams are closed within a second.
     #[command(after_help = "\
 A suspended operator cannot sign in either.
 
 Example:
   mintmark operator suspend 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Suspend {
-        /// ID of the operator, or the SPIFFE ID that ends in it.
+        /// Operator ID, or the operator's SPIFFE ID.
         #[arg(value_name = "OPERATOR_ID")]
         id: OperatorArg,
     },
-    /// Forget what the identity provider calls an operator. The audit log then names nobody by this id.
+    /// Erase the name that the identity provider supplied for an operator, leaving only their ID in the audit log.
     #[command(
         after_help = "Example:\n  mintmark operator erase-name 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d"
     )]
     EraseName {
-        /// ID of the operator, or the SPIFFE ID that ends in it.
+        /// Operator ID, or the operator's SPIFFE ID.
         #[arg(value_name = "OPERATOR_ID")]
         id: OperatorArg,
     },
-    /// Let a suspended operator back in.
+    /// Reinstate a suspended operator.
     #[command(after_help = "Example:\n  mintmark operator resume 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Resume {
-        /// ID of the operator, or the SPIFFE ID that ends in it.
+        /// Operator ID, or the operator's SPIFFE ID.
         #[arg(value_name = "OPERATOR_ID")]
         id: OperatorArg,
     },

@@ -34,13 +34,13 @@ const BATCH: usize = 200;
 /// The longest question that the evaluating process reads.
 const QUESTION_MAX: u64 = 8 * 1024 * 1024;
 
-/// Commands about the policy.
+/// Subcommands of `mintmark policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
     /// Print the policy.
     #[command(after_help = "Example:\n  mintmark policy show > policy.rego")]
     Show,
-    /// Try a policy on what admins and operators did, and list what it would have refused.
+    /// Test a policy against past admin and operator actions, and list those it would have denied.
     #[command(after_help = "\
 This changes nothing, and the policy need not be in use.
 
@@ -48,7 +48,7 @@ Examples:
   mintmark policy try policy.rego
   mintmark policy try policy.rego --since 30d")]
     Try(TryArgs),
-    /// Use this policy from now on, instead of the one before.
+    /// Set the policy, replacing the current one.
     #[command(after_help = "\
 The file is in Rego, with the package `mintmark`. Its rule `deny` refuses actions, and `approvals` has other people approve
 them. It cannot allow anything. Withdrawing access is never refused, nor is anything at a server's private socket.
@@ -56,24 +56,24 @@ them. It cannot allow anything. Withdrawing access is never refused, nor is anyt
 Example:
   mintmark policy set policy.rego")]
     Set {
-        /// The policy, or - for standard input.
+        /// Policy file, or - for standard input.
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Use no policy any more.
+    /// Remove the policy.
     #[command(after_help = "Example:\n  mintmark policy remove")]
     Remove,
-    /// Judge what standard input says. Servers run this.
+    /// Evaluate policy queries from standard input. Used internally by servers.
     #[command(hide = true)]
     Evaluate,
 }
 
 #[derive(Debug, Args)]
 pub struct TryArgs {
-    /// The policy, or - for standard input.
+    /// Policy file, or - for standard input.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Try it on actions since then: 30d, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
+    /// Test actions since this time, such as 30d, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "30d")]
     since: DateOrAge,
 }

@@ -17,7 +17,7 @@ pub const CONNECTED_MARKER: &[u8; 9] = b"connected";
 
 #[derive(Debug, Args)]
 pub struct RelayArgs {
-    /// Private socket of a daemon on this machine.
+    /// Admin socket of a local daemon.
     socket: PathBuf,
 }
 

@@ -32,25 +32,25 @@ pub use log_proofs::LogProver;
 pub use seal::leaf_subject;
 pub use verify::{is_report, verify_report};
 
-/// Commands about reports.
+/// Subcommands of `mintmark report`.
 #[derive(Debug, Subcommand)]
 pub enum ReportCommand {
-    /// Report on SOC 2: the Trust Services Criteria.
+    /// Report on the SOC 2 Trust Services Criteria.
     #[command(after_help = EXAMPLES)]
     Soc2(ReportArgs),
-    /// Report on annex A of ISO/IEC 27001:2022.
+    /// Report on ISO/IEC 27001:2022 Annex A.
     #[command(name = "iso-27001", after_help = EXAMPLES)]
     Iso27001(ReportArgs),
     /// Report on the GDPR.
     #[command(after_help = EXAMPLES)]
     Gdpr(ReportArgs),
-    /// Report on the security rule of HIPAA.
+    /// Report on the HIPAA Security Rule.
     #[command(after_help = EXAMPLES)]
     Hipaa(ReportArgs),
     /// Report on the NIST Cybersecurity Framework 2.0.
     #[command(after_help = EXAMPLES)]
     NistCsf(ReportArgs),
-    /// Report on the Moroccan law 09-08.
+    /// Report on Moroccan Law 09-08.
     #[command(name = "law-09-08", after_help = EXAMPLES)]
     Law0908(ReportArgs),
     /// List every algorithm and key in use.
@@ -61,7 +61,7 @@ Examples:
 
 CycloneDX is the format of tools that look for algorithms which have to be replaced.")]
     Crypto,
-    /// Check a report without the cluster.
+    /// Verify a report offline.
     #[command(after_help = "\
 Example:
   mintmark report verify soc2.html --vkey 'example.org/audit/1+…'
@@ -90,13 +90,13 @@ Examples:
 
 A file can be checked on any machine: mintmark report verify FILE --vkey KEY";
 
-/// Flags of a report.
+/// Flags shared by the compliance reports.
 #[derive(Debug, Args)]
 pub struct ReportArgs {
-    /// Beginning of the time that the report is about: 90d, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
+    /// Start of the reporting period, such as 90d, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "90d")]
     since: DateOrAge,
-    /// Its end (default: now).
+    /// End of the reporting period (default: now).
     #[arg(long, value_name = "TIME")]
     until: Option<DateOrAge>,
 }

@@ -39,22 +39,22 @@ use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 /// Pages followed before giving up.
 const PAGES_MAX: usize = 1_000;
 
-/// Commands about requests for critical actions.
+/// Subcommands of `mintmark request`.
 #[derive(Debug, Subcommand)]
 pub enum RequestCommand {
-    /// List the requests that wait for an approval.
+    /// List requests awaiting approval.
     #[command(
         after_help = "Examples:\n  mintmark request list\n  mintmark request list --all -o json"
     )]
     List {
-        /// List those that have ended as well.
+        /// Include closed requests.
         #[arg(long)]
         all: bool,
     },
-    /// Show what somebody asks for, and who has approved it.
+    /// Show a request and its approvals.
     #[command(after_help = "Example:\n  mintmark request show 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Show(RequestArg),
-    /// Approve what somebody else asked for. The last approval that is needed carries it out.
+    /// Approve another operator's request. The action runs once it has all required approvals.
     #[command(after_help = "\
 You need the role admin or security, and must have had it before the request was made. If you signed in more than ten
 minutes ago, a browser opens first. If the cluster demands authenticators, the browser opens the page where you approve with
@@ -67,18 +67,18 @@ Examples:
     /// Deny a request, or withdraw your own.
     #[command(after_help = "Example:\n  mintmark request deny 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Deny(RequestArg),
-    /// Ask for a role that ends within a day, and wait until an admin approves it.
+    /// Request a temporary role, for at most a day, and wait for an admin to approve it.
     #[command(after_help = "\
 Examples:
   mintmark request elevate --role security --until 8h --reason OPS-512
   mintmark request elevate --role tenant --scope /acme --until 1h")]
     Elevate(ElevateArgs),
-    /// Write a request with its approvals and their places in the audit log, for others to verify.
+    /// Export a request with its approvals and audit log inclusion proofs, for independent verification.
     #[command(after_help = "\
 Example:
   mintmark request export 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d > approval.json")]
     Export(RequestArg),
-    /// Verify an exported request. This needs no cluster.
+    /// Verify an exported request offline.
     #[command(after_help = "\
 Example:
   mintmark request verify approval.json --vkey 'example.org/audit/1+1a2b3c4d+AT…'")]
@@ -87,7 +87,7 @@ Example:
 
 #[derive(Debug, Args)]
 pub struct RequestArg {
-    /// ID of the request, from `mintmark request list`.
+    /// Request ID, from `mintmark request list`.
     #[arg(value_name = "REQUEST_ID")]
     id: String,
 }
@@ -96,36 +96,36 @@ pub struct RequestArg {
 pub struct ApproveArgs {
     #[command(flatten)]
     request: RequestArg,
-    /// Do not ask whether you approve it.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
-    /// Approve with an authenticator, in a browser. Some clusters demand it.
+    /// Approve with an authenticator in a browser. Some clusters require this.
     #[arg(long, conflicts_with = "yes")]
     authenticator: bool,
-    /// Only print the address of the page, and open no browser.
+    /// Print the URL instead of opening a browser.
     #[arg(long, conflicts_with = "yes")]
     no_browser: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct ElevateArgs {
-    /// Role to get.
+    /// Role to request.
     #[arg(long, value_name = "ROLE")]
     role: OperatorRole,
-    /// Part of the trust domain in which a tenant or developer has the role.
+    /// Scope of a tenant or developer role, as a SPIFFE ID path prefix.
     #[arg(long, value_name = "SCOPE", default_value = "/")]
     scope: Scope,
-    /// When the role ends: at most a day from now.
+    /// When the role expires, at most a day from now.
     #[arg(long, value_name = "END", default_value = "8h")]
     until: EndTime,
 }
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The exported request, or - for standard input.
+    /// Exported request file, or - for standard input.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Public key of the cluster's audit log, as `mintmark audit verify` prints it on a server.
+    /// Public key of the cluster's audit log, as printed by `mintmark audit verify` on a server.
     #[arg(long, value_name = "KEY")]
     vkey: Option<String>,
 }

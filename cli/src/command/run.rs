@@ -42,15 +42,15 @@ Examples:
       --secret PGPASSWORD=bao:database/creds/app#password -- ./app
                                                    credentials that end with the command")]
 pub struct RunArgs {
-    /// Put a secret into a variable of the command. Can be repeated.
+    /// Pass a secret to the command in an environment variable. Can be repeated.
     #[arg(long = "secret", value_name = "VARIABLE=SECRET")]
     secrets: Vec<SecretBinding>,
-    /// Put a secret into a file, and the path of the file into a variable. Can be repeated.
+    /// Write a secret to a file and pass its path in an environment variable. Can be repeated.
     #[arg(long = "secret-file", value_name = "VARIABLE=SECRET")]
     files: Vec<SecretBinding>,
     #[command(flatten)]
     openbao: OpenBaoArgs,
-    /// Command to run, behind --.
+    /// Command to run, given after --.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }

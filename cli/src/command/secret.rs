@@ -28,7 +28,7 @@ use crate::failure::{Exit, Failure};
 use crate::hidden_input::prompt_hidden;
 use crate::output::TableRow;
 
-/// Commands about secrets.
+/// Subcommands of `mintmark secret`.
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
     /// Store a new secret.
@@ -41,17 +41,18 @@ Examples:
   mintmark secret put stripe-key --file key.txt --scope /acme --owner 'team payments' --rotate-every 90d
   mintmark secret allow db-password spiffe://example.org/web")]
     Put {
-        /// Name of the secret.
+        /// Secret name.
         name: SecretName,
         #[command(flatten)]
         value: SecretValueArgs,
-        /// Part of the trust domain that it belongs to: operators with role tenant there manage it.
+        /// SPIFFE ID path prefix that the secret belongs to. Operators with the tenant role in this scope can manage
+        /// it.
         #[arg(long, default_value = "/", value_name = "PATH")]
         scope: Scope,
         #[command(flatten)]
         about: SecretDetailsArgs,
     },
-    /// Show what is known of a secret, or its value.
+    /// Show the metadata or the value of a secret.
     #[command(after_help = "\
 A value is shown only at the private socket of a server, and the audit log records who read it.
 
@@ -59,59 +60,59 @@ Examples:
   mintmark secret get db-password
   mintmark secret get db-password --value")]
     Get {
-        /// Name of the secret.
+        /// Secret name.
         name: SecretName,
-        /// Print the value and nothing else.
+        /// Print only the value.
         #[arg(long)]
         value: bool,
     },
     /// List secrets.
     #[command(after_help = "Example:\n  mintmark secret list --overdue")]
     List {
-        /// Only those that should have got another value already.
+        /// List only secrets that are overdue for rotation.
         #[arg(long)]
         overdue: bool,
     },
-    /// Replace the value of a secret. Files and proxies have the new one within 15 seconds.
+    /// Replace the value of a secret. Files and proxies receive the new value within 15 seconds.
     #[command(after_help = "Example:\n  mintmark secret rotate db-password < new-password.txt")]
     Rotate {
-        /// Name of the secret.
+        /// Secret name.
         name: SecretName,
         #[command(flatten)]
         value: SecretValueArgs,
     },
-    /// Change the owner or the period of a secret.
+    /// Change the owner or rotation period of a secret.
     #[command(
         after_help = "Example:\n  mintmark secret set db-password --owner 'team payments' --rotate-every 90d"
     )]
     Set {
-        /// Name of the secret.
+        /// Secret name.
         name: SecretName,
         #[command(flatten)]
         about: SecretDetailsArgs,
     },
-    /// Delete a secret with its value.
+    /// Delete a secret and its value.
     #[command(after_help = "Example:\n  mintmark secret delete db-password")]
     Delete {
-        /// Name of the secret.
+        /// Secret name.
         name: SecretName,
     },
-    /// Let the workloads of an entry have a secret.
+    /// Allow the workloads of an entry to read a secret.
     #[command(
         after_help = "Example:\n  mintmark secret allow db-password spiffe://example.org/web"
     )]
     Allow(SecretEntryArgs),
-    /// Take a secret from the workloads of an entry.
+    /// Revoke an entry's access to a secret.
     #[command(
         after_help = "Example:\n  mintmark secret withdraw db-password spiffe://example.org/web"
     )]
     Withdraw(SecretEntryArgs),
 }
 
-/// Where a value comes from.
+/// The source of a secret's value.
 #[derive(Debug, Args)]
 pub struct SecretValueArgs {
-    /// File with the value, or - for standard input.
+    /// Read the value from a file, or - for standard input.
     #[arg(long, default_value = "-", value_name = "FILE")]
     file: PathBuf,
 }
@@ -137,13 +138,13 @@ fn without_last_line_break(mut value: Vec<u8>) -> Vec<u8> {
     value
 }
 
-/// What operators should know of a secret.
+/// Flags that set a secret's metadata.
 #[derive(Debug, Args)]
 pub struct SecretDetailsArgs {
-    /// Who provides the next value: a team or an address.
+    /// Team or contact address responsible for rotating the secret.
     #[arg(long, value_name = "TEXT")]
     owner: Option<String>,
-    /// How often the value should be replaced, such as 90d. An alert says when it is overdue.
+    /// Rotation period, such as 90d. An alert fires when rotation is overdue.
     #[arg(long, value_name = "DURATION")]
     rotate_every: Option<Seconds>,
 }
@@ -151,9 +152,9 @@ pub struct SecretDetailsArgs {
 /// A secret and an entry.
 #[derive(Debug, Args)]
 pub struct SecretEntryArgs {
-    /// Name of the secret.
+    /// Secret name.
     name: SecretName,
-    /// Identifier of the entry, its first or last digits, or the SPIFFE ID that it gives.
+    /// Entry ID, a prefix or suffix of it, or the entry's SPIFFE ID.
     entry: String,
 }
 

@@ -47,7 +47,7 @@ Examples:
   mintmark ui --context prod
   mintmark ui --no-browser --port 8500")]
 pub struct UiArgs {
-    /// Port of this machine (default: any that is free).
+    /// Local port to listen on (default: any free port).
     #[arg(
         long,
         value_name = "PORT",
@@ -55,7 +55,7 @@ pub struct UiArgs {
         hide_default_value = true
     )]
     port: u16,
-    /// Only print the address, and open no browser.
+    /// Print the URL instead of opening a browser.
     #[arg(long)]
     no_browser: bool,
     #[command(flatten)]

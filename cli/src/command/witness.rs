@@ -33,7 +33,7 @@ use witness_store::WitnessStore;
 /// How long requests may still run when the witness ends.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Commands about witnesses.
+/// Subcommands of `mintmark witness`.
 #[derive(Debug, Subcommand)]
 pub enum WitnessCommand {
     /// Run a witness in the foreground.
@@ -50,22 +50,22 @@ Example:
     Run(RunArgs),
 }
 
-/// How a witness is run.
+/// Arguments of `mintmark witness run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// Where to listen, HOST:PORT.
+    /// Address to listen on.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7380")]
     listen: String,
-    /// Folder for the key and for what the witness has confirmed.
+    /// Directory for the witness's key and the checkpoints it has cosigned.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Public key of a log, from its operator; can be repeated.
+    /// Public key of a log to witness, obtained from its operator. Can be repeated.
     #[arg(long = "log", value_name = "VKEY", required = true)]
     logs: Vec<String>,
-    /// Name of the witness, for its first start, such as partner.example/witness (default: the name of this machine).
+    /// Witness name, set on first start, such as partner.example/witness (default: the host name).
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Where servers reach the witness, for the line that it prints (default: where it listens).
+    /// URL at which servers reach the witness, used in the printed command (default: the listen address).
     #[arg(long, value_name = "URL")]
     url: Option<String>,
 }

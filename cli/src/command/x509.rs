@@ -16,10 +16,10 @@ pub mod inspect;
 mod mint;
 mod verify;
 
-/// Commands about X.509-SVIDs.
+/// Subcommands of `mintmark x509`.
 #[derive(Debug, Subcommand)]
 pub enum X509Command {
-    /// Fetch the SVIDs of this process from the agent, and verify them.
+    /// Fetch and verify X.509-SVIDs for this process from the agent.
     #[command(after_help = "\
 Examples:
   mintmark x509 fetch
@@ -28,7 +28,7 @@ Examples:
 
 To keep the certificate of a server such as nginx current, use `mintmark export --dir DIR`.")]
     Fetch(fetch::FetchArgs),
-    /// Mint an SVID for any identity of the trust domain. The audit log records who did it.
+    /// Mint an X.509-SVID for any identity in the trust domain. The caller is recorded in the audit log.
     #[command(after_help = "\
 Example:
   mintmark x509 mint --spiffe-id spiffe://example.org/ops --ttl 10m \\
@@ -37,23 +37,24 @@ Example:
         /// SPIFFE ID of the SVID.
         #[arg(long)]
         spiffe_id: String,
-        /// DNS name in the SVID. Can be repeated.
+        /// DNS name to include in the SVID. Can be repeated.
         #[arg(long = "dns-name", value_name = "NAME")]
         dns_names: Vec<String>,
-        /// Lifetime of the SVID (default: the cluster's).
+        /// SVID TTL (default: the cluster setting).
         #[arg(long, value_name = "DURATION")]
         ttl: Option<Seconds>,
         /// Write svid.pem, svid.key and bundle.pem to this directory instead of printing them.
         #[arg(long, value_name = "DIR")]
         write: Option<PathBuf>,
     },
-    /// Show the contents of certificates: identity, lifetime, keys and hybrid signatures.
+    /// Show the identity, validity period, keys and hybrid signatures of certificates.
     #[command(after_help = "Example:\n  mintmark x509 inspect svid.0.pem")]
     Inspect {
         /// PEM or DER file, or - for standard input.
         file: PathBuf,
     },
-    /// Verify an SVID as another service would: chain, SPIFFE rules, both signatures of a hybrid.
+    /// Verify an SVID as a peer would, checking the chain, the SPIFFE rules and both signatures of a hybrid
+    /// certificate.
     #[command(after_help = "\
 Examples:
   mintmark x509 verify svid.0.pem --bundle bundle.0.pem
@@ -61,12 +62,12 @@ Examples:
 
 The exit code is 8 if the SVID does not verify.")]
     Verify {
-        /// PEM file, leaf first.
+        /// PEM certificate chain, leaf first.
         file: PathBuf,
-        /// PEM file with the authorities of its trust domain.
+        /// PEM bundle of the SVID's trust domain.
         #[arg(long, value_name = "FILE")]
         bundle: PathBuf,
-        /// Require a post-quantum signature, whatever the bundle says.
+        /// Require an ML-DSA-65 signature, regardless of the bundle.
         #[arg(long)]
         require_hybrid: bool,
     },

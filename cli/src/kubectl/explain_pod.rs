@@ -18,19 +18,19 @@ const SHARED_SOCKET_DIR: &str = "/run/mintmark/agent";
 /// What pods call the volume with their socket, unless the agent says otherwise.
 const DEFAULT_CSI_DRIVER: &str = "csi.spiffe.io";
 
-/// Which container.
+/// Arguments of `kubectl mintmark explain pod`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   kubectl mintmark explain pod web-0
   kubectl mintmark explain pod web-0 -n shop -c proxy -o wide")]
 pub struct ExplainPodArgs {
-    /// Name of the pod.
+    /// Pod name.
     name: String,
-    /// Its namespace (default: that of the kubeconfig context).
+    /// Namespace of the pod (default: that of the kubeconfig context).
     #[arg(short, long)]
     namespace: Option<String>,
-    /// One of its containers (default: the first).
+    /// Container name (default: the pod's first container).
     #[arg(short, long)]
     container: Option<String>,
 }

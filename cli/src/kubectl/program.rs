@@ -9,13 +9,13 @@ use tokio::process::Command;
 
 use crate::failure::{Exit, Failure};
 
-/// How kubectl reaches the cluster: its own flags.
+/// Flags passed through to kubectl.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Kubectl {
-    /// Context in the kubeconfig file.
+    /// Name of the kubeconfig context to use.
     #[arg(long, global = true, value_name = "NAME", help_heading = "Cluster")]
     context: Option<String>,
-    /// The kubeconfig file.
+    /// Path to the kubeconfig file.
     #[arg(long, global = true, value_name = "FILE", help_heading = "Cluster")]
     kubeconfig: Option<PathBuf>,
 }

@@ -22,10 +22,10 @@ use crate::join_token;
 use crate::output::{print_error, print_note};
 use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start_instructions};
 
-/// How the agent finds its servers.
+/// Arguments of `mintmark agent init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// Addresses of the servers, separated by commas. The agent learns the others.
+    /// Comma-separated server addresses. The agent discovers the remaining servers.
     // It takes the place of the flag of the same name that other commands have.
     #[arg(
         id = "server",
@@ -35,20 +35,20 @@ pub struct InitArgs {
         required = true
     )]
     servers: Vec<String>,
-    /// Name of the trust domain.
+    /// Trust domain name.
     #[arg(long, value_name = "NAME")]
     trust_domain: String,
-    /// File with the token with which the agent joins, or - to read it from standard input.
+    /// Read the join token from a file, or - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// The token itself, for scripts. Other users of this machine can see it while the command runs.
+    /// Join token, for scripts. It is visible to other local users while the command runs.
     #[arg(long)]
     token: Option<String>,
-    /// Name under which the servers know this node's Kubernetes cluster. The agent then attests with the service-account
-    /// token of its pod, and needs no join token.
+    /// Name of this node's Kubernetes cluster, as configured on the servers. The agent attests with its pod's service
+    /// account token instead of a join token.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["token", "token_file"])]
     k8s_cluster: Option<String>,
-    /// Hash of the cluster's own key, by which the agent recognises its servers.
+    /// Hash of the trust domain key, used to authenticate the servers.
     #[arg(long)]
     pin: String,
     #[command(flatten)]

@@ -24,13 +24,13 @@ use crate::output::print_note;
 /// What a server calls its clock when it agrees with those of the others.
 const CLOCK_STATE_GOOD: &str = "good";
 
-/// Which agents are gone.
+/// Arguments of `mintmark agent prune`.
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// How long ago an agent's SVID must have expired.
+    /// Remove agents whose SVID has been expired for longer than this.
     #[arg(long, value_name = "DURATION")]
     expired_for: Seconds,
-    /// Only show which agents would be removed.
+    /// Show which agents would be removed, without removing them.
     #[arg(long)]
     dry_run: bool,
 }

@@ -26,11 +26,11 @@ use crate::failure::{Exit, Failure};
 
 #[derive(Debug, Args)]
 pub struct CopyArgs {
-    /// Where to put the copy. The folder is created if it does not exist.
+    /// Destination directory. Created if it does not exist.
     #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// Copy the leaves too. They say who got which identity. If the folder already has leaves, later runs add new ones
-    /// without this flag.
+    /// Also copy the events, which reveal who received each identity. If the directory already contains events, later
+    /// runs add new ones without this flag.
     #[arg(long)]
     leaves: bool,
     #[command(flatten)]

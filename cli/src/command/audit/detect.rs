@@ -21,13 +21,13 @@ use crate::output::{TableRow, print_note};
 
 #[derive(Debug, Args)]
 pub struct DetectArgs {
-    /// Look at leaves since then: 30d, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
+    /// Scan events since this time, such as 30d, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "24h")]
     since: DateOrAge,
-    /// Look at a copy of the log with one JSON object on each line, or - for standard input, and ask no server.
+    /// Scan a JSON Lines copy of the log instead of querying a server. Use - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "since")]
     file: Option<PathBuf>,
-    /// Rules of your own: a folder, which is added to ours, or a file, which is used alone.
+    /// Custom rules: a directory extends the built-in rules, and a file replaces them.
     #[arg(long, value_name = "FILE|DIR")]
     rules: Option<PathBuf>,
 }

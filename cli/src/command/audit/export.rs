@@ -37,21 +37,21 @@ const LEAVES_MAX: u64 = 400_000;
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// The file to write.
+    /// Output file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Leaves since then: 24h, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
+    /// Export events since this time, such as 24h, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME")]
     since: DateOrAge,
-    /// Leaves before then (default: now).
+    /// Export events before this time (default: now).
     #[arg(long, value_name = "TIME")]
     until: Option<DateOrAge>,
-    /// Configuration file of the server (default: where `mintmark init` puts it).
+    /// Server configuration file (default: the one written by `mintmark init`).
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
     log_args: LogArgs,
-    /// The incident that it is about, as a document.
+    /// The incident document to include, if any.
     #[arg(skip)]
     incident: Option<Vec<u8>>,
 }

@@ -15,10 +15,10 @@ use crate::consistency::ConsistencyArgs;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// Flags of commands that read a log, by default that of the cluster.
+/// Flags of commands that read an audit log, by default the cluster's.
 #[derive(Debug, Default, Args)]
 pub struct LogArgs {
-    /// Folder or URL of a copy of the log (default: the log of the server).
+    /// Directory or URL of a copy of the log (default: the server's log).
     #[arg(long, value_name = "DIR|URL")]
     source: Option<String>,
     #[command(flatten)]
@@ -27,13 +27,13 @@ pub struct LogArgs {
     consistency: ConsistencyArgs,
 }
 
-/// Flags that say which keys to trust.
+/// Flags that specify the trusted keys.
 #[derive(Debug, Default, Args)]
 pub struct LogKeyArgs {
-    /// Public key of the log, as `mintmark audit verify` prints it on a server.
+    /// Public key of the log, as printed by `mintmark audit verify` on a server.
     #[arg(long, value_name = "KEY")]
     pub vkey: Option<String>,
-    /// Certificates that vouch for the web server, in PEM (default: those that this machine trusts).
+    /// PEM file of CA certificates for verifying the web server (default: the system trust store).
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
 }

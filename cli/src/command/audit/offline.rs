@@ -35,26 +35,25 @@ pub const INCIDENT_REPORT_KIND: &str = "incident";
 /// What a proof begins with.
 const PROOF_PREFIX: &[u8] = b"c2sp.org/tlog-proof";
 
-/// Flags for what is checked away from the cluster.
+/// Flags for offline verification.
 #[derive(Debug, Args)]
 pub struct OfflineArgs {
-    /// What to check: a proof, exported evidence, a folder with a copy of the log, or its URL (default: the log of the
-    /// server).
+    /// Proof, exported evidence, or directory or URL of a log copy to verify (default: the server's log).
     #[arg(value_name = "FILE|DIR|URL")]
     pub source: Option<String>,
-    /// The SVID that a proof has to be about.
+    /// Require the proof to be for this SVID.
     #[arg(long, value_name = "FILE", requires = "source")]
     svid: Option<PathBuf>,
-    /// Check that the log continues from the checkpoint in this file, then save the new one there.
+    /// Verify that the log extends the checkpoint in this file, then save the new checkpoint to it.
     #[arg(long, value_name = "FILE", requires = "source")]
     seen: Option<PathBuf>,
-    /// Number of the first leaf to check (default: 0).
+    /// Index of the first event to verify (default: 0).
     #[arg(long, value_name = "INDEX", requires = "source")]
     from: Option<u64>,
-    /// Check at most this many leaves.
+    /// Maximum number of events to verify.
     #[arg(long, value_name = "COUNT", requires = "source", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Print the leaves that were checked.
+    /// Print the verified events.
     #[arg(long, requires = "source")]
     print: bool,
 }

@@ -36,7 +36,7 @@ const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct ProveArgs {
-    /// The SVID: a certificate in PEM or DER, or a token.
+    /// File containing the SVID: a PEM or DER certificate, or a JWT.
     #[arg(value_name = "SVID")]
     svid: PathBuf,
     #[command(flatten)]

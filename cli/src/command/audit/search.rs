@@ -58,40 +58,40 @@ pub const CHANGE_ACTIONS: [&str; 29] = [
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// Only leaves about this SPIFFE ID: its SVIDs, its entries, what it did.
+    /// Filter by SPIFFE ID, matching its SVIDs, its entries and its actions.
     #[arg(long, value_name = "ID")]
     spiffe_id: Option<String>,
-    /// Only the leaf of the certificate with this serial number, in hexadecimal as other programs print it.
+    /// Filter by certificate serial number, in hexadecimal.
     #[arg(long, value_name = "SERIAL", value_parser = Serial::parse)]
     serial: Option<Serial>,
-    /// Only leaves about this agent: itself, and the SVIDs that it got for workloads.
+    /// Filter by agent, including the SVIDs issued to it for workloads.
     #[arg(long, value_name = "ID")]
     agent: Option<String>,
-    /// Only leaves about this registration entry: its changes, and the SVIDs that it gave.
+    /// Filter by registration entry, matching changes to it and SVIDs issued for it.
     #[arg(long, value_name = "ENTRY_ID")]
     entry: Option<String>,
-    /// Only what this actor did: a SPIFFE ID, local for the server's private socket, or server/NUMBER.
+    /// Filter by actor: a SPIFFE ID, local for the server's admin socket, or server/NUMBER.
     #[arg(long, value_name = "ACTOR")]
     actor: Option<String>,
-    /// Only this kind of event, such as x509.issue, or entry.* for all that begin with `entry.`. Can be repeated.
+    /// Filter by action, such as x509.issue, or entry.* for all actions that start with `entry.`. Can be repeated.
     #[arg(long = "action", value_name = "ACTION", value_parser = action)]
     actions: Vec<String>,
-    /// Only what somebody changed, and no issued SVIDs.
+    /// Show only administrative changes, excluding SVID issuance.
     #[arg(long, conflicts_with = "actions")]
     changes: bool,
-    /// Only what was refused.
+    /// Show only denied requests.
     #[arg(long)]
     denied: bool,
-    /// Only leaves since then: 24h, a date such as 2027-01-31, or 2027-01-31T18:00:00Z.
+    /// Show events since this time, such as 24h, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME")]
     since: Option<DateOrAge>,
-    /// Only leaves before then, in the same forms.
+    /// Show events before this time, in the same formats as --since.
     #[arg(long, value_name = "TIME")]
     until: Option<DateOrAge>,
-    /// Stop after this many leaves.
+    /// Stop after this many events.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Only the last leaves that match, at most this many.
+    /// Show only the most recent matching events, up to this many.
     #[arg(long, value_name = "COUNT", conflicts_with = "limit", value_parser = clap::value_parser!(u64).range(1..))]
     latest: Option<u64>,
     #[command(flatten)]

@@ -29,10 +29,10 @@ const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, Args)]
 pub struct WhoHeldArgs {
-    /// The identity whose holders are listed.
+    /// Identity to look up.
     #[arg(value_name = "SPIFFE_ID")]
     spiffe_id: SpiffeId,
-    /// When: 24h for that long ago, a date such as 2027-01-31, or 2027-01-31T18:00:00Z (default: now).
+    /// Point in time, such as 24h (ago), 2027-01-31 or 2027-01-31T18:00:00Z (default: now).
     #[arg(long, value_name = "TIME")]
     at: Option<DateOrAge>,
     #[command(flatten)]

@@ -16,11 +16,11 @@ use super::signed_log::tampered_log_error;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// Flags about witnesses.
+/// Flags for verifying witness cosignatures.
 #[derive(Debug, Args)]
 pub struct WitnessPolicyArgs {
-    /// File that says which witnesses must have cosigned the checkpoint (C2SP tlog-policy). If it names one log, --vkey can
-    /// be omitted.
+    /// C2SP tlog-policy file specifying which witnesses must have cosigned the checkpoint. If it names exactly one log,
+    /// --vkey can be omitted.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
 }

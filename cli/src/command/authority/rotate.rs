@@ -33,36 +33,36 @@ const FAILURES_MAX: u32 = 60;
 /// Parties that a line names.
 const NAMED_MAX: usize = 3;
 
-/// What to replace, or what to do with the replacement that runs.
+/// Arguments of `mintmark authority rotate`.
 #[derive(Debug, Args)]
 pub struct RotateArgs {
-    /// Which authorities to replace.
+    /// Authorities to rotate.
     #[arg(long, value_enum, default_value_t = AuthorityKindsArg::All)]
     kind: AuthorityKindsArg,
-    /// Leave the old authorities in the bundle until everything that they signed has expired, instead of tainting
-    /// and revoking them.
+    /// Keep the old authorities in the bundle until everything they signed has expired, instead of tainting and
+    /// revoking them.
     #[arg(long)]
     keep_old: bool,
-    /// Show the progress until the end.
+    /// Show progress until the rotation finishes.
     #[arg(long)]
     wait: bool,
-    /// Only show how far the current or last rotation has got.
+    /// Show the status of the current or most recent rotation, without starting one.
     #[arg(long, conflicts_with_all = ["kind", "keep_old", "pause", "abort"])]
     status: bool,
-    /// Pause the rotation. To continue, run the command that started it again.
+    /// Pause the rotation. To resume, repeat the command that started it.
     #[arg(long, conflicts_with_all = ["kind", "keep_old", "wait", "abort"])]
     pause: bool,
-    /// Stop the rotation where it is.
+    /// Abort the rotation without undoing completed steps.
     #[arg(long, conflicts_with_all = ["kind", "keep_old", "wait"])]
     abort: bool,
 }
 
-/// Which authorities.
+/// The kinds of authority to rotate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum AuthorityKindsArg {
-    /// The one that signs X.509-SVIDs.
+    /// The X.509 authority.
     X509,
-    /// The one that signs JWT-SVIDs.
+    /// The JWT authority.
     Jwt,
     /// Both X.509 and JWT authorities.
     All,

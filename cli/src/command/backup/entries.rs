@@ -12,12 +12,12 @@ use crate::command::entry::export;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Which entries are printed.
+/// Arguments of `mintmark backup entries`.
 #[derive(Debug, Args)]
 pub struct EntriesArgs {
     #[command(flatten)]
     opening: BackupFileArgs,
-    /// Leave out entries that are in this file, such as those that `mintmark entry export` printed.
+    /// Exclude the entries in this file, such as the output of `mintmark entry export`.
     #[arg(long, value_name = "FILE")]
     except: Option<PathBuf>,
 }

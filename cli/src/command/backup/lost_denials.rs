@@ -17,30 +17,30 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
-/// What happened after the copy that a cluster goes on from.
+/// Flags for reapplying denials made after the state from which a cluster is restored.
 #[derive(Debug, Args)]
 pub struct LostDenialsArgs {
     #[command(flatten)]
     evidence: Evidence,
-    /// Do not apply these again, such as deletions that were a mistake. Can be a list.
+    /// Comma-separated kinds of change not to reapply, such as accidental deletions.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = kinds())]
     skip: Vec<DenialKind>,
-    /// Skip them only if they were made at this time or later: 24h, 2027-01-31, or 2027-01-31T18:00:00Z.
+    /// Limit --skip to changes made at or after this time, such as 24h, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", requires = "skip")]
     since: Option<DateOrAge>,
-    /// Show how many changes of each kind would be applied again, and do nothing.
+    /// Show how many changes of each kind would be reapplied, without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Sources of information about the lost time.
+/// The source of the denials to reapply.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Evidence {
-    /// Copy of the audit log, from which bans, evictions, deletions and revocations are applied again.
+    /// Copy of the audit log from which to reapply bans, evictions, deletions and revocations.
     #[arg(long, value_name = "FILE")]
     audit: Option<PathBuf>,
-    /// Continue without a copy of the audit log. Agents that were banned since then can return. API keys are revoked.
+    /// Continue without a copy of the audit log. Agents whose bans were lost can rejoin. API keys are revoked.
     #[arg(long)]
     accept_lost_denials: bool,
 }

@@ -16,18 +16,18 @@ use crate::context::{Context, decode_text};
 use crate::failure::{Exit, Failure};
 use crate::time_format::format_unix_millis;
 
-/// A backup, and the key that opens it.
+/// A backup file and its decryption key.
 #[derive(Debug, Args)]
 pub struct BackupFileArgs {
-    /// A file that `mintmark backup create` or a server wrote.
+    /// Backup file, written by `mintmark backup create` or by a server.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// File with the secret key.
+    /// File containing the private key that decrypts the backup.
     #[arg(long, value_name = "FILE")]
     identity: PathBuf,
     #[command(flatten)]
     passphrase: PassphraseFileArgs,
-    /// Hash of the trust-domain key that must have sealed it, as `mintmark cluster status` shows it.
+    /// Require the backup to be sealed by the trust domain key with this hash, as shown by `mintmark cluster status`.
     #[arg(long, value_name = "HEX", value_parser = parse_pin)]
     pin: Option<TrustDomainKeyPin>,
 }

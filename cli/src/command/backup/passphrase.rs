@@ -14,21 +14,21 @@ use crate::hidden_input::prompt_hidden;
 /// Longest passphrase in bytes.
 const LENGTH_MAX: usize = 1024;
 
-/// Where the passphrase of a key comes from.
+/// The source of a key's passphrase.
 #[derive(Debug, Args)]
 pub struct PassphraseFileArgs {
-    /// File with the passphrase of the key, if it has one. Without it, the command asks.
+    /// Read the key's passphrase from a file (default: prompt if the key is encrypted).
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
 }
 
-/// How a new key is protected.
+/// Passphrase options for a new key.
 #[derive(Debug, Args)]
 pub struct NewPassphraseArgs {
-    /// Protect the key with a passphrase, and ask for it. `age` opens it too.
+    /// Prompt for a passphrase and encrypt the key with it. The file is compatible with `age`.
     #[arg(long)]
     passphrase: bool,
-    /// The same with the passphrase in this file.
+    /// Encrypt the key with the passphrase in this file.
     #[arg(long, value_name = "FILE", conflicts_with = "passphrase")]
     passphrase_file: Option<PathBuf>,
 }

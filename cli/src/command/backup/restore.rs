@@ -19,7 +19,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 use crate::stopped_server::{add_systemd_credential, give_files_to_service_user};
 
-/// What is restored, and where.
+/// Arguments of `mintmark backup restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct RestoreArgs {
     /// Configuration file of the new server.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// What is known of the time after the backup.
+    /// Handling of denials made after the backup.
     #[command(flatten)]
     lost: LostDenialsArgs,
     /// Restore even if a server of this cluster is still running.

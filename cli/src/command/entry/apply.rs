@@ -31,10 +31,10 @@ const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// Identifiers in the line that deletes entries.
 const NAMED_MAX: usize = 10;
 
-/// Which entries there have to be.
+/// Flags that specify the desired entries.
 #[derive(Debug, Args)]
 pub struct EntryFilesArgs {
-    /// YAML or JSON file, directory with such files, or - for standard input. Can be repeated.
+    /// YAML or JSON file, directory of such files, or - for standard input. Can be repeated.
     #[arg(
         short,
         long = "file",
@@ -42,26 +42,27 @@ pub struct EntryFilesArgs {
         required_unless_present = "unflagged_files"
     )]
     files: Vec<PathBuf>,
-    /// The same without the flag, which is easily forgotten.
+    /// Positional form of --file, since the flag is easy to forget.
     #[arg(value_name = "FILE|DIR", hide = true)]
     unflagged_files: Vec<PathBuf>,
     /// Also delete entries that are not in the files, except those created by join tokens or by `mintmark dev`.
     #[arg(long)]
     prune: bool,
-    /// Let --prune delete only entries with SPIFFE IDs in this scope, such as /acme.
+    /// Limit --prune to entries whose SPIFFE ID is in this scope, such as /acme.
     #[arg(long, value_name = "SCOPE", requires = "prune")]
     prune_scope: Option<Scope>,
 }
 
-/// `entry apply`.
+/// Arguments of `mintmark entry apply`.
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
     #[command(flatten)]
     entry_files_args: EntryFilesArgs,
-    /// Let --prune delete up to so many entries (default: 10, or a quarter of those that it may delete if that is more).
+    /// Maximum number of entries that --prune may delete (default: 10 or a quarter of the eligible entries, whichever
+    /// is greater).
     #[arg(long, value_name = "NUMBER", requires = "prune")]
     prune_max: Option<usize>,
-    /// Only show what would change.
+    /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
 }

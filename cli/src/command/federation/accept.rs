@@ -29,39 +29,39 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::shell::quote;
 
-/// How the server at a URL shows who it is.
+/// The authentication profile of a bundle endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EndpointProfileArg {
-    /// By a certificate that browsers accept.
+    /// Authenticate the endpoint with a Web PKI certificate.
     #[value(name = "https_web")]
     HttpsWeb,
-    /// By an X.509-SVID of its trust domain.
+    /// Authenticate the endpoint with an X.509-SVID from its trust domain.
     #[value(name = "https_spiffe")]
     HttpsSpiffe,
 }
 
-/// Whom to federate with, and where its bundle is.
+/// Arguments of `mintmark federation accept`.
 #[derive(Debug, Args)]
 pub struct AcceptArgs {
-    /// Name of the other trust domain.
+    /// Trust domain to federate with.
     pub trust_domain: TrustDomain,
-    /// Where its bundle is fetched.
+    /// URL of its bundle endpoint.
     #[arg(long, value_name = "URL", requires = "profile")]
     url: Option<EndpointUrl>,
-    /// How the server at the URL shows who it is.
+    /// Authentication profile of the bundle endpoint.
     #[arg(long, value_enum, requires = "url")]
     profile: Option<EndpointProfileArg>,
-    /// For https_spiffe: SPIFFE ID of that server.
+    /// SPIFFE ID of the bundle endpoint, for https_spiffe.
     #[arg(
         long,
         value_name = "SPIFFE_ID",
         required_if_eq("profile", "https_spiffe")
     )]
     endpoint_id: Option<String>,
-    /// For https_spiffe: certificates by which the server is recognised the first time, as an invitation has them.
+    /// CA certificates from an invitation, used to authenticate an https_spiffe endpoint on first contact.
     #[arg(long, value_name = "BASE64,…", value_delimiter = ',')]
     authorities: Vec<String>,
-    /// File with the bundle: PEM certificates, or a SPIFFE bundle document.
+    /// Bundle file, containing PEM certificates or a SPIFFE bundle document.
     #[arg(
         long,
         value_name = "FILE",

@@ -20,7 +20,7 @@ use crate::failure::{Exit, Failure};
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Selector that an operator must have, such as oidc:group:acme-leads. Repeat the flag to require several.
+    /// Selector that an operator must match, such as oidc:group:acme-leads. Repeat to require several.
     #[arg(
         long,
         value_name = "SELECTOR",
@@ -28,22 +28,22 @@ pub struct CreateArgs {
         conflicts_with = "file"
     )]
     who: Vec<Selector>,
-    /// The role: admin, security, tenant, developer or auditor.
+    /// Role to grant: admin, security, tenant, developer or auditor.
     #[arg(long, required_unless_present = "file", conflicts_with = "file")]
     role: Option<OperatorRole>,
-    /// Where the role of a tenant or developer applies: a prefix of SPIFFE ID paths, such as /acme. / is everywhere.
+    /// Scope of a tenant or developer role, as a SPIFFE ID path prefix such as /acme. Use / for the whole trust domain.
     #[arg(long, value_name = "PATH", conflicts_with = "file")]
     scope: Option<Scope>,
-    /// When it ends: 8h, 90d or a date.
+    /// When the grant expires, as a duration such as 8h or 90d, or a date.
     #[arg(long, value_name = "END", conflicts_with = "file")]
     until: Option<EndTime>,
-    /// When it lapses unless somebody confirms it: 90d or a date.
+    /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
     #[arg(long, value_name = "END", conflicts_with = "file")]
     review_by: Option<EndTime>,
-    /// Reason, such as a ticket number. Do not name anybody: it is stored unencrypted.
+    /// Justification, such as a ticket number. Stored unencrypted, so do not include personal names.
     #[arg(long, value_name = "TEXT", default_value = "", conflicts_with = "file")]
     basis: String,
-    /// TOML file with grants, or - for standard input.
+    /// Read grants from a TOML file, or - for standard input.
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
 }

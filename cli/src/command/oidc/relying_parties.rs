@@ -11,7 +11,7 @@ pub const GOOGLE_SUBJECT_BYTES_MAX: usize = 127;
 /// A service that can trust JWT-SVIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RelyingParty {
-    /// Amazon Web Services: a role of IAM.
+    /// Amazon Web Services: an IAM role.
     Aws,
     /// Google Cloud: workload identity federation.
     Gcp,
@@ -21,7 +21,7 @@ pub enum RelyingParty {
     Openbao,
     /// Keycloak: a client without a secret.
     Keycloak,
-    /// The API server of a Kubernetes cluster.
+    /// A Kubernetes API server.
     Kubernetes,
     /// OpenAI: workload identity.
     Openai,

@@ -25,7 +25,7 @@ use crate::output::print_note;
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The report, in HTML or JSON.
+    /// Report file, in HTML or JSON.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]

@@ -38,23 +38,23 @@ const TOKEN_HEADER: &str = "x-vault-token";
 /// The shortest pause between renewals.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How OpenBao or Vault is reached.
+/// Flags for connecting to OpenBao or Vault.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "OpenBao or Vault")]
 pub struct OpenBaoArgs {
-    /// Address of the server.
+    /// Server URL.
     #[arg(long, value_name = "URL", env = "BAO_ADDR")]
     bao_address: Option<WebAddress>,
-    /// PEM file with the authority of the server (default: those that the machine trusts).
+    /// PEM file of CA certificates for verifying the server (default: the system trust store).
     #[arg(long, value_name = "FILE", env = "BAO_CACERT")]
     bao_ca: Option<PathBuf>,
-    /// Where the server trusts this cluster, as `mintmark oidc setup openbao` configures it.
+    /// Mount path of the auth method that trusts this cluster, as configured by `mintmark oidc setup openbao`.
     #[arg(long, value_name = "PATH", default_value = "spiffe")]
     bao_mount: String,
-    /// Role to log in with (default: the path of the SPIFFE ID, such as shop-web for /shop/web).
+    /// Role to log in with (default: derived from the SPIFFE ID path, such as shop-web for /shop/web).
     #[arg(long, value_name = "NAME")]
     bao_role: Option<String>,
-    /// Audience that the role asks for.
+    /// Audience required by the role.
     #[arg(long, value_name = "AUDIENCE", default_value = "openbao")]
     bao_audience: String,
 }

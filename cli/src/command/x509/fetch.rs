@@ -41,20 +41,20 @@ struct FetchedSvidDocument {
 
 #[derive(Debug, Args)]
 pub struct FetchArgs {
-    /// Write certificate, key and bundle of each identity to this directory, and remove the files of
-    /// identities that are gone.
+    /// Write each identity's certificate, key and bundle to this directory, and remove the files of identities no
+    /// longer issued.
     #[arg(long, value_name = "DIR")]
     write: Option<PathBuf>,
-    /// Keep running, and print (and write) every renewal.
+    /// Keep running and print each renewal. With --write, also update the files.
     #[arg(long)]
     watch: bool,
-    /// Only this identity. Its files are svid.pem, svid.key and bundle.pem, without a number.
+    /// Fetch only this identity. Its files are not numbered: svid.pem, svid.key and bundle.pem.
     #[arg(long, value_name = "ID", conflicts_with = "hint")]
     spiffe_id: Option<SpiffeId>,
-    /// Only the identity with this hint. Its files have no number either.
+    /// Fetch only the identity with this hint. Its files are not numbered.
     #[arg(long)]
     hint: Option<String>,
-    /// Command to run in a shell when the files were replaced. It finds them in $MINTMARK_EXPORT_DIR.
+    /// Shell command to run after the files are updated. $MINTMARK_EXPORT_DIR is set to their directory.
     #[arg(long, value_name = "CMD", requires_all = ["write", "watch"])]
     on_renew: Option<String>,
 }
