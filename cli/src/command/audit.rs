@@ -1,4 +1,4 @@
-//! `mintmark audit`: the log of everything that was issued, denied and changed.
+//! `mintmark audit`: reads and verifies the log of issuances, denials and changes.
 
 use clap::{Args, Subcommand};
 use mintmark_consensus::store::erased::stored_hash;
@@ -161,7 +161,7 @@ pub struct TailArgs {
 }
 
 impl TailArgs {
-    /// Where to begin, and where to end.
+    /// Builds the request for the range selected by the flags.
     fn range(&self) -> wire::TailRequest {
         let before_the_end = match self.limit {
             Some(_) if self.follow => 0,
@@ -186,10 +186,9 @@ impl TailArgs {
     }
 }
 
-/// Leaves shown by `tail` that is not told how many.
+/// Number of events that `tail` prints by default.
 const DEFAULT_TAIL_LEAVES: u64 = 20;
 
-/// Runs `mintmark audit …`.
 pub async fn run(command: AuditCommand, context: &Context) -> Result<(), Failure> {
     match command {
         AuditCommand::Tail(args) => {
@@ -221,13 +220,13 @@ pub async fn run(command: AuditCommand, context: &Context) -> Result<(), Failure
     }
 }
 
-/// The log of a server.
+/// Connects to a server's audit service.
 async fn connect(context: &Context) -> Result<Client, Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     Ok(audit_client(&channel))
 }
 
-/// The same by a channel that there is.
+/// Creates an audit client on an existing channel.
 pub fn audit_client(channel: &Channel) -> AuditClient<Channel> {
     AuditClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
@@ -269,8 +268,8 @@ struct Verification {
     witnesses: Option<Vec<Cosigner>>,
 }
 
-/// Recomputes the tree from all leaves, and compares it with the checkpoint's signature and root and
-/// with what the server says of itself.
+/// Recomputes the tree from all leaves, and checks it against the signed checkpoint and the root reported by the
+/// server.
 async fn verify(
     mut client: Client,
     vkey: Option<String>,
@@ -284,8 +283,7 @@ async fn verify(
             client.get_checkpoint(asked)
         })
         .await?;
-    // Asked after the checkpoint, so that the log is at least as long, and of the same server, so that
-    // it is as fresh.
+    // Query after the checkpoint so that the log is at least as long, and on the same server so that it is as fresh.
     let info = send_request(
         "read the log",
         client.get_log_info(wire::GetLogInfoRequest {}),
@@ -325,7 +323,7 @@ async fn verify(
     verification.report(context)
 }
 
-/// The tree as the leaves give it, and as the hashes recorded beside them give it.
+/// Two trees: one computed from the leaves, and one from the hashes stored with them.
 struct RebuiltTrees {
     leaves: Frontier,
     recorded: Frontier,
@@ -381,7 +379,7 @@ impl RebuiltTrees {
         leaf::read_leaf_at(index, leaf).map_err(|e| {
             broken(&format!("leaf {index} breaks the log")).with_reason(e.to_string())
         })?;
-        // Of some leaves only the hash is left.
+        // Only the hash remains of an erased leaf.
         let hash = stored_hash(leaf);
         let recorded = recorded
             .and_then(|h| Hash::try_from(h.as_slice()).ok())
@@ -394,8 +392,8 @@ impl RebuiltTrees {
         Ok(())
     }
 
-    /// Compares with a root. Where the recorded hashes lead to it and the leaves do not, the first
-    /// leaf that differs from its hash is the one that was altered.
+    /// Compares the tree with a root. If the stored hashes match the root but the leaves do not, the first leaf that
+    /// differs from its stored hash is reported as altered.
     fn compare(&self, whose: &str, root: &[u8]) -> Result<(), Failure> {
         let computed = self.leaves.root();
         if computed.as_slice() == root {
@@ -449,7 +447,7 @@ impl Verification {
     }
 }
 
-/// Who has a role in a scope gets the leaves of that scope, which is no fault of the log.
+/// The error for a caller with a scoped role, who sees only part of the log. It does not indicate tampering.
 fn partial() -> Failure {
     Failure::new("MM-3603", Exit::Denied, "you see only a part of the log")
 }

@@ -1,8 +1,7 @@
-//! `mintmark incident`: the deadlines, the notes and the evidence of an incident.
+//! `mintmark incident`: tracks the deadlines, notes and evidence of an incident.
 //!
-//! Always: the cluster keeps time, text and proof; people tell authorities and those concerned.
-//!
-//! Not here: the rules of an incident (`state::incidents`), and the form of evidence (`super::audit`).
+//! The cluster only keeps the records; operators must notify regulators and affected people themselves. The rules are
+//! in `state::incidents`, and the evidence format is in `super::audit`.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -29,7 +28,7 @@ mod document;
 
 use document::IncidentDocument;
 
-/// Evidence begins so long before somebody noticed the incident.
+/// How long before detection the evidence starts by default.
 const EVIDENCE_LOOKBACK: Duration = Duration::from_hours(24);
 
 /// Subcommands of `mintmark incident`.
@@ -145,10 +144,10 @@ impl From<DutyArg> for NotificationDuty {
     }
 }
 
-/// When somebody noticed something.
+/// The time at which an incident was detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DetectionTime {
-    /// Seconds after midnight: the last time that it was so late.
+    /// The most recent occurrence of this time of day.
     SecondsAfterMidnight(i64),
     DateOrAge(DateOrAge),
 }
@@ -191,7 +190,6 @@ impl DetectionTime {
     }
 }
 
-/// Runs `mintmark incident …`.
 pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client =
@@ -295,7 +293,7 @@ async fn find(client: &mut ComplianceClient<Channel>, number: u64) -> Result<Inc
     })
 }
 
-/// The log gets the hash of the document first, so that it vouches for that as well.
+/// Exports the evidence, after recording the incident document's hash in the log so that it can be verified too.
 async fn export(
     args: ExportArgs,
     incident: &Incident,
@@ -316,7 +314,7 @@ async fn export(
     let mut prover = LogProver::connect(channel).await?;
     let recorded = prover.record_report(INCIDENT_REPORT_KIND, &text).await?;
     let recorded_at = Leaf::decode(recorded.extra.as_slice()).map_or(0, |leaf| leaf.time_ms);
-    // The clock of the server may be ahead.
+    // The server's clock may be ahead.
     let after = Timestamp::from_unix_millis(recorded_at.saturating_add(1));
     let evidence = IncidentExport {
         output_path: args.file,

@@ -1,9 +1,8 @@
-//! `mintmark report`: what the cluster shows of the controls that auditors ask about.
+//! `mintmark report`: reports the cluster's evidence for the controls that auditors examine.
 //!
-//! Always: a report in a file is sealed: its hash is a leaf of the audit log, whose proof it carries. Nothing in it is a
-//! score, because software cannot tell how good an organisation is.
-//!
-//! Not here: the controls (`controls.toml`), what is counted (`leaf_queries`, `state_queries`), and the seal.
+//! A report file is sealed: its hash is recorded in the audit log, and the file carries the inclusion proof. Reports
+//! contain no scores, because software cannot assess an organization. The controls are in `controls.toml`, and the
+//! queries in `leaf_queries` and `state_queries`.
 
 use clap::{Args, Subcommand};
 use mintmark_identity::clock::Timestamp;
@@ -72,7 +71,7 @@ The exit code is 8 if a single character was changed.")]
 }
 
 impl ReportCommand {
-    /// Whether it has this format, which no other command has.
+    /// Returns true if the command supports this report-only output format.
     pub fn supports_format(&self, format: &str) -> bool {
         match self {
             Self::Crypto => format == "cyclonedx",
@@ -101,7 +100,6 @@ pub struct ReportArgs {
     until: Option<DateOrAge>,
 }
 
-/// Runs `mintmark report …`.
 pub async fn run(command: ReportCommand, context: &Context) -> Result<(), Failure> {
     let (kind, args) = match command {
         ReportCommand::Soc2(args) => ("soc2", args),
@@ -155,7 +153,7 @@ async fn report(
         .print_raw(&form.embed_proof(content, &proof)?)
 }
 
-/// Reads each leaf of the time once.
+/// Runs all queries in one pass over the events of the period.
 async fn count_leaves(
     times: std::ops::Range<Timestamp>,
     context: &Context,

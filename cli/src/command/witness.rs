@@ -1,8 +1,7 @@
-//! `mintmark witness`: confirming that the audit logs of others only grow.
+//! `mintmark witness`: runs a witness that verifies that other clusters' audit logs are append-only.
 //!
-//! Always: one process for each folder, for two that know different checkpoints could cosign two histories.
-//!
-//! Not here: what a witness remembers (`witness_store`), and what it answers (`cosigner`).
+//! Only one process may use a directory, because two with different checkpoints could cosign conflicting histories. See
+//! `witness_store` for the state and `cosigner` for the protocol.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,7 +29,7 @@ mod witness_store;
 use cosigner::CosignerService;
 use witness_store::WitnessStore;
 
-/// How long requests may still run when the witness ends.
+/// How long in-flight requests may run during shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Subcommands of `mintmark witness`.
@@ -70,7 +69,7 @@ pub struct RunArgs {
     url: Option<String>,
 }
 
-/// How a witness writes its log.
+/// The logging configuration of a witness.
 struct Logging;
 
 impl DaemonConfig for Logging {
@@ -87,19 +86,18 @@ impl DaemonConfig for Logging {
     }
 }
 
-/// What the operators of logs need.
+/// The details that log operators need to use this witness.
 #[derive(Debug, Serialize)]
 struct WitnessDocument {
     vkey: String,
-    /// The line for a policy.
+    /// The line to add to a witness policy.
     policy: String,
-    /// The same with the key of ML-DSA-44.
+    /// The policy line for the ML-DSA-44 key.
     post_quantum_policy: String,
     listen: String,
     logs: Vec<String>,
 }
 
-/// Runs `mintmark witness …`.
 pub async fn run(command: WitnessCommand, context: &Context) -> Result<(), Failure> {
     let WitnessCommand::Run(args) = command;
     let logs = keys_by_log(&args.logs)?;
@@ -130,7 +128,7 @@ pub async fn run(command: WitnessCommand, context: &Context) -> Result<(), Failu
     ended.map_err(|panic| Failure::from_daemon_error("MM-3016", &panic))
 }
 
-/// Serves until a signal asks the process to end.
+/// Serves requests until a shutdown signal arrives.
 async fn serve(
     server: HttpServer,
     listener: Box<dyn Listener>,
@@ -155,7 +153,7 @@ async fn serve(
     ended
 }
 
-/// The keys of each log. One may have several, while it changes them.
+/// Groups keys by log. A log may have several during key rotation.
 fn keys_by_log(given: &[String]) -> Result<BTreeMap<String, Vec<NoteVerifier>>, Failure> {
     let mut logs: BTreeMap<String, Vec<NoteVerifier>> = BTreeMap::new();
     for vkey in given {

@@ -1,7 +1,7 @@
-//! Some files as one: a tar archive (POSIX ustar).
+//! Deterministic tar archives (POSIX ustar).
 //!
-//! Always: the same files give the same bytes, and no other bytes are read. So an archive has no byte that could be
-//! changed without a trace, and any `tar` can unpack it.
+//! The same files always produce the same bytes, and the reader rejects any other encoding. No byte can therefore be
+//! changed undetected, and any `tar` can unpack the archive.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,22 @@ use thiserror::Error;
 pub type FilesByName = BTreeMap<String, Vec<u8>>;
 
 const BLOCK: usize = 512;
-/// Where a header has the length of its file.
+/// Position of the file size in a header.
 const HEADER_SIZE_FIELD: std::ops::Range<usize> = 124..136;
 const NAME_MAX: usize = 100;
 
-/// Bytes that are not an archive of this kind.
+/// An error reading an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ArchiveError {
-    /// It ends too early, or holds something else than files.
+    /// The archive is truncated, or contains something other than files.
     #[error("it is not a complete archive")]
     Damaged,
-    /// Its files would have been written in another way.
+    /// The archive is not the canonical encoding of its files.
     #[error("a byte outside its files was changed")]
     MetadataModified,
 }
 
-/// Writes files as an archive. Names are short, and of ours.
+/// Encodes files as an archive. Names must be short and trusted.
 pub fn write_archive(files: &FilesByName) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, content) in files {
@@ -61,12 +61,12 @@ fn header(name: &str, length: usize) -> Vec<u8> {
         header.resize(BLOCK, 0);
         header
     };
-    // The checksum counts its own field as spaces.
+    // The checksum treats its own field as spaces.
     let sum: u32 = fields("        ").iter().map(|byte| u32::from(*byte)).sum();
     fields(&format!("{sum:06o}\0 "))
 }
 
-/// Reads an archive that [`write()`] wrote.
+/// Reads an archive produced by [`write_archive`].
 pub fn read_archive(bytes: &[u8]) -> Result<FilesByName, ArchiveError> {
     let mut files = FilesByName::new();
     let mut rest = bytes;

@@ -1,9 +1,7 @@
-//! `audit copy`: the log as files, which any web server can show.
+//! `audit copy`: mirrors the log as static files in the C2SP tlog-tiles layout.
 //!
-//! Always: the paths are those of C2SP tlog-tiles. What is written was checked, never changes, and is there before the
-//! checkpoint that vouches for it; so a copy that broke off is a copy of the log as it was, and the next run goes on.
-//!
-//! Not here: where the log comes from (`log_source`).
+//! Tiles are verified before they are written, never change, and are written before the checkpoint that covers them. An
+//! interrupted run therefore leaves a valid older copy, which the next run extends.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,7 +44,6 @@ struct CopySummary {
     vkey: String,
 }
 
-/// Runs `audit copy`.
 pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
     let folder = LogFolder {
         disk: Arc::clone(&context.host.disk),
@@ -92,10 +89,10 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
     context.output.print_item(&document, &fields)
 }
 
-/// Where bundles of leaves are.
+/// Directory of the leaf bundles.
 const LEAF_BUNDLES_DIR: &str = "tile/entries";
 
-/// The size of the log that the folder has already. The new copy has to continue it.
+/// Verifies that the log extends the copy already in the directory, and returns the size of that copy.
 async fn check_older(
     folder: &LogFolder,
     log: &SignedLog<'_>,
@@ -130,7 +127,7 @@ struct LogCopier<'a> {
 }
 
 impl LogCopier<'_> {
-    /// Writes what is not there yet.
+    /// Writes the missing tiles.
     async fn write_tiles(&self, log: &mut SignedLog<'_>) -> Result<(), Failure> {
         let size = log.size();
         let absent: Vec<TileId> = tiles_added(0, size)
@@ -166,7 +163,7 @@ impl LogCopier<'_> {
             let level = TileLevel::Entries;
             let name = TileId { level, ..id }.to_string();
             match &stretch.leaves {
-                // Other programs hash each leaf, so a bundle with an erased one is of no use to them.
+                // Other clients hash every leaf, so they cannot use a bundle that contains an erased one.
                 Some(leaves) if !leaves.iter().any(|leaf| is_erased(leaf)) => {
                     let bundle =
                         encode_bundle(leaves).map_err(|e| tampered_log_error(e.to_string()))?;
@@ -211,7 +208,7 @@ impl LogCopier<'_> {
 
     fn write(&self, name: &str, content: &[u8]) -> Result<(), Failure> {
         let path = self.folder.path.join(name);
-        // Leaves are readable for the users whom the owner of the folder admits.
+        // Keep a copy with leaves private: the directory's owner decides who may read them.
         let mode = if self.with_leaves {
             MODE_DIRECTORY
         } else {

@@ -1,8 +1,6 @@
-//! `audit detect`: runs detection rules over the log, or over a copy of it in a file.
+//! `audit detect`: runs detection rules over the log or a copy of it in a file.
 //!
-//! Always: the rules and what they find are those of the servers.
-//!
-//! Not here: the rules (`mintmark_audit::detection`).
+//! It uses the same rules and detector as the servers (`mintmark_audit::detection`).
 
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
@@ -32,7 +30,6 @@ pub struct DetectArgs {
     rules: Option<PathBuf>,
 }
 
-/// Runs `audit detect`.
 pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
     let rules = chosen_rules(args.rules.as_deref(), context)?;
     let mut detector = SuspiciousActivityDetector::new(rules);

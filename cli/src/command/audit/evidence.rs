@@ -1,9 +1,8 @@
-//! Evidence: a part of the log in one file, with all that it takes to check and to understand it.
+//! Evidence files: a range of the log in one archive, with everything needed to verify and interpret it.
 //!
-//! Always: the log's key vouches for the leaves, and for the text of an incident. The sums vouch for everything, as long as the file itself was not
-//! exchanged: whoever gets it compares its own sum with what the sender says.
-//!
-//! Not here: the form of the file (`archive`), and what goes into it (`export`).
+//! The log's key authenticates the leaves and the incident document. The checksums cover all files, but cannot detect
+//! replacement of the whole archive, so the recipient should compare its hash with the sender's. See `archive` for the
+//! container format and `export` for the contents.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -16,41 +15,40 @@ use serde::{Deserialize, Serialize};
 use super::archive::{self, FilesByName};
 use crate::failure::{Exit, Failure};
 
-/// The file that says what the others are.
+/// The file that describes the archive's contents.
 const MANIFEST: &str = "manifest.json";
-/// The sums of all others, as `sha256sum` writes them.
+/// Checksums of all other files, in `sha256sum` format.
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
-/// The incident that it is about. The log has its hash.
+/// The incident document, whose hash is recorded in the log.
 pub const INCIDENT_FILE: &str = "incident.json";
 /// The format that this build writes and reads.
 const FORMAT: &str = "mintmark-evidence/1";
-/// Where the leaves are: bundles as in the log, in which those that were not asked for are empty.
+/// Directory of the leaf bundles in the archive. Leaves outside the exported range are empty.
 const ARCHIVE_LEAVES_DIR: &str = "leaves/";
-/// The same in the layout of a log.
+/// The corresponding directory in the log's layout.
 const LOG_LEAVES_DIR: &str = "tile/entries/";
 
-/// What the evidence is about.
+/// The log and range that an evidence file covers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EvidenceManifest {
     format: String,
     /// Name of the log.
     pub origin: String,
-    /// Its public key, to be compared with the one that its operator tells.
+    /// Public key of the log, to be compared with the one obtained from its operator.
     pub vkey: String,
-    /// The first leaf.
+    /// Index of the first leaf.
     pub from: u64,
-    /// How many there are.
+    /// Number of leaves.
     pub leaves: u64,
-    /// They were written since then,
+    /// Start of the exported period.
     pub since: String,
-    /// End of the exported time, exclusive.
+    /// End of the exported period, exclusive.
     pub until: String,
-    /// When the file was made.
+    /// When the file was created.
     pub made_at: String,
 }
 
 impl EvidenceManifest {
-    /// What is said of the leaves of a log.
     pub fn new(
         origin_and_vkey: (String, String),
         range: &Range<u64>,
@@ -70,14 +68,13 @@ impl EvidenceManifest {
     }
 }
 
-/// Files whose sums are right.
+/// The contents of an evidence file whose checksums have been verified.
 #[derive(Debug)]
 pub struct Evidence {
     manifest: EvidenceManifest,
     files: FilesByName,
 }
 
-/// The hexadecimal SHA-256 of some bytes.
 pub fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
@@ -85,13 +82,13 @@ pub fn sha256_hex(bytes: &[u8]) -> String {
 fn sums(files: &FilesByName) -> Vec<u8> {
     let mut text = String::new();
     for (name, content) in files.iter().filter(|(name, _)| *name != CHECKSUMS_FILE) {
-        // Writing to a string does not fail.
+        // Writing to a string cannot fail.
         let _ = writeln!(text, "{}  {name}", sha256_hex(content));
     }
     text.into_bytes()
 }
 
-/// The file with a manifest and these files, which are in the layout of a log.
+/// Builds an evidence file from a manifest and files in the log's layout.
 pub fn write_evidence(manifest: &EvidenceManifest, files: FilesByName) -> Result<Vec<u8>, Failure> {
     let mut files = moved(files, LOG_LEAVES_DIR, ARCHIVE_LEAVES_DIR);
     let mut text = serde_json::to_vec_pretty(manifest).map_err(|e| {
@@ -104,7 +101,7 @@ pub fn write_evidence(manifest: &EvidenceManifest, files: FilesByName) -> Result
 }
 
 impl Evidence {
-    /// Reads a file, and checks its sums.
+    /// Parses an evidence file and verifies its checksums.
     pub fn open(path: &Path, content: &[u8]) -> Result<Self, Failure> {
         let wrong = |why: String| {
             let what = format!(
@@ -133,24 +130,23 @@ impl Evidence {
         self.manifest.origin == verifier.name() && self.manifest.vkey == verifier.to_string()
     }
 
-    /// The leaves in it.
+    /// Returns the indexes of the included leaves.
     pub fn range(&self) -> Range<u64> {
         let from = self.manifest.from;
         from..from.saturating_add(self.manifest.leaves)
     }
 
-    /// The document about the incident, if there is one.
     pub fn incident_document(&self) -> Option<&str> {
         std::str::from_utf8(self.files.get(INCIDENT_FILE)?).ok()
     }
 
-    /// The files in the layout of a log.
+    /// Returns the files in the log's layout.
     pub fn into_files(self) -> FilesByName {
         moved(self.files, ARCHIVE_LEAVES_DIR, LOG_LEAVES_DIR)
     }
 }
 
-/// The same files, with those of one folder in another.
+/// Moves the files under one directory to another.
 fn moved(files: FilesByName, from: &str, to: &str) -> FilesByName {
     let place = |name: String| match name.strip_prefix(from) {
         Some(rest) => format!("{to}{rest}"),

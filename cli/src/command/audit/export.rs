@@ -1,8 +1,7 @@
-//! `audit export`: evidence about a time, in one file.
+//! `audit export`: writes the evidence for a period to one file.
 //!
-//! Always: no leaf of another time is in the file, nor a secret of the configuration.
-//!
-//! Not here: the form of the file (`evidence`).
+//! The file contains no leaves from outside the period and no secrets from the configuration. Its format is in
+//! `evidence`.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ use crate::failure::{Exit, Failure};
 use crate::installation::Installation;
 use crate::output::print_note;
 
-/// Leaves in one file: about 200 MB, which is also read as a whole.
+/// Maximum leaves per file: about 200 MB, which is read into memory at once.
 const LEAVES_MAX: u64 = 400_000;
 
 #[derive(Debug, Args)]
@@ -56,19 +55,17 @@ pub struct ExportArgs {
     incident: Option<Vec<u8>>,
 }
 
-/// What is exported about an incident.
+/// The parameters of an incident export.
 #[derive(Debug)]
 pub struct IncidentExport {
-    /// The file to write.
     pub output_path: PathBuf,
     pub since: Timestamp,
     pub until: Timestamp,
     pub config_path: Option<PathBuf>,
-    /// The incident as a document.
     pub incident_document: Vec<u8>,
 }
 
-/// Writes evidence with a document about an incident in it.
+/// Writes an evidence file that includes an incident document.
 pub async fn export_incident(evidence: IncidentExport, context: &Context) -> Result<(), Failure> {
     let args = ExportArgs {
         file: evidence.output_path,
@@ -89,7 +86,6 @@ struct ExportSummary {
     about: EvidenceManifest,
 }
 
-/// Runs `audit export`.
 pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     let now = context.now();
     let since = args.since.resolve(now);
@@ -122,7 +118,7 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     document.report(&verifier, context)
 }
 
-/// Refuses what nobody could read back.
+/// Rejects an export that would be too large to read back.
 fn check_count(count: u64) -> Result<(), Failure> {
     if count <= LEAVES_MAX {
         return Ok(());
@@ -150,7 +146,7 @@ impl ExportSummary {
     }
 }
 
-/// The checkpoint, the leaves, and the tiles between them.
+/// Collects the checkpoint, the leaves, and the tiles that link them.
 async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<FilesByName, Failure> {
     let size = log.size();
     let mut files =
@@ -176,7 +172,7 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
     .await?;
     let mut proving: Vec<TileId> = edge_tiles(size).collect();
     for leaf in tiles.map(|tile_index| tile_index.saturating_mul(TILE_WIDTH)) {
-        // The tile itself, and those above it.
+        // Include the tile and its ancestors.
         let levels = (0..=LEVEL_MAX).map(|level| level.saturating_mul(TILE_HEIGHT));
         proving.extend(levels.filter_map(|level| tile_containing_node(level, leaf >> level, size)));
     }
@@ -191,7 +187,7 @@ async fn part_of_log(log: &mut SignedLog<'_>, range: &Range<u64>) -> Result<File
     Ok(files)
 }
 
-/// The trust bundle and the configuration, which explain the leaves.
+/// Adds the trust bundle and the configuration, as context for the leaves.
 async fn add_surroundings(
     args: &ExportArgs,
     files: &mut FilesByName,

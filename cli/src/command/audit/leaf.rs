@@ -1,5 +1,4 @@
-//! A leaf of the audit log, as it is printed: for people one line, for programs the document that servers
-//! write into their copies of the log.
+//! Prints audit events, either as one human-readable line or as the document that servers write to their log copies.
 
 use mintmark_audit::document::{LeafDocument, decode_leaf_at};
 use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
@@ -10,10 +9,10 @@ use prost::Message as _;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
-/// Characters of a serial or hash in a line.
+/// Number of characters shown of a serial number or hash.
 const SHORT_HEX_CHARS: usize = 16;
 
-/// Decodes the leaf that stands at `index`; a leaf that names another place is refused.
+/// Decodes the leaf at `index`, rejecting one that claims a different index.
 pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     decode_leaf_at(index, bytes).map_err(|e| {
         let what = format!("leaf {index} cannot be read");
@@ -21,7 +20,7 @@ pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     })
 }
 
-/// Decodes a leaf that a search found, wherever it stands.
+/// Decodes a search result, accepting the index that it claims.
 pub fn decode_search_result(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     let claimed = wire::Leaf::decode(bytes).unwrap_or_default();
     read_leaf_at(claimed.index, bytes)
@@ -90,7 +89,7 @@ fn line(leaf: &wire::Leaf) -> String {
     line
 }
 
-/// Who gets the identity by an entry, or got it until now. Leaves of older formats do not say.
+/// Formats the selectors of a changed entry. Leaves in older formats do not record them.
 fn selectors(entry: &wire::EntryChange) -> String {
     let listed = entry.selectors.len();
     let count = usize::try_from(entry.selector_count).unwrap_or(usize::MAX);

@@ -1,6 +1,4 @@
-//! Finding leaves by their time.
-//!
-//! Always: leaves are in the order of time, so halving finds them.
+//! Finds leaves by time. Leaves are in chronological order, which allows a binary search.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_tlog::tile::TILE_WIDTH;
@@ -9,10 +7,10 @@ use super::leaf;
 use super::signed_log::{LeafContents, SignedLog};
 use crate::failure::Failure;
 
-/// The first leaf that is not older than `time`; the size of the log if all are.
+/// Returns the index of the first leaf at or after `time`, or the size of the log if there is none.
 pub async fn first_leaf_since(log: &mut SignedLog<'_>, time: Timestamp) -> Result<u64, Failure> {
     let (mut low, mut high) = (0, log.tile_count());
-    // Each tile is judged by its last leaf.
+    // Compare each tile by its last leaf.
     let mut first = log.size();
     while low < high {
         let middle = low.midpoint(high);

@@ -1,7 +1,6 @@
 //! Flags that select the log to read and its public key.
 //!
-//! Always: away from the cluster, the key comes from whoever runs the command. Only a server's private socket, which
-//! administrators alone can open, may say which key is the log's.
+//! When reading a copy, the user must supply the key. Only a server of the cluster is trusted to report it.
 
 use std::path::PathBuf;
 
@@ -39,12 +38,12 @@ pub struct LogKeyArgs {
 }
 
 impl LogKeyArgs {
-    /// The key that was given.
+    /// Parses `--vkey`, if given.
     pub fn verifier(&self) -> Result<Option<NoteVerifier>, Failure> {
         self.vkey.as_deref().map(parse_verifier_key).transpose()
     }
 
-    /// The key, where nobody else can say it.
+    /// Parses `--vkey`, for cases with no other trusted source for the key.
     pub fn required_verifier(&self) -> Result<NoteVerifier, Failure> {
         self.verifier()?.ok_or_else(|| {
             let what = "checking this takes the public key of the log";
@@ -55,7 +54,6 @@ impl LogKeyArgs {
     }
 }
 
-/// Reads a key.
 pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
     NoteVerifier::parse(vkey.trim()).map_err(|e| {
         Failure::new("MM-3503", Exit::Usage, "the key of the log cannot be read").with_cause(&e)
@@ -63,7 +61,7 @@ pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
 }
 
 impl LogArgs {
-    /// The log of the cluster, as its server shows it.
+    /// Selects the cluster's log, as served by its server.
     pub fn for_server_log() -> Self {
         Self {
             source: None,
@@ -75,12 +73,11 @@ impl LogArgs {
         }
     }
 
-    /// Whether it is the log of the cluster's own server.
     pub fn is_server_log(&self) -> bool {
         self.source.is_none()
     }
 
-    /// The log, and its key.
+    /// Opens the log and returns it with its verifier key.
     pub async fn open_log(&self, context: &Context) -> Result<(LogSource, NoteVerifier), Failure> {
         let given = self.key.verifier()?;
         if let Some(place) = &self.source {

@@ -1,8 +1,6 @@
-//! Where a log is read from: a server, a web server, a folder, or files that came together.
+//! Sources of a log: a server, a web server, a directory or in-memory files.
 //!
-//! Always: what comes from here is not believed yet; each answer is bounded in length.
-//!
-//! Not here: checking it (`signed_log`).
+//! Responses are bounded in size but not yet verified; `signed_log` verifies them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,36 +18,35 @@ use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// Where the checkpoint is, beside the tiles.
+/// Path of the checkpoint, relative to the root of the log.
 pub const CHECKPOINT_PATH: &str = "checkpoint";
 
-/// What stands behind the name of a bundle in a copy, in which a leaf was erased.
+/// Suffix of the marker file for a bundle that contains an erased leaf.
 pub const ERASED_SUFFIX: &str = ".erased";
 
-/// A place that has a log.
+/// A location from which a log is read.
 #[derive(Debug)]
 pub enum LogSource {
     /// A server of the cluster.
     Server(Client, Consistency),
     /// A web server.
     Web(WebLog),
-    /// A folder with the same paths.
+    /// A directory in the same layout.
     Folder(LogFolder),
     /// Files in memory, by path.
     InMemoryFiles(BTreeMap<String, Vec<u8>>),
 }
 
-/// A folder on this machine.
+/// A log in a local directory.
 #[derive(Debug, Clone)]
 pub struct LogFolder {
-    /// The machine's disk.
     pub disk: Arc<dyn Disk>,
-    /// Where the checkpoint is.
+    /// The directory that contains the checkpoint.
     pub path: PathBuf,
 }
 
 impl LogFolder {
-    /// The content of a file; `None` when there is none.
+    /// Reads a file, returning `None` if it does not exist.
     pub fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Failure> {
         let path = self.path.join(name);
         match self.disk.read(&path) {
@@ -65,14 +62,13 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new("MM-3003", Exit::Usage, what).with_cause(error)
 }
 
-/// The log has no such part there.
 pub fn missing_file_error(log_location: &str, name: &str) -> Failure {
     let what = format!("{log_location} has no {name}");
     Failure::new("MM-3504", Exit::NotFound, what)
 }
 
 impl LogSource {
-    /// The log at a URL or in a folder.
+    /// Opens the log at a URL or in a directory.
     pub fn open(
         url_or_path: &str,
         ca_file: Option<&Path>,
@@ -87,7 +83,6 @@ impl LogSource {
         }))
     }
 
-    /// What people call it.
     pub fn display_name(&self) -> String {
         match self {
             Self::Server(..) => "the server".to_owned(),
@@ -97,7 +92,7 @@ impl LogSource {
         }
     }
 
-    /// A resource of the layout by its path; `None` when it is not there, or not shown.
+    /// Fetches a resource by path, returning `None` if it is missing or not served.
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Failure> {
         match self {
             Self::Server(client, consistency) => {
@@ -122,14 +117,14 @@ impl LogSource {
         }
     }
 
-    /// The last checkpoint, a signed note.
+    /// Fetches the latest checkpoint as a signed note.
     pub async fn checkpoint(&self) -> Result<String, Failure> {
         let note = self.get(CHECKPOINT_PATH).await?;
         let note = note.ok_or_else(|| missing_file_error(&self.display_name(), CHECKPOINT_PATH))?;
         Ok(String::from_utf8_lossy(&note).into_owned())
     }
 
-    /// The hashes of a tile. Where a partial one is gone, the full one has them.
+    /// Fetches the hashes of a tile, falling back to the full tile if the partial one has been removed.
     pub async fn fetch_hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
         let tile = self.either(id).await?;
         let tile = tile.ok_or_else(|| missing_file_error(&self.display_name(), &id.to_string()))?;
@@ -137,7 +132,7 @@ impl LogSource {
         Ok(hashes.iter().take(id.width.into()).copied().collect())
     }
 
-    /// The leaves whose hashes a tile has; `None` where they are not shown.
+    /// Fetches the leaves of a tile, returning `None` if they are not served.
     pub async fn leaves(
         &self,
         tile_index: u64,
@@ -158,7 +153,7 @@ impl LogSource {
         Ok(Some(leaves.map(<[u8]>::to_vec).collect()))
     }
 
-    /// Whether the place says that leaves of this bundle are erased. What is only not there may come back.
+    /// Returns true if the source marks leaves in this bundle as erased. A bundle that is merely missing may reappear.
     pub async fn is_marked_erased(&self, entry_tile: TileId) -> Result<bool, Failure> {
         let marker = format!("{entry_tile}{ERASED_SUFFIX}");
         match self {

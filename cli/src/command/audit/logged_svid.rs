@@ -1,4 +1,4 @@
-//! An SVID, as the log knows it.
+//! Matches an SVID to the audit event that records its issuance.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,22 +13,22 @@ use crate::command::x509::inspect;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// What a token begins with: `{"` in base64.
+/// The start of every JWT: `{"` in base64.
 const JWT_PREFIX: &[u8] = b"eyJ";
 
-/// A leaf is not further from the beginning of its SVID.
+/// Maximum difference between an event's time and the start of its SVID's validity.
 const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
-/// What finds an SVID's leaf.
+/// The properties of an SVID that identify its audit event.
 #[derive(Debug)]
 pub struct LoggedSvid {
     pub(super) svid_hash: Vec<u8>,
-    /// Since when it is valid: a few seconds before its leaf.
+    /// Start of the SVID's validity, a few seconds before its event.
     pub valid_from: Timestamp,
 }
 
 impl LoggedSvid {
-    /// Reads a certificate, the first of its chain, or a token.
+    /// Reads a JWT or the first certificate of a chain.
     pub fn from_file(file: &Path, context: &Context) -> Result<Self, Failure> {
         let wrong = |error: &dyn std::error::Error| {
             let what = format!("{} holds no SVID", file.display());
@@ -54,26 +54,24 @@ impl LoggedSvid {
         })
     }
 
-    /// Whether a leaf is of an SVID that was issued at that time, whoever it is for.
+    /// Returns true if the leaf records any issuance at about the same time as this SVID's.
     pub fn matches_issuance_time(&self, leaf: &Leaf) -> bool {
         leaf.action.ends_with(".issue")
             && !self.was_issued_long_before(leaf)
             && !self.was_issued_long_after(leaf)
     }
 
-    /// Whether it was issued long before a leaf.
     pub fn was_issued_long_before(&self, leaf: &Leaf) -> bool {
         Timestamp::from_unix_millis(leaf.time_ms).since(self.valid_from) > ISSUANCE_TIME_TOLERANCE
     }
 
-    /// Whether it was issued long after a leaf.
     pub fn was_issued_long_after(&self, leaf: &Leaf) -> bool {
         self.valid_from
             .since(Timestamp::from_unix_millis(leaf.time_ms))
             > ISSUANCE_TIME_TOLERANCE
     }
 
-    /// Whether a leaf says that this SVID was issued.
+    /// Returns true if the leaf records the issuance of this SVID.
     pub fn is_recorded_in(&self, leaf: &Leaf) -> bool {
         let issuance = leaf.issuance.as_ref();
         leaf.decision == "accepted" && issuance.is_some_and(|it| it.svid_hash == self.svid_hash)

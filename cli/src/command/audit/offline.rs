@@ -1,8 +1,7 @@
-//! `audit verify` away from the cluster: a proof, a copy of the log, or evidence that somebody exported.
+//! Offline `audit verify`, for a proof, a copy of the log or exported evidence.
 //!
-//! Always: nothing is believed but the public key that was given; no server of the cluster is asked.
-//!
-//! Not here: verifying a running server (`super::verify`).
+//! Only the supplied public key is trusted, and no cluster server is contacted. `super::verify` verifies a running
+//! server.
 
 use std::path::{Path, PathBuf};
 
@@ -30,9 +29,8 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 use crate::time_format::format_unix_millis;
 
-/// How leaves name the text of an incident, where they name the kind of a report.
+/// The report kind under which the log records an incident document.
 pub const INCIDENT_REPORT_KIND: &str = "incident";
-/// What a proof begins with.
 const PROOF_PREFIX: &[u8] = b"c2sp.org/tlog-proof";
 
 /// Flags for offline verification.
@@ -58,7 +56,6 @@ pub struct OfflineArgs {
     print: bool,
 }
 
-/// Runs `audit verify FILE|DIR|URL`.
 pub async fn run(
     url_or_path: &str,
     args: &OfflineArgs,
@@ -102,10 +99,10 @@ pub async fn run(
     verify_log(&source, expected, args, &verifier, quorum, context).await
 }
 
-/// What has to be there.
+/// The leaves that must be present.
 struct ExpectedLeaves {
     range: std::ops::Range<u64>,
-    /// Subject of the leaf that vouches for the text of an incident.
+    /// Subject of the leaf that authenticates the incident document.
     incident: Option<String>,
 }
 
@@ -117,7 +114,7 @@ impl ExpectedLeaves {
     }
 }
 
-/// A proof that verified, as it is printed.
+/// The output for a verified proof.
 #[derive(Debug, Serialize)]
 struct VerifiedSvidProof {
     valid: bool,
@@ -142,7 +139,7 @@ fn verify_proof(
     context: &Context,
 ) -> Result<(), Failure> {
     let name = path.display();
-    // Mail may have changed the ends of lines.
+    // Email may have changed the line endings.
     let proof: OfflineProof = String::from_utf8_lossy(content)
         .replace("\r\n", "\n")
         .parse()
@@ -210,7 +207,7 @@ impl VerifiedSvidProof {
     }
 }
 
-/// A log that verified, as it is printed.
+/// The output for a verified log.
 #[derive(Debug, Serialize)]
 struct VerifiedLog {
     valid: bool,
@@ -220,9 +217,9 @@ struct VerifiedLog {
     from: u64,
     checked: u64,
     with_leaves: bool,
-    /// Leaves of which nothing but the hash could be checked.
+    /// Number of leaves for which only the hash could be verified.
     only_hashes: u64,
-    /// Whether the text of an incident is the one that the log vouches for.
+    /// Whether the incident document matches the one recorded in the log.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     incident: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -266,12 +263,12 @@ async fn verify_log(
         true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
         false => 0..0,
     };
-    // The first are erased first: where neither they nor the last are shown, none is.
+    // The oldest leaves are erased first, so if neither the first nor the last tile has leaves, none has.
     let shows_any = !tiles.is_empty()
         && (log.has_leaves(tiles.end.saturating_sub(1)).await?
             || log.has_leaves(tiles.start).await?);
     let wanted = match source {
-        // A file with evidence has to have all leaves that it is about; copies may lack some.
+        // An evidence file must contain every leaf in its range; a copy may lack some.
         LogSource::InMemoryFiles(_) => LeafContents::Required,
         _ if shows_any => LeafContents::IfAvailable,
         _ => LeafContents::Omitted,
@@ -317,7 +314,7 @@ async fn verify_log(
     document.report(args.print, context)
 }
 
-/// Whether the log continues what was seen before. The first time there is nothing to compare.
+/// Verifies that the log extends the previously saved checkpoint, if there is one.
 async fn check_seen(
     log: &SignedLog<'_>,
     file: &Path,

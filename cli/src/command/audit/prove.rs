@@ -1,9 +1,7 @@
-//! `audit prove`: a file that shows others that an SVID is in the log.
+//! `audit prove`: produces an inclusion proof for an SVID.
 //!
-//! Always: the proof was verified as its reader will do it. It carries the leaf, so that this takes nothing but the log's
-//! public key.
-//!
-//! Not here: reading it (`offline`).
+//! The proof is verified before it is printed, in the same way as its recipient will (`offline`). It includes the leaf,
+//! so verification needs only the log's public key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,13 +23,11 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// An SVID's leaf was written this long before its `not before` at the most: clocks of servers differ by less.
+/// How far an SVID's leaf can precede its `not before` time. Clock skew between servers is smaller than this.
 const SKEW_MAX: Duration = Duration::from_secs(60);
-/// The next checkpoint includes an SVID that was issued just now: how often to ask for it, and the pause in
-/// between.
+/// How many times to poll for the next checkpoint, which will include a newly issued SVID.
 const TRIES: u32 = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long an SVID counts as new.
 const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -43,7 +39,6 @@ pub struct ProveArgs {
     log_args: LogArgs,
 }
 
-/// Runs `audit prove`.
 pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
     let svid = LoggedSvid::from_file(&args.svid, context)?;
     let (source, verifier) = args.log_args.open_log(context).await?;
@@ -86,7 +81,8 @@ pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// The proof that a leaf is in the cluster's log, and the log's key. It waits for the next checkpoint, if that takes it.
+/// Returns an inclusion proof for a leaf in the cluster's log, and the log's key. Waits for the next checkpoint if
+/// necessary.
 pub async fn prove_leaf(
     index: u64,
     context: &Context,
@@ -130,11 +126,11 @@ fn show(proof: &OfflineProof, verifier: &NoteVerifier, context: &Context) -> Res
     Ok(())
 }
 
-/// Leaves of which only the hash is left, and that could be of the SVID.
+/// Erased leaves that could have recorded the SVID.
 #[derive(Debug, Default)]
 struct ErasedLeaves {
     count: u64,
-    /// Lost leaves since the last one that has its own time: theirs is that of the leaf before them.
+    /// Number of lost leaves since the last leaf with its own timestamp. They carry the time of the preceding leaf.
     lost: u64,
 }
 
@@ -161,7 +157,7 @@ impl ErasedLeaves {
     }
 }
 
-/// The leaf that issued an SVID, with its index; those below `searched` are not looked at.
+/// Finds the leaf that records an SVID's issuance, and its index. Skips leaves before `searched`.
 async fn find(
     log: &mut SignedLog<'_>,
     svid: &LoggedSvid,
@@ -171,7 +167,7 @@ async fn find(
     let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
     let likely = first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await?;
     let likely = (likely / TILE_WIDTH).clamp(begin, end);
-    // A clock may have been wrong: what is unlikely comes last.
+    // A clock may have been wrong, so search the unlikely range too, but last.
     for tiles in [likely..end, begin..likely] {
         let mut found = None;
         for number in tiles {

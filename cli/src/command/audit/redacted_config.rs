@@ -1,10 +1,10 @@
-//! A server's configuration as others may see it.
+//! Redacts a server's configuration for sharing.
 //!
-//! Always: only values of keys that are known to hold no secret are shown. A key that is new here is hidden.
+//! Only keys known to hold no secrets are shown, so new keys are redacted by default.
 
 use toml::Value;
 
-/// Keys whose whole value may be seen, with all that is below them.
+/// Keys whose values are shown in full, including nested keys.
 const UNREDACTED_KEYS: [&str; 21] = [
     "audit.file",
     "backup.dir",
@@ -30,7 +30,7 @@ const UNREDACTED_KEYS: [&str; 21] = [
 ];
 const REDACTED_PLACEHOLDER: &str = "[hidden]";
 
-/// What a configuration file says, as TOML.
+/// Returns the redacted configuration as TOML.
 pub fn redact_config(mut content: Value) -> Result<String, toml::ser::Error> {
     hide(&mut content, "");
     toml::to_string(&content)

@@ -1,7 +1,7 @@
-//! `audit list`: leaves that are about somebody or something.
+//! `audit list`: searches the audit log.
 //!
-//! Always: the server's index finds them. A server that has none, because it is older or still making it, gives all its
-//! leaves, and the answer is the same.
+//! Searches use the server's index. If the server is too old to have one or is still building it, the command scans its
+//! leaves and returns the same results.
 
 use std::ops::Range;
 
@@ -23,7 +23,7 @@ use crate::output::print_note;
 
 mod full_scan;
 
-/// What somebody decided, in contrast to what happens all the time.
+/// Actions that are administrative changes rather than routine activity.
 pub const CHANGE_ACTIONS: [&str; 29] = [
     "entry.*",
     "agent.*",
@@ -110,7 +110,7 @@ fn action(text: &str) -> Result<String, String> {
 struct Serial(Vec<u8>);
 
 impl Serial {
-    /// `0A:1B`, `0x0a1b`, `serial=A1B`.
+    /// Accepts `0A:1B`, `0x0a1b` and `serial=A1B`.
     fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim().to_ascii_lowercase();
         let text = text.strip_prefix("serial=").unwrap_or(&text);
@@ -128,22 +128,19 @@ impl Serial {
     }
 }
 
-/// The bytes of a serial number, if a text is one.
+/// Returns the bytes of a serial number, or `None` if the text is not one.
 pub fn parse_serial(text: &str) -> Option<Vec<u8>> {
     Serial::parse(text).ok().map(|serial| serial.0)
 }
 
-/// How long ago, or when.
+/// A relative or absolute point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DateOrAge {
-    /// So long before now.
     Ago(std::time::Duration),
-    /// At this moment.
     At(Timestamp),
 }
 
 impl DateOrAge {
-    /// The time that is meant.
     pub fn resolve(self, now: Timestamp) -> Timestamp {
         match self {
             Self::Ago(duration) => now.saturating_sub(duration),
@@ -192,7 +189,6 @@ impl ListArgs {
     }
 }
 
-/// Runs `audit list`.
 pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(), Failure> {
     let query = args.query(context.now());
     let mut found = false;
@@ -215,7 +211,7 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     Ok(())
 }
 
-/// Hands over each leaf of a time that the caller sees, also those of which only the hash is left.
+/// Calls `on_leaf` for each leaf in a period that is visible to the caller, including erased leaves.
 pub async fn read_leaves_between(
     time_range: Range<Timestamp>,
     context: &Context,
@@ -230,7 +226,7 @@ pub async fn read_leaves_between(
     full_scan::scan_leaves_quietly(client, query, Consistency::default(), on_leaf).await
 }
 
-/// Hands over each leaf that fits.
+/// Calls `on_leaf` for each matching leaf.
 pub async fn search_leaves(
     mut client: Client,
     query: wire::SearchRequest,
@@ -264,7 +260,7 @@ pub async fn search_leaves(
     Ok(())
 }
 
-/// An older server has no index, and a new one may still be making it.
+/// Older servers have no index, and a new server may still be building it.
 fn lacks_index(status: &tonic::Status) -> bool {
     let is_making_it = status.message().contains(&code::NOT_READY.to_string());
     status.code() == Code::Unimplemented || status.code() == Code::Unavailable && is_making_it

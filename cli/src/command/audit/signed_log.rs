@@ -1,9 +1,7 @@
-//! Reads a log from an untrusted source and verifies it against a signed checkpoint.
+//! Reads a log from an untrusted source (`log_source`) and verifies it against a signed checkpoint.
 //!
-//! Always: every hash and leaf that comes out of here is the one that the checkpoint vouches for; what is not is named.
-//! Tiles are fetched once when they are read in order, and a few ahead.
-//!
-//! Not here: where they come from (`log_source`).
+//! Every hash and leaf returned is authenticated by the checkpoint, and errors identify any that is not. Sequential
+//! reads fetch each tile once and prefetch a few.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,43 +20,41 @@ use mintmark_tlog::{Checkpoint, Hash, consistency_proof, inclusion_proof, verify
 use super::log_source::{LogSource, missing_file_error};
 use crate::failure::{Exit, Failure};
 
-/// Tiles that are fetched at one time.
 pub const MAX_CONCURRENT_FETCHES: usize = 8;
 
-/// A log as its last checkpoint says it is.
+/// A log as of its latest checkpoint.
 pub struct SignedLog<'a> {
     source: &'a LogSource,
     pub checkpoint: Checkpoint,
-    /// As the log signed it.
+    /// The checkpoint as a signed note.
     pub note: String,
-    /// The leaves that the place has to have, if it has any. Others may be left out.
+    /// The leaves that the source must provide, if it provides any. Others may be omitted.
     pub available_leaves: Range<u64>,
     tiles: CheckedTiles,
 }
 
-/// Whether the leaves are wanted, beside their hashes.
+/// Whether to read leaves as well as their hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeafContents {
     /// Read hashes only.
     Omitted,
-    /// Those that the place shows. It may have erased some.
+    /// Read the leaves that the source provides. Some may have been erased.
     IfAvailable,
-    /// Yes, or the command fails.
+    /// Fail if the leaves are unavailable.
     Required,
 }
 
-/// Up to 256 leaves in a row.
+/// Up to 256 consecutive leaves.
 pub struct TileLeaves<'a> {
-    /// Number of the tile.
     pub tile_index: u64,
     /// The hash of each leaf.
     pub hashes: &'a [Hash],
-    /// The leaves, where they are shown.
+    /// The leaves, if the source provides them.
     pub leaves: Option<Vec<Vec<u8>>>,
 }
 
 impl TileLeaves<'_> {
-    /// The leaves with their places in the log.
+    /// Iterates over the leaves with their indexes in the log.
     pub fn leaves(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let first = self.tile_index.saturating_mul(TILE_WIDTH);
         let leaves = self.leaves.iter().flatten();
@@ -66,14 +62,14 @@ impl TileLeaves<'_> {
     }
 }
 
-/// Something that was altered, or belongs to another log.
+/// The error for data that was altered or belongs to another log.
 pub fn tampered_log_error(description: impl Into<String>) -> Failure {
     Failure::new("MM-3501", Exit::Unhealthy, description).with_next_step(
         "do not rely on it; keep what you got, and ask for the log at another server or copy of it",
     )
 }
 
-/// Reads a checkpoint that has to be signed by this key.
+/// Parses a checkpoint and verifies its signature.
 pub fn verify_checkpoint(
     note: &str,
     verifier: &NoteVerifier,
@@ -92,7 +88,7 @@ pub fn verify_checkpoint(
 }
 
 impl<'a> SignedLog<'a> {
-    /// Reads the checkpoint and the end of the log.
+    /// Fetches and verifies the checkpoint and the tiles on the right edge of the tree.
     pub async fn open(source: &'a LogSource, verifier: &NoteVerifier) -> Result<Self, Failure> {
         let note = source.checkpoint().await?;
         let checkpoint = verify_checkpoint(&note, verifier, &source.display_name())?;
@@ -111,17 +107,17 @@ impl<'a> SignedLog<'a> {
         })
     }
 
-    /// Number of leaves.
+    /// Returns the number of leaves.
     pub fn size(&self) -> u64 {
         self.checkpoint.size
     }
 
-    /// Number of tiles that hold the hashes of leaves.
+    /// Returns the number of tiles of leaf hashes.
     pub fn tile_count(&self) -> u64 {
         self.size().div_ceil(TILE_WIDTH)
     }
 
-    /// Whether the place shows leaves, beside their hashes.
+    /// Returns true if the source provides this tile's leaves as well as their hashes.
     pub async fn has_leaves(&self, tile_index: u64) -> Result<bool, Failure> {
         let leaves = self
             .source
@@ -130,7 +126,7 @@ impl<'a> SignedLog<'a> {
         Ok(leaves.is_some())
     }
 
-    /// The bundle with the leaves of a tile.
+    /// Returns the ID of the bundle that holds a tile's leaves.
     pub fn entry_tile_id(&self, tile_index: u64) -> TileId {
         TileId {
             level: TileLevel::Entries,
@@ -139,7 +135,7 @@ impl<'a> SignedLog<'a> {
         }
     }
 
-    /// Whether the place says that it has erased some of those.
+    /// Returns true if the source marks some of this tile's leaves as erased.
     pub async fn is_marked_erased(&self, tile_index: u64) -> Result<bool, Failure> {
         self.source
             .is_marked_erased(self.entry_tile_id(tile_index))
@@ -153,7 +149,7 @@ impl<'a> SignedLog<'a> {
         left.min(TILE_WIDTH) as u16
     }
 
-    /// A tile, checked.
+    /// Fetches and verifies a tile.
     pub async fn tile(&mut self, level: u8, tile_index: u64) -> Result<&[Hash], Failure> {
         while let Some(id) = self.tiles.next_missing(level, tile_index) {
             let hashes = self.source.fetch_hashes(id).await?;
@@ -172,7 +168,7 @@ impl<'a> SignedLog<'a> {
         added.map_err(|error| tampered_log_error(error.to_string()))
     }
 
-    /// Reads these tiles of leaf hashes, and the leaves if they are wanted, and shows each to `on_tile`.
+    /// Reads tiles of leaf hashes, and their leaves if requested, and calls `on_tile` for each.
     pub async fn read(
         &mut self,
         tile_indexes: impl IntoIterator<Item = u64>,
@@ -190,7 +186,7 @@ impl<'a> SignedLog<'a> {
                 index: tile_index,
                 width,
             };
-            // A partial tile is at the end of the log, which is here.
+            // A partial tile is on the right edge of the tree, which is already loaded.
             let hashes = match u64::from(width) == TILE_WIDTH {
                 true => source.fetch_hashes(id).await?,
                 false => Vec::new(),
@@ -236,11 +232,11 @@ impl<'a> SignedLog<'a> {
         Ok(())
     }
 
-    /// Whether the log continues an older checkpoint of it.
+    /// Verifies that the log is consistent with an older checkpoint.
     pub async fn check_extends(&self, older: &Checkpoint) -> Result<(), Failure> {
         let (old, new) = (older.size, self.size());
         if old > new {
-            // A cache or a copy that nobody renews: nothing in it contradicts what was seen.
+            // Probably a stale cache or copy. It does not contradict the older checkpoint.
             let place = self.source.display_name();
             let what = format!("{place} is behind: it shows {new} leaves, and the log had {old}");
             return Err(Failure::new("MM-3568", Exit::Unavailable, what));
@@ -256,14 +252,13 @@ impl<'a> SignedLog<'a> {
         })
     }
 
-    /// The proof that a leaf is in the log.
     pub async fn prove_inclusion(&self, index: u64) -> Result<Vec<Hash>, Failure> {
         let size = self.size();
         self.prove(|nodes| inclusion_proof(nodes, index, size))
             .await
     }
 
-    /// Makes a proof, and fetches the tiles that this takes. They are not checked: the proof is, by whoever uses it.
+    /// Builds a proof, fetching tiles as needed. The tiles are not verified, so the consumer must verify the proof.
     async fn prove(
         &self,
         make: impl Fn(&TileHashReader<&FetchedTiles>) -> Result<Vec<Hash>, ProofError>,

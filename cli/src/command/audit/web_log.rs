@@ -1,9 +1,7 @@
-//! A log on a web server.
+//! Fetches a log from a web server.
 //!
-//! Always: TLS is checked with the machine's roots, or with those that were named; a server that is busy is asked again a
-//! few times.
-//!
-//! Not here: believing what it says.
+//! TLS is verified against the system roots or the specified ones, and transient failures are retried a few times. The
+//! content is not verified here.
 
 use std::fmt;
 use std::path::Path;
@@ -22,17 +20,17 @@ use crate::command::x509::inspect;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// For one file, from connecting to the last byte.
+/// Timeout per file, from connecting to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// 256 leaves of 64 KiB, which no leaf of ours is near to, with their lengths.
+/// Enough for 256 length-prefixed leaves of 64 KiB, which is far larger than any Mintmark leaf.
 const ANSWER_MAX: usize = 17 * 1024 * 1024;
-/// How often a file is asked for, and the pause in between.
+/// Maximum attempts per file.
 const TRIES: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Characters of a refusal that are shown.
+/// Maximum number of characters shown from an error response.
 const SHOWN_MAX: usize = 300;
 
-/// The place of a log, without a slash at its end.
+/// A log at a base URL, which has no trailing slash.
 #[derive(Debug)]
 pub struct WebLog {
     client: HttpClient,
@@ -47,7 +45,7 @@ impl fmt::Display for WebLog {
 }
 
 impl WebLog {
-    /// Reads a URL. `ca_file` is a file with certificates that vouch for the server instead of the machine's.
+    /// Parses a URL. If `ca_file` is given, its certificates replace the system roots.
     pub fn parse(url: &str, ca_file: Option<&Path>, context: &Context) -> Result<Self, Failure> {
         let place: BaseUrl = url.parse().map_err(|why: BaseUrlError| {
             Failure::new("MM-3505", Exit::Usage, format!("{url} {why}"))
@@ -79,13 +77,13 @@ impl WebLog {
         })
     }
 
-    /// A file below the place; `None` when it is not there, or not shown.
+    /// Fetches a file under the base URL, returning `None` if it is missing or forbidden.
     pub async fn get(&self, file_name: &str) -> Result<Option<Vec<u8>>, Failure> {
         let answer = self.answer(file_name).await?;
         match answer.status() {
             StatusCode::OK => Ok(Some(answer.into_body().into())),
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => Ok(None),
-            // The time of its leaves is over. A checkpoint that is gone is that of a log that ended.
+            // The leaves are past their retention period. For the checkpoint, this status means that the log has ended.
             StatusCode::GONE if file_name != CHECKPOINT_PATH => Ok(None),
             status => {
                 let text = String::from_utf8_lossy(answer.body());
@@ -97,12 +95,12 @@ impl WebLog {
         }
     }
 
-    /// Whether the server says that a file is gone for good.
+    /// Returns true if the server responds with 410 Gone.
     pub async fn is_gone(&self, file_name: &str) -> Result<bool, Failure> {
         Ok(self.answer(file_name).await?.status() == StatusCode::GONE)
     }
 
-    /// The answer of a server, which may be busy for a while.
+    /// Sends a request, retrying on transport and server errors.
     async fn answer(&self, name: &str) -> Result<Response<Bytes>, Failure> {
         let mut tries = 1;
         loop {
@@ -121,7 +119,7 @@ impl WebLog {
 
     async fn ask(&self, name: &str) -> Result<Response<Bytes>, HttpError> {
         let mut request = Request::new(Bytes::new());
-        // The path was part of a URL, and names are ours.
+        // The path came from a valid URL, and the file names are trusted.
         if let Ok(uri) = self.place.file_path(name).parse() {
             *request.uri_mut() = uri;
         }

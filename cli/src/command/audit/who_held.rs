@@ -1,4 +1,4 @@
-//! `audit who-held`: which SVIDs of an identity could be used at some time, and who got them.
+//! `audit who-held`: lists the SVIDs of an identity that were valid at a given time, and their holders.
 
 use std::time::Duration;
 
@@ -18,13 +18,12 @@ use crate::failure::Failure;
 use crate::output::{TableRow, print_note};
 use crate::time_format::format_unix_millis;
 
-/// What the log calls it when an SVID is issued.
 const ISSUANCE_ACTIONS: [&str; 2] = ["x509.issue", "jwt.issue"];
-/// What the log calls somebody without an identity.
+/// The actor recorded for unauthenticated callers.
 const ANONYMOUS_ACTOR: &str = "nobody";
-/// Leaves among which the first SVID is looked for.
+/// Maximum number of events to search for the first issued SVID.
 const REFUSALS_MAX: u64 = 1000;
-/// Hardly any SVID lives longer.
+/// Very few SVIDs have a longer TTL.
 const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, Args)]
@@ -39,14 +38,14 @@ pub struct WhoHeldArgs {
     consistency: ConsistencyArgs,
 }
 
-/// An SVID that was issued to somebody.
+/// An issued SVID and its holder.
 #[derive(Debug, Serialize)]
 struct HeldSvid {
     kind: String,
-    /// The agent that got it for a workload; for its own SVID, the agent itself.
+    /// The agent that received the SVID, either for a workload or for itself.
     holder: String,
     entry_id: String,
-    /// Of a certificate; a token has none.
+    /// The certificate's serial number. JWTs have none.
     serial: String,
     issued_at: String,
     expires_at: String,
@@ -97,7 +96,6 @@ impl TableRow for HeldSvid {
     }
 }
 
-/// Runs `audit who-held`.
 pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Result<(), Failure> {
     let now = context.now();
     let at = args.at.map_or(now, |at| at.resolve(now));
@@ -109,7 +107,7 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
     let mut held = Vec::new();
     let wanted = args.spiffe_id.to_string();
     let keep = |leaf: wire::Leaf| {
-        // Leaves about an agent also name what it got for others.
+        // Events about an agent also include the SVIDs it received for workloads.
         if leaf.subject == wanted {
             held.extend(HeldSvid::of(leaf));
         }
@@ -141,7 +139,7 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
     Ok(())
 }
 
-/// Whether any leaf is about this ID.
+/// Returns true if any event refers to this ID.
 async fn is_named(client: Client, id: &str, consistency: Consistency) -> Result<bool, Failure> {
     let query = wire::SearchRequest {
         spiffe_id: id.to_owned(),
@@ -157,15 +155,15 @@ async fn is_named(client: Client, id: &str, consistency: Consistency) -> Result<
     Ok(is_named)
 }
 
-/// Whether the log no longer tells of all SVIDs that were issued before a time and may still have been valid.
+/// Returns true if erased or lost events could hide SVIDs that were issued before `at` and still valid then.
 async fn lacks_text(
     client: Client,
     at: Timestamp,
     consistency: Consistency,
 ) -> Result<bool, Failure> {
     let mut lacks = false;
-    // What is erased goes in the order of time, so the first SVID shows it; refusals have a time of their own. Any leaf may
-    // be lost.
+    // Events are erased oldest first, so checking the first issued SVID is enough. Denials have their own retention
+    // period, and any event may be lost.
     for actions in [&ISSUANCE_ACTIONS[..], &[LOST_LEAF_ACTION]] {
         let query = wire::SearchRequest {
             actions: actions.iter().copied().map(str::to_owned).collect(),

@@ -1,8 +1,6 @@
-//! Whether enough witnesses have cosigned a checkpoint.
+//! Verifies that enough witnesses have cosigned a checkpoint.
 //!
-//! Always: the policy comes from whoever runs the command, never from the log.
-//!
-//! Not here: what a policy says (`mintmark_tlog::witness_policy`).
+//! The policy (`mintmark_tlog::witness_policy`) always comes from the user, never from the log.
 
 use std::path::PathBuf;
 
@@ -25,11 +23,11 @@ pub struct WitnessPolicyArgs {
     policy: Option<PathBuf>,
 }
 
-/// What is asked of a checkpoint beside the log's own signature.
+/// The cosignatures that a checkpoint needs in addition to the log's signature.
 #[derive(Debug)]
 pub struct WitnessQuorum(Option<WitnessPolicy>);
 
-/// A witness that cosigned, as it is printed.
+/// The output form of a cosigning witness.
 #[derive(Debug, Clone, Serialize)]
 pub struct Cosigner {
     name: String,
@@ -37,7 +35,7 @@ pub struct Cosigner {
 }
 
 impl WitnessPolicyArgs {
-    /// Reads the policy.
+    /// Loads the policy file, if one was given.
     pub fn quorum(&self, context: &Context) -> Result<WitnessQuorum, Failure> {
         let Some(path) = &self.policy else {
             return Ok(WitnessQuorum(None));
@@ -51,7 +49,7 @@ impl WitnessPolicyArgs {
 }
 
 impl WitnessQuorum {
-    /// The key of the log, where the policy names just one.
+    /// Returns the log's key if the policy names exactly one log.
     pub fn log_key(&self) -> Option<&NoteVerifier> {
         match self.0.as_ref()?.logs() {
             [log] => Some(&log.key),
@@ -59,7 +57,7 @@ impl WitnessQuorum {
         }
     }
 
-    /// The witnesses that cosigned a checkpoint of this log; `None` without a policy.
+    /// Checks a checkpoint against the policy and returns its cosigners, or `None` if there is no policy.
     pub fn check(
         &self,
         note: &str,
@@ -98,7 +96,7 @@ impl WitnessQuorum {
     }
 }
 
-/// The witnesses as a field for people, if cosignatures were checked.
+/// Formats the cosigners as an output field, if cosignatures were checked.
 pub fn cosigner_field(cosigners: Option<&[Cosigner]>) -> Option<(&'static str, String)> {
     Some(("cosigned by", format_cosigners(cosigners?)))
 }

@@ -1,4 +1,4 @@
-//! An incident, as it is printed and as evidence has it.
+//! The form of an incident in output and in evidence files.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty};
@@ -70,7 +70,7 @@ impl IncidentDocument {
         }
     }
 
-    /// Names and values for people.
+    /// Returns the labelled fields for human-readable output.
     pub fn fields(&self) -> Vec<(&'static str, String)> {
         let duties = self.duties.iter().map(|one| match &one.done_at {
             Some(done) => format!("{} {} at {done}, due {}", one.duty, one.state, one.due_at),
@@ -90,7 +90,7 @@ impl IncidentDocument {
         ]
     }
 
-    /// The next deadline of an open incident.
+    /// Formats the next deadline of an open incident.
     fn next_deadline(&self) -> String {
         let open = self.duties.iter().filter(|duty| duty.done_at.is_none());
         let next = open.min_by_key(|duty| &duty.due_at);

@@ -1,6 +1,6 @@
 //! The controls of each framework, from `controls.toml`.
 //!
-//! Always: the file is a part of the program, and a test finds what it names wrongly.
+//! The file is embedded in the binary, and a test checks its references.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ struct ControlFile {
     framework: BTreeMap<String, FrameworkTable>,
 }
 
-/// What the product does, what shows it, and what others have to do.
+/// The product's behaviour on a topic, the queries that show it, and what is out of scope.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ControlTopic {
@@ -46,27 +46,26 @@ struct ControlEntry {
     out_of_scope: String,
 }
 
-/// One control, with its topics.
+/// A control and its topics.
 #[derive(Debug, Clone)]
 pub struct Control {
     pub id: String,
-    /// Its number in the edition before.
+    /// The control's ID in the previous edition of the framework.
     pub previous_edition_id: String,
     pub title: String,
     pub topics: Vec<ControlTopic>,
     pub out_of_scope: String,
 }
 
-/// What a report is about.
+/// A compliance framework.
 #[derive(Debug, Clone)]
 pub struct Framework {
-    /// As the command names it.
+    /// The name used on the command line.
     pub kind: String,
     pub title: String,
     pub controls: Vec<Control>,
 }
 
-/// The controls of a framework.
 pub fn load_framework(kind: &str) -> Result<Framework, Failure> {
     let wrong = |why: String| {
         Failure::new("MM-3002", Exit::Failure, "the list of controls is damaged").with_reason(why)

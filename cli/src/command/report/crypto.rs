@@ -1,8 +1,7 @@
-//! `report crypto`: every algorithm and key in use, as a table or as a CycloneDX inventory (CBOM).
+//! `report crypto`: lists the algorithms and keys in use, as a table or a CycloneDX inventory (CBOM).
 //!
-//! Always: keys come from the cluster as it is now; no secret is listed, nor anything from which one follows.
-//!
-//! Not here: choosing algorithms, which the code does in one place for each use.
+//! Keys are read from the cluster's current state. The output contains no secrets, and nothing from which a secret can
+//! be derived.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +18,13 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::TableRow;
 
-/// An algorithm as CycloneDX describes it.
+/// An algorithm as described in CycloneDX.
 struct Algorithm {
     name: &'static str,
     primitive: &'static str,
-    /// Bits of security against computers of today.
+    /// Classical security level in bits.
     classical: u32,
-    /// NIST's category against quantum computers; 0: none.
+    /// NIST post-quantum security category, or 0 for none.
     quantum: u32,
     functions: &'static [&'static str],
 }
@@ -50,7 +49,7 @@ const SIGN: &[&str] = &["keygen", "sign", "verify"];
 const ENCRYPT: &[&str] = &["encrypt", "decrypt"];
 const ENCAPSULATE: &[&str] = &["keygen", "encapsulate", "decapsulate"];
 
-/// All that are used somewhere. A report lists those that something of the cluster uses.
+/// The known algorithms. A report lists only those that the cluster uses.
 const ALGORITHMS: &[Algorithm] = &[
     algorithm("ECDSA-P256-SHA256", "signature", 128, 0, SIGN),
     algorithm("Ed25519", "signature", 128, 0, SIGN),
@@ -63,24 +62,22 @@ const ALGORITHMS: &[Algorithm] = &[
     algorithm("Argon2id", "kdf", 128, 1, &["keyderive"]),
 ];
 
-/// A key, or something else that uses algorithms.
+/// A key or protocol that uses algorithms.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct KeyUse {
     name: String,
-    /// Which one it is: a public id, never the key.
+    /// A public identifier, never the key itself.
     id: String,
-    /// What it is for.
     purpose: String,
     algorithms: Vec<&'static str>,
-    /// As CycloneDX names it: public-key, private-key or secret-key; protocol for TLS.
+    /// CycloneDX type: public-key, private-key, secret-key, or protocol for TLS.
     kind: &'static str,
-    /// As CycloneDX names it.
+    /// CycloneDX key state.
     state: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     until: Option<String>,
 }
 
-/// Runs `mintmark report crypto`.
 pub async fn run(context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let facts = ClusterFacts::read(&channel).await?;
@@ -155,7 +152,7 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
         keys.extend([
             key("peer key", id.clone(), &format!("connections of {} to other servers", member.name), signing(false)),
             key("vault key", id.clone(), "receives the data key", vec!["X25519", "ML-KEM-768", "HKDF-SHA256"]),
-            // Argon2id only where the key comes from a passphrase, which only the server knows.
+            // Argon2id is used only for passphrase-derived keys, and only the server knows whether that applies.
             secret("key-encryption key", id, "encrypts the server's own keys; Argon2id derives it from a passphrase, if it has one", vec!["AES-256-GCM", "HKDF-SHA256", "Argon2id"]),
         ]);
     }
@@ -184,7 +181,7 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
     keys
 }
 
-/// The part of a C2SP key that names it, without the key itself.
+/// Extracts the key ID from a C2SP verifier key.
 fn key_id(vkey: &str) -> String {
     vkey.split('+').nth(1).unwrap_or_default().to_owned()
 }
@@ -220,7 +217,7 @@ fn algorithm_ref(name: &str) -> String {
     format!("algorithm/{name}")
 }
 
-/// The inventory in CycloneDX 1.6.
+/// Renders the inventory as CycloneDX 1.6.
 fn to_cyclonedx(keys: &[KeyUse], trust_domain: &str, now: Timestamp) -> Value {
     let used: BTreeSet<&str> = keys
         .iter()

@@ -1,6 +1,6 @@
-//! A report, as its file has it.
+//! The file format of a report.
 //!
-//! Always: the names are stable; whoever has the file can verify its leaves one by one.
+//! Field names are stable, and each sample leaf can be verified individually from the file.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +21,13 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
-/// The form that this build writes and reads.
+/// The format that this build writes and reads.
 pub const FORMAT: &str = "mintmark-report/1";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub format: String,
-    /// As the command names it: soc2.
+    /// The framework's command name, such as soc2.
     #[serde(rename = "report")]
     pub framework: String,
     pub title: String,
@@ -37,22 +37,22 @@ pub struct Report {
     pub made_at: String,
     /// A SPIFFE ID, or `local`.
     pub made_by: String,
-    /// What the report is about, in words: not everybody sees everything.
+    /// A description of what the report covers, which depends on its author's roles.
     pub scope: String,
-    /// Records of the log in that time that its maker may see.
+    /// Number of events in the period that are visible to the author.
     pub leaves: u64,
     pub controls: Vec<ControlAssessment>,
-    /// Leaves that show something, each with its proof.
+    /// Sample events that serve as evidence, each with its proof.
     pub samples: Vec<SampleLeaf>,
-    /// The log's name and public key. Whoever checks the report has the key from elsewhere.
+    /// The log's name. A verifier must obtain the log's public key independently.
     #[serde(rename = "log")]
     pub log_origin: String,
     pub vkey: String,
-    /// What the proofs of the samples lead to.
+    /// The checkpoint against which the samples are proved.
     pub checkpoint: String,
 }
 
-/// What is said of one control.
+/// The assessment of one control.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ControlAssessment {
     pub control: String,
@@ -69,16 +69,16 @@ pub struct ControlAssessment {
     pub out_of_scope: Vec<String>,
 }
 
-/// The answer in a word.
+/// The outcome for a control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlStatus {
-    /// The product shows it.
+    /// The product provides evidence.
     #[serde(rename = "shown")]
     Evidenced,
-    /// Something is missing.
+    /// Evidence or configuration is missing.
     #[serde(rename = "gap")]
     Gap,
-    /// Somebody else's job.
+    /// The control is outside the product's scope.
     #[serde(rename = "not this product's")]
     OutOfScope,
 }
@@ -93,7 +93,6 @@ impl ControlStatus {
     }
 }
 
-/// What a query found.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct QueryResult {
     pub query: String,
@@ -106,7 +105,7 @@ pub struct QueryResult {
     pub leaves: Vec<u64>,
 }
 
-/// One leaf of the log, and the proof that it is there.
+/// A leaf of the log with its inclusion proof.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SampleLeaf {
     pub index: u64,
@@ -115,7 +114,7 @@ pub struct SampleLeaf {
     pub action: String,
     pub subject: String,
     pub decision: String,
-    /// Its bytes, in base64, as the hashes.
+    /// The leaf's bytes in base64, like the hashes.
     pub leaf: String,
     pub hashes: Vec<String>,
 }
@@ -179,7 +178,7 @@ impl Report {
         })
     }
 
-    /// A table for people, without the proofs.
+    /// Prints a human-readable table without the proofs.
     pub fn print_summary(&self, context: &Context) -> Result<(), Failure> {
         context.output.print_list(&self.controls, "controls")?;
         print_note(&format!(
@@ -232,7 +231,7 @@ impl ControlAssessment {
     }
 }
 
-/// What a query says, and the gap that it sees.
+/// Evaluates a query, and returns its result and any gap that it found.
 fn answer_query(
     name: &str,
     facts: &ClusterFacts,

@@ -1,6 +1,6 @@
-//! What reports say of the cluster as it is now.
+//! Collects the cluster's current state for reports.
 //!
-//! Always: whoever sees only a scope gets no facts beyond it, and the report says so.
+//! A caller with a scoped role receives no facts from outside that scope, and the report states this.
 
 use mintmark_identity::grant::Grant;
 use mintmark_proto::mintmark::approval::v1::approvals_client::ApprovalsClient;
@@ -22,23 +22,23 @@ use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::Consistency;
 use crate::failure::Failure;
 
-/// Who asks, and what they see.
+/// The caller and the facts visible to them.
 #[derive(Debug)]
 pub struct ClusterFacts {
     /// A SPIFFE ID, or `local`.
     pub caller: String,
     pub roles: Vec<String>,
-    /// `None` for whoever sees only a scope.
+    /// `None` if the caller has only scoped access.
     pub cluster_wide: Option<ClusterWideFacts>,
 }
 
-/// What lies in no scope.
+/// Facts that belong to no scope.
 #[derive(Debug, Default)]
 pub struct ClusterWideFacts {
     pub status: cluster::Status,
     pub governance: governance::GetStatusResponse,
     pub grants: Vec<Grant>,
-    /// What critical actions need; `None`: nothing.
+    /// The approval rule for critical actions, or `None` if there is none.
     pub approval_rule: Option<ApprovalRule>,
     pub authorities: Vec<state::Authority>,
     pub api_keys: Vec<signin::Key>,
@@ -63,7 +63,7 @@ impl ClusterFacts {
         })
     }
 
-    /// What the report is about, in words.
+    /// Describes what the report covers.
     pub fn describe_scope(&self) -> String {
         match &self.cluster_wide {
             Some(_) => "the whole cluster".to_owned(),
@@ -82,7 +82,7 @@ impl ClusterWideFacts {
         let asked = clusters.list_authorities(cluster::ListAuthoritiesRequest {});
         let listed = send_request("list the authorities", asked).await?;
         let mut authorities = listed.authorities;
-        // Whoever runs the others answers for their keys.
+        // Foreign authorities are the responsibility of their own operators.
         authorities.retain(|one| !one.foreign);
         let mut roles =
             GovernanceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);

@@ -1,6 +1,6 @@
-//! A report as one page that needs nothing else: no script runs in it, and nothing is loaded.
+//! Renders a report as a self-contained HTML page with no executable scripts or external resources.
 //!
-//! Always: whatever comes from the cluster is escaped; the page carries its data, so that programs can read it too.
+//! All cluster data is escaped. The page embeds the report's data, so it is also machine-readable.
 
 use ca_server::status_page::html::HtmlWriter;
 
@@ -44,7 +44,7 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
         write_sample(&mut html, sample);
     }
     html.markup("</table>\n");
-    // No text in the data can end the element.
+    // Prevent the data from closing the element.
     let data = report.to_json()?.replace('<', "\\u003c");
     Ok([HEAD, &html.finish(), DATA_START, &data, DATA_END, END].concat())
 }
@@ -110,7 +110,7 @@ fn write_sample(html: &mut HtmlWriter, sample: &SampleLeaf) {
     html.markup("</tr>\n");
 }
 
-/// The data of a report that is a page.
+/// Extracts the embedded data from an HTML report.
 pub fn embedded_report(content: &str) -> Option<&str> {
     let (_, data) = content.rsplit_once(DATA_START)?;
     data.strip_suffix(DATA_END)

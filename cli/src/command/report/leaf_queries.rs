@@ -1,25 +1,24 @@
-//! What reports count in the audit log.
+//! The audit log queries used in reports.
 //!
-//! Always: a query has a name, which `controls.toml` uses, and looks at nothing but the leaf.
+//! `controls.toml` refers to queries by name. Each query looks only at a single leaf.
 
 use std::collections::VecDeque;
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 
-/// Leaves that a report shows for each query: the last ones.
+/// Number of most recent matches shown per query.
 const SAMPLES: usize = 3;
 
-/// Leaves that count for something.
+/// A named predicate over leaves.
 pub struct LeafQuery {
     pub name: &'static str,
-    /// What is counted, after the number.
+    /// The text that follows the count.
     pub description: &'static str,
     matches: fn(&Leaf) -> bool,
 }
 
 macro_rules! leaf_queries {
     ($($name:literal, $description:literal, |$leaf:ident| $matches:expr;)*) => {
-        /// All of them.
         pub const LEAF_QUERIES: &[LeafQuery] = &[$(LeafQuery {
             name: $name,
             description: $description,
@@ -100,19 +99,19 @@ fn is_done(leaf: &Leaf, actions: &[&str]) -> bool {
     actions.contains(&leaf.action.as_str()) && !is_denied(leaf)
 }
 
-/// What was counted by one query.
+/// The matches of one query.
 #[derive(Debug, Clone, Default)]
 pub struct LeafQueryMatches {
     pub count: u64,
-    /// The last ones that say something.
+    /// The most recent matches that still have their contents.
     pub samples: VecDeque<Leaf>,
 }
 
-/// What was counted by all queries.
+/// The matches of all queries.
 #[derive(Debug)]
 pub struct LeafCounts {
     by_query: Vec<LeafQueryMatches>,
-    /// Leaves that were read.
+    /// Number of leaves read.
     pub leaves: u64,
 }
 
@@ -138,14 +137,14 @@ impl LeafCounts {
         }
     }
 
-    /// What the query of this name has found, with what it counts.
+    /// Returns the description and matches of the named query.
     pub fn get(&self, name: &str) -> Option<(&'static str, &LeafQueryMatches)> {
         let mut all = LEAF_QUERIES.iter().zip(&self.by_query);
         let (query, found) = all.find(|(query, _)| query.name == name)?;
         Some((query.description, found))
     }
 
-    /// The leaves that a report shows.
+    /// Iterates over the sample leaves of all queries.
     pub fn samples(&self) -> impl Iterator<Item = &Leaf> {
         self.by_query.iter().flat_map(|found| &found.samples)
     }

@@ -1,6 +1,6 @@
-//! Proofs from the cluster's log, for whoever may ask for a report: also for those who see only a scope.
+//! Fetches inclusion proofs for reports, in a way that also works for callers with scoped roles.
 //!
-//! Always: what is proved here was verified as the reader of the report will do it.
+//! Each proof is verified here in the same way as the report's reader will verify it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,18 +21,18 @@ use super::document::SampleLeaf;
 use crate::connect::send_request;
 use crate::failure::{Exit, Failure};
 
-/// The log is signed about once a second. How often to ask whether it was, and the pause in between.
+/// How many times to poll for a checkpoint. The log is signed about once a second.
 const TRIES: u32 = 60;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Asks a server for proofs.
+/// Requests proofs from a server.
 #[derive(Debug)]
 pub struct LogProver {
     audit: AuditClient<Channel>,
     compliance: ComplianceClient<Channel>,
     verifier: NoteVerifier,
     vkey: String,
-    /// The last checkpoint, with the log's own signature only.
+    /// The latest checkpoint, with only the log's own signature.
     note: String,
     signed: Checkpoint,
 }
@@ -72,7 +72,7 @@ impl LogProver {
         &self.note
     }
 
-    /// Each of these leaves once, with its proof, in the order of the log.
+    /// Proves each distinct leaf, in log order.
     pub async fn prove<'a>(
         &mut self,
         leaves: impl Iterator<Item = &'a Leaf>,
@@ -89,7 +89,7 @@ impl LogProver {
         Ok(proved)
     }
 
-    /// Has the log keep the hash of a report, and returns the proof that it does.
+    /// Records a report's hash in the log and returns the inclusion proof.
     pub async fn record_report(
         &mut self,
         kind: &str,
@@ -157,7 +157,7 @@ async fn last_checkpoint(
     Ok((note, signed))
 }
 
-/// Nobody who checks a report looks at the signatures of witnesses, and what nobody looks at could be changed.
+/// Strips witness cosignatures. Report verification ignores them, so they could be altered undetected.
 fn own_signature_only(note: &str, verifier: &NoteVerifier) -> String {
     let parsed = SignedNote::parse(note).ok();
     let own = parsed

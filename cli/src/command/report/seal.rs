@@ -1,7 +1,7 @@
-//! The end of a report file: the proof that its hash is in the audit log.
+//! Seals a report file by appending the proof that its hash is in the audit log.
 //!
-//! Always: each character of the file is either covered by the hash or a part of the proof, which has one form only.
-//! Line ends and marks that programs change when they save a text do not count.
+//! Every character is either covered by the hash or part of the proof, which has a single valid encoding. Line endings
+//! and byte order marks, which editors may change, are ignored.
 
 use std::borrow::Cow;
 
@@ -10,10 +10,10 @@ use sha2::{Digest as _, Sha256};
 
 use crate::failure::{Exit, Failure};
 
-/// How a proof stands in a kind of file.
+/// How a proof is embedded in a file format.
 #[derive(Debug, Clone, Copy)]
 pub struct ProofEmbedding {
-    /// The end of the document, which comes after the proof.
+    /// The end of the document, which follows the proof.
     end: &'static str,
     before: &'static str,
     after: &'static str,
@@ -31,22 +31,22 @@ pub const HTML: ProofEmbedding = ProofEmbedding {
     after: "</script>\n</body>\n</html>",
 };
 
-/// A report file, taken apart.
+/// A report file split into content and proof.
 #[derive(Debug, PartialEq, Eq)]
 pub struct TextWithProof<'a> {
-    /// What the hash covers.
+    /// The text covered by the hash.
     pub content: &'a str,
     pub proof: OfflineProof,
 }
 
 impl ProofEmbedding {
-    /// The document up to where the proof comes.
+    /// Returns the part of the document that precedes the proof.
     pub fn strip_document_end(self, document: &str) -> &str {
         let document = document.trim_end();
         document.strip_suffix(self.end).unwrap_or(document)
     }
 
-    /// The document with the proof.
+    /// Appends the proof and the end of the document.
     pub fn embed_proof(self, content: &str, proof: &OfflineProof) -> Result<String, Failure> {
         let text = serde_json::to_string(&proof.to_string()).map_err(|error| {
             Failure::new("MM-3002", Exit::Failure, "cannot write the proof").with_cause(&error)
@@ -58,13 +58,13 @@ impl ProofEmbedding {
         let (content, rest) = text.rsplit_once(self.before)?;
         let proof: String = serde_json::from_str(rest.strip_suffix(self.after)?).ok()?;
         let proof = proof.parse().ok()?;
-        // Another spelling of the same proof is a change too.
+        // Reject non-canonical encodings of the proof.
         let same = self.embed_proof(content, &proof).ok()?;
         (same == text).then_some(TextWithProof { content, proof })
     }
 }
 
-/// Undoes what programs change when they save a text.
+/// Undoes the line ending changes that editors make when saving.
 pub fn normalize_line_endings(text: &str) -> Cow<'_, str> {
     let text = text.strip_suffix('\n').unwrap_or(text);
     let text = text.strip_suffix('\r').unwrap_or(text);
@@ -74,12 +74,12 @@ pub fn normalize_line_endings(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Takes a report file apart; `None` if it has no proof that can be read.
+/// Splits a report file into content and proof, returning `None` if it has no valid proof.
 pub fn extract_proof(text: &str) -> Option<TextWithProof<'_>> {
     [JSON, HTML].into_iter().find_map(|form| form.open(text))
 }
 
-/// How the leaf names a report with this content.
+/// Returns the subject of the leaf that records a report with this content.
 pub fn leaf_subject(kind: &str, content: &str) -> String {
     let sha256 = Sha256::digest(content).to_vec();
     let kind = kind.to_owned();

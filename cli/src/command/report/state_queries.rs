@@ -1,6 +1,6 @@
-//! What reports say of the cluster's present state, and where they see a gap.
+//! The cluster state queries used in reports.
 //!
-//! Always: a query has a name, which `controls.toml` uses; a gap says what to do about it.
+//! `controls.toml` refers to queries by name. Every gap that a query reports includes a remedy.
 
 use ca_server::request::action_description::describe_rule;
 use mintmark_identity::clock::Timestamp;
@@ -10,20 +10,19 @@ use mintmark_proto::mintmark::state::v1::{AuthorityState, Incident, WitnessMode}
 
 use super::facts::ClusterWideFacts;
 
-/// An answer: a sentence, and what is missing.
+/// The result of a query: a summary and any gap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateFinding {
     pub summary: String,
     pub gap: Option<String>,
 }
 
-/// One question about the state.
+/// A named query over the cluster's state.
 pub struct StateQuery {
     pub name: &'static str,
     pub evaluate: fn(&ClusterWideFacts, Timestamp) -> StateFinding,
 }
 
-/// All of them.
 pub const STATE_QUERIES: &[StateQuery] = &[
     StateQuery {
         name: "roles",
@@ -67,7 +66,7 @@ pub const STATE_QUERIES: &[StateQuery] = &[
     },
 ];
 
-/// A backup is old after this time, in seconds, as for the alert.
+/// Age at which a backup is considered stale. Matches the alert.
 const BACKUP_MAX_AGE_SECONDS: i64 = 8 * 86_400;
 
 fn answer(summary: impl Into<String>, gap: Option<&str>) -> StateFinding {

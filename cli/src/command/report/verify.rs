@@ -1,7 +1,7 @@
-//! `report verify`: checks a report without the cluster.
+//! `report verify`: verifies a report offline.
 //!
-//! Always: nothing is believed but the public key that was given. Verified is that this very text was recorded in the log,
-//! by whom and when, and that its sample leaves are in the log. The figures are as whoever made the report counted them.
+//! Only the supplied public key is trusted. Verification proves that this exact text was recorded in the log, by whom
+//! and when, and that its sample leaves are in the log. It does not prove that the author's counts are correct.
 
 use std::path::{Path, PathBuf};
 
@@ -32,7 +32,7 @@ pub struct VerifyArgs {
     key: LogKeyArgs,
 }
 
-/// A report that verified, as it is printed.
+/// The output for a verified report.
 #[derive(Debug, Serialize)]
 struct VerifiedReport {
     valid: bool,
@@ -47,7 +47,6 @@ struct VerifiedReport {
     log: String,
 }
 
-/// Runs `mintmark report verify`.
 pub fn run(args: &VerifyArgs, context: &Context) -> Result<(), Failure> {
     let content = context.read(&args.file)?;
     verify_report(
@@ -58,14 +57,14 @@ pub fn run(args: &VerifyArgs, context: &Context) -> Result<(), Failure> {
     )
 }
 
-/// Whether a file is a report.
+/// Returns true if the content looks like a report.
 pub fn is_report(content: &[u8]) -> bool {
     let beginning = content.get(..content.len().min(4_096)).unwrap_or_default();
     let text = String::from_utf8_lossy(beginning);
     text.contains(FORMAT)
 }
 
-/// Checks a report and says what was found.
+/// Verifies a report and prints the result.
 pub fn verify_report(
     path: &Path,
     content: &[u8],
@@ -140,7 +139,7 @@ fn check(text: &str, verifier: &NoteVerifier) -> Result<VerifiedReport, String> 
     })
 }
 
-/// The data of a report in either form.
+/// Parses the data of an HTML or JSON report.
 fn read_content(content: &str) -> Option<Report> {
     let report: Report = match embedded_report(content) {
         Some(data) => serde_json::from_str(data).ok()?,
@@ -175,7 +174,7 @@ fn check_sample(
     let checked = proof.verify(&leaf_hash(&proof.extra), verifier);
     checked.map_err(|_| wrong())?;
     let leaf = read_leaf_at(sample.index, &proof.extra).map_err(|_| wrong())?;
-    // What people read has to be what the leaf says.
+    // The displayed fields must match the leaf.
     let hashes: Vec<Hash> = proof.hashes;
     match SampleLeaf::new(&leaf, &hashes) == *sample {
         true => Ok(()),

@@ -1,9 +1,7 @@
-//! What a witness answers (C2SP tlog-witness).
+//! The witness's HTTP service (C2SP tlog-witness).
 //!
-//! Always: checking a checkpoint, keeping it and cosigning it is one step for each log, which goes on to its end even if
-//! the client has left; so two histories of a log are never cosigned, whatever comes at the same time.
-//!
-//! Not here: where checkpoints are kept (`witness_store`).
+//! Verifying, storing (`witness_store`) and cosigning a checkpoint is one atomic step per log, which completes even if
+//! the client disconnects. Concurrent requests can therefore never get two histories of a log cosigned.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -33,7 +31,7 @@ use crate::failure::Failure;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// A witness that can be asked.
+/// The state of a running witness.
 #[derive(Debug)]
 pub struct CosignerService {
     host: Host,
@@ -43,17 +41,16 @@ pub struct CosignerService {
     lines: CallerLogLimiter,
 }
 
-/// A log that the witness knows.
+/// A log that the witness is configured for.
 #[derive(Debug)]
 struct WitnessedLog {
     keys: Vec<NoteVerifier>,
-    /// The last checkpoint that was cosigned. Whoever holds this writes the file, too.
+    /// The last cosigned checkpoint. This lock also guards writes to its file.
     last: Mutex<Option<Checkpoint>>,
-    /// Somebody was told that no more signs of two histories are kept.
+    /// Whether reaching the limit on saved fork evidence has been logged.
     is_full: AtomicBool,
 }
 
-/// What a client gets.
 #[derive(Debug, PartialEq, Eq)]
 struct CosignerResponse {
     status: StatusCode,
@@ -93,7 +90,7 @@ impl IntoResponse for CosignerResponse {
 }
 
 impl CosignerService {
-    /// Remembers what was cosigned of these logs.
+    /// Loads the last cosigned checkpoint of each log.
     pub fn open(
         witness_store: WitnessStore,
         logs: BTreeMap<String, Vec<NoteVerifier>>,
@@ -120,7 +117,7 @@ impl CosignerService {
         })
     }
 
-    /// The public keys of the witness, with Ed25519 and with ML-DSA-44.
+    /// Returns the witness's Ed25519 and ML-DSA-44 public keys.
     pub fn public_keys(&self) -> [&WitnessKey; 2] {
         self.signers.each_ref().map(WitnessSigner::key)
     }
@@ -134,7 +131,7 @@ impl CosignerService {
             .with_state(self)
     }
 
-    /// Cosigns a checkpoint, or says why not. Blocks until it is kept.
+    /// Cosigns or rejects a checkpoint. Blocks until it is stored.
     fn decide(&self, body: &str) -> CosignerResponse {
         let request: AddCheckpoint = match body.parse() {
             Ok(request) => request,
@@ -159,12 +156,12 @@ impl CosignerService {
                     lines.push(line.to_string());
                     cosigned = note;
                 }
-                // The name of the log is too long for ML-DSA-44.
+                // The log's name is too long for an ML-DSA-44 cosignature.
                 Err(WitnessSignError::SigningFailed) => {}
                 Err(error) => return CosignerResponse::text(StatusCode::BAD_REQUEST, error),
             }
         }
-        // What was kept already is as good as this.
+        // There is no need to store the same checkpoint again.
         if last.as_ref() != Some(&checkpoint) {
             if let Err(error) = self.witness_store.save_cosigned(&checkpoint, &cosigned) {
                 if self.lines.may_log_deduplicated("", "not kept") {
@@ -183,8 +180,8 @@ impl CosignerService {
         CosignerResponse::text(StatusCode::OK, lines.join("\n"))
     }
 
-    /// Keeps signs of two histories of a log. One fork proves it. With another size, it may be no more than a wrong proof,
-    /// which anybody can send with a checkpoint of the log's; so each of these checkpoints is kept, up to a limit.
+    /// Saves evidence of a split log history. One fork is conclusive. A failed consistency proof is not, because anyone
+    /// can send a bad proof with a genuine checkpoint, so each such checkpoint is saved, up to a limit.
     fn keep_sign(
         &self,
         request: &AddCheckpoint,
@@ -198,7 +195,7 @@ impl CosignerService {
             CosignRefusal::NotProved(_) => EvidenceKind::ConsistencyUnproven,
             _ => return,
         };
-        // The checkpoint that is here already, with a proof that nobody asked for, is a sign of nothing.
+        // A superfluous proof for the current checkpoint is not evidence.
         let shown = request.unverified_checkpoint();
         let Some(shown) = shown.filter(|shown| last != Some(shown)) else {
             return;
@@ -237,7 +234,7 @@ impl CosignerService {
         }
     }
 
-    /// For people who look at the witness with a browser.
+    /// Renders a status page for browsers.
     fn describe(&self) -> String {
         let mut text = format!(
             "A witness of transparency logs (C2SP tlog-witness).\n\n{}\n",
@@ -246,7 +243,7 @@ impl CosignerService {
         for (name, log) in &self.logs {
             let last = log.last.lock().unwrap_or_else(PoisonError::into_inner);
             let size = last.as_ref().map_or(0, |last| last.size);
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = write!(text, "\n{name}: {size} leaves");
         }
         text
@@ -265,7 +262,7 @@ async fn add_checkpoint(State(desk): State<Arc<CosignerService>>, body: Bytes) -
     })
 }
 
-/// For monitors: the last checkpoint of a log, as it was cosigned.
+/// Serves the last cosigned checkpoint of a log to monitors.
 async fn last_checkpoint(
     State(desk): State<Arc<CosignerService>>,
     Path(hash): Path<String>,

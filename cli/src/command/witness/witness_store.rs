@@ -1,9 +1,7 @@
 //! Stores the witness's key and the last checkpoint that it cosigned for each log.
 //!
-//! Always: a checkpoint is safe on the disk before its cosignature leaves; a file that is damaged is never taken for one
-//! that was not there yet, which would let a log begin again.
-//!
-//! Not here: which checkpoints are cosigned (`cosigner`).
+//! A checkpoint is durable before its cosignature is returned. A corrupt file is never treated as missing, since that
+//! would let a log restart its history.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,37 +19,37 @@ use crate::failure::{Exit, Failure};
 
 const KEY: &str = "witness.key";
 const LOCK: &str = "lock";
-/// What files of checkpoints end with.
+/// Extension of checkpoint files.
 const CHECKPOINT: &str = ".checkpoint";
 const FORK: &str = ".fork";
 const UNPROVED: &str = ".unproved";
-/// Checkpoints of one log without a valid proof that are kept: 100 requests of at most 64 KiB.
+/// Maximum number of unproven checkpoints saved per log. Each request is at most 64 KiB.
 const UNPROVED_MAX: usize = 100;
 
-/// A request that may show two histories of a log.
+/// The kind of evidence that a log has two histories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvidenceKind {
-    /// It does: there are two checkpoints of one size.
+    /// Two different checkpoints have the same size, which is conclusive.
     Fork,
-    /// Its checkpoint does not follow from the last one, or its proof is wrong.
+    /// The checkpoint is inconsistent with the last one, or its proof is invalid.
     ConsistencyUnproven,
 }
 
-/// What became of a request that was refused.
+/// The result of saving a rejected request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SaveEvidenceOutcome {
-    /// It is in this file.
+    /// The request was saved to this file.
     Saved(PathBuf),
-    /// Its checkpoint was kept before.
+    /// The checkpoint had already been saved.
     AlreadySaved,
-    /// There are enough of that kind.
+    /// The limit for this kind of evidence has been reached.
     LimitReached,
 }
 
 /// The key pairs of a witness.
 pub type Signers = [WitnessSigner; 2];
 
-/// The folder of a witness, which no other process has.
+/// The exclusively locked directory of a witness.
 #[derive(Debug)]
 pub struct WitnessStore {
     disk: Arc<dyn Disk>,
@@ -59,7 +57,7 @@ pub struct WitnessStore {
     _lock: Box<dyn DiskLock>,
 }
 
-/// SHA-256 of the name of a log, in hexadecimal digits. It stands for the name in paths.
+/// Returns the hexadecimal SHA-256 hash that stands for a log's name in paths.
 pub fn log_name_hash(log: &str) -> String {
     hex::encode(digest::digest(&digest::SHA256, log.as_bytes()))
 }
@@ -70,7 +68,7 @@ fn damaged(path: &Path, why: impl Into<String>) -> Failure {
 }
 
 impl WitnessStore {
-    /// Takes the folder, and makes it if it is not there.
+    /// Creates the directory if necessary and locks it.
     pub fn open(folder: &Path, context: &Context) -> Result<Self, Failure> {
         context.make_directory(folder, MODE_DIRECTORY)?;
         let lock = context.host.disk.lock_exclusive(&folder.join(LOCK));
@@ -91,7 +89,7 @@ impl WitnessStore {
         })
     }
 
-    /// The content of a file; `None` if there is none.
+    /// Reads a file, returning `None` if it does not exist.
     fn read(&self, path: &Path) -> Result<Option<String>, Failure> {
         match self.disk.read(path) {
             Ok(content) => String::from_utf8(content)
@@ -105,7 +103,7 @@ impl WitnessStore {
         }
     }
 
-    /// The key pairs of the witness, with Ed25519 and with ML-DSA-44. They are made under this name at the first start.
+    /// Loads the Ed25519 and ML-DSA-44 key pairs, generating them under `name` on first start.
     pub fn signers(&self, name: Option<&str>, context: &Context) -> Result<Signers, Failure> {
         let path = self.folder.join(KEY);
         let Some(text) = self.read(&path)? else {
@@ -155,13 +153,12 @@ impl WitnessStore {
         Ok(signers)
     }
 
-    /// Where something about a log lies.
     pub fn log_file_path(&self, log: &str, extension: &str) -> PathBuf {
         self.folder
             .join(format!("{}{extension}", log_name_hash(log)))
     }
 
-    /// The last checkpoint of a log that the witness with this key cosigned.
+    /// Loads a log's last checkpoint and verifies that this key cosigned it.
     pub fn last_cosigned(
         &self,
         log: &str,
@@ -181,18 +178,18 @@ impl WitnessStore {
         }
     }
 
-    /// The last checkpoint of a log that was cosigned, as a note.
+    /// Reads a log's last cosigned checkpoint as a signed note.
     pub fn last_cosigned_note(&self, log: &str) -> io::Result<Vec<u8>> {
         self.disk.read(&self.log_file_path(log, CHECKPOINT))
     }
 
-    /// Keeps a checkpoint with our cosignatures. Blocks until it is on the disk.
+    /// Stores a cosigned checkpoint, blocking until it is durable.
     pub fn save_cosigned(&self, checkpoint: &Checkpoint, cosigned: &SignedNote) -> io::Result<()> {
         let path = self.log_file_path(&checkpoint.origin, CHECKPOINT);
         let text = cosigned.to_string();
         self.disk
             .write_atomic(&path, text.as_bytes(), MODE_SECRET)?;
-        // It came with a wrong proof before, which shows nothing now.
+        // An earlier bad proof for this checkpoint is no longer evidence.
         let unproved = self.unproved(checkpoint);
         if matches!(self.disk.exists(&unproved), Ok(true))
             && let Err(error) = self.disk.remove_file(&unproved)
@@ -208,7 +205,7 @@ impl WitnessStore {
         self.log_file_path(&checkpoint.origin, &ending)
     }
 
-    /// Keeps a request that was refused.
+    /// Saves a rejected request as evidence.
     pub fn save_evidence(
         &self,
         checkpoint: &Checkpoint,

@@ -1,6 +1,6 @@
-//! A search that reads every leaf of a time, for servers without an index.
+//! Fallback search for servers without an index, which scans every leaf in a period.
 //!
-//! Always: it begins at the first leaf that can fit, which it finds by halving, because leaves are in the order of time.
+//! Leaves are in chronological order, so a binary search finds the starting point.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use crate::consistency::Consistency;
 use crate::failure::Failure;
 use crate::output::print_note;
 
-/// Hands over each leaf that fits, and says why that takes long.
+/// Calls `on_leaf` for each matching leaf, after printing a note that explains why the search is slow.
 pub async fn scan_leaves(
     client: Client,
     query: wire::SearchRequest,
@@ -25,7 +25,7 @@ pub async fn scan_leaves(
     scan_leaves_quietly(client, query, consistency, on_leaf).await
 }
 
-/// Hands over each leaf that fits.
+/// Calls `on_leaf` for each matching leaf.
 pub async fn scan_leaves_quietly(
     mut client: Client,
     query: wire::SearchRequest,
@@ -93,7 +93,7 @@ async fn next(
     message.map_err(|e| Failure::from_status("read the log", &e))
 }
 
-/// The first leaf that is not older; `size` if all are.
+/// Returns the index of the first leaf at or after `time`, or `size` if there is none.
 async fn first_since(client: &mut Client, time: i64, size: u64) -> Result<u64, Failure> {
     let (mut low, mut high) = (0, size);
     while low < high {
@@ -106,7 +106,7 @@ async fn first_since(client: &mut Client, time: i64, size: u64) -> Result<u64, F
     Ok(low)
 }
 
-/// The first leaf in this stretch that the caller sees: some see only those of a scope.
+/// Returns the first leaf in the range that is visible to the caller, whose role may be limited to a scope.
 async fn first_seen(
     client: &mut Client,
     stretch: Range<u64>,
