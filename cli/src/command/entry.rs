@@ -218,9 +218,8 @@ pub struct FilterArgs {
     consistency: ConsistencyArgs,
 }
 
-/// Runs `mintmark entry …`.
 pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure> {
-    // Mistakes in the files are reported even if no server answers.
+    // Parse first, so that mistakes in files are reported even if no server is reachable.
     let new = match &command {
         EntryCommand::Create(args) => args.entries(context)?,
         _ => Vec::new(),
@@ -290,7 +289,7 @@ async fn update(
             let id = resolve_entry_id(client, id.clone()).await?;
             let operation = "update the entry";
             let mut entry = get(client, &id, operation, Consistency::Linearizable).await?;
-            // What is not given is not sent: somebody else may be changing it.
+            // Send only the given fields, to avoid overwriting concurrent changes to the others.
             let mask = args.fields.mask();
             if mask == types::EntryMask::default() {
                 print_note("nothing to change: name a field, such as --x509-svid-ttl 5m");
@@ -317,7 +316,7 @@ async fn update(
     changed.failure
 }
 
-/// How entries are printed: what comes from a file is a list, however many stand in it.
+/// How to print entries. Input from a file is always printed as a list, even if it has one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OneOrList {
     One,
@@ -330,13 +329,13 @@ impl OneOrList {
     }
 }
 
-/// What a command made or changed, and the first thing that did not succeed.
+/// The entries that a command created or changed, and its first failure.
 struct CommandReport {
     entries: Vec<EntryDocument>,
     failure: Result<(), Failure>,
 }
 
-/// Prints what succeeded and fails with the first thing that did not.
+/// Prints the successful results and returns them with the first failure.
 fn report(
     outcomes: BatchOutcomes,
     asked: &[EntryDocument],
@@ -358,7 +357,7 @@ fn report(
     }
 }
 
-/// The identifier of an entry: given as it is, by its beginning or its end, or by the SPIFFE ID that only this entry gives.
+/// Resolves an entry ID from a full ID, a prefix or suffix, or a SPIFFE ID that matches exactly one entry.
 pub async fn resolve_entry_id(
     client: &mut EntryClient<Channel>,
     id_or_spiffe_id: String,
@@ -386,7 +385,7 @@ pub async fn resolve_entry_id(
     resolve_unique_id(&id_or_spiffe_id, &found)
 }
 
-/// Their selectors or their parents tell them apart.
+/// Builds the error for an ambiguous SPIFFE ID, listing the parent and selectors of each entry.
 fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
     let described = entries.iter().map(EntryDocument::parent_and_selectors_line);
     let described: Vec<String> = described.collect();
@@ -412,7 +411,7 @@ async fn get(
     Ok(EntryDocument::from_wire(&entry))
 }
 
-/// All entries that pass the filter.
+/// Lists all entries that match the filter.
 async fn list(
     client: &mut EntryClient<Channel>,
     filter: &FilterArgs,
@@ -433,7 +432,7 @@ async fn delete(
     for id in ids {
         whole.push(resolve_entry_id(client, id).await?);
     }
-    // Together with others they were hardly meant.
+    // Join token aliases listed among other entries were probably included by accident.
     let (kept, ids) = match whole.len() {
         1 => (Vec::new(), whole),
         _ => whole.into_iter().partition(|id| is_join_token_alias(id)),
@@ -486,7 +485,7 @@ async fn count(
 }
 
 impl CreateArgs {
-    /// What is to be created.
+    /// Returns the entries to create.
     fn entries(&self, context: &Context) -> Result<Vec<EntryDocument>, Failure> {
         let now = context.now();
         let entries = match &self.file {
@@ -524,7 +523,7 @@ impl FieldArgs {
         Ok(entry)
     }
 
-    /// The fields that are given.
+    /// Returns the mask of the fields that were given.
     fn mask(&self) -> types::EntryMask {
         types::EntryMask {
             spiffe_id: self.spiffe_id.is_some(),

@@ -1,5 +1,5 @@
-//! `mintmark explain`: which selectors a process has, which entries match it, and which nearly
-//! match, with what is missing. `mintmark ui` says the same.
+//! `mintmark explain`: shows a process's selectors, the entries that match, and what is missing for near matches. Also
+//! used by `mintmark ui`.
 
 mod explanation;
 
@@ -61,16 +61,16 @@ fn uid(text: &str) -> Result<u32, String> {
     uid.map_err(|_| "write the number of the user, which `id -u NAME` prints".to_owned())
 }
 
-/// Who is asked about.
+/// The subject of an explanation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExplainSubject {
-    /// A process on the agent's machine.
+    /// A process on the agent's node.
     Process(i32),
-    /// Any process of a user there.
+    /// Any process of a user on the agent's node.
     User(u32),
-    /// Whoever gets this SPIFFE ID.
+    /// The workloads that receive this SPIFFE ID.
     Identity(SpiffeId),
-    /// A process that has these selectors, on any machine.
+    /// A process with these selectors, on any node.
     Selectors(Vec<Selector>),
     /// A container of a pod on the agent's node.
     Pod(agent::PodContainer),
@@ -87,12 +87,11 @@ impl From<ExplainArgs> for ExplainSubject {
     }
 }
 
-/// Runs `mintmark explain`.
 pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     let subject = ExplainSubject::from(args);
     let explanation = explain(&subject, context).await?;
     print(&explanation, context)?;
-    // That a node serves an identity does not say whether a program there gets it.
+    // A node that serves an identity does not necessarily issue it to a given process.
     let mut matches = explanation.matches.iter();
     if matches!(subject, ExplainSubject::Identity(_))
         && matches.any(|found| found.withheld.is_none())
@@ -103,7 +102,7 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints an explanation, in a few lines if it is for a person.
+/// Prints an explanation, condensed to a few lines for table output.
 pub fn print(explanation: &Explanation, context: &Context) -> Result<(), Failure> {
     let fields = match context.output.format() {
         OutputFormat::Table => explanation.summary_fields(),
@@ -117,7 +116,7 @@ pub fn print(explanation: &Explanation, context: &Context) -> Result<(), Failure
         .print_item(explanation, &Vec::from_iter(fields))
 }
 
-/// Asks the agent of this machine, if it can know, and a server.
+/// Queries a server and, where applicable, the local agent.
 pub async fn explain(subject: &ExplainSubject, context: &Context) -> Result<Explanation, Failure> {
     let target = match subject {
         ExplainSubject::Process(pid) => Target::Pid(*pid),
@@ -128,7 +127,7 @@ pub async fn explain(subject: &ExplainSubject, context: &Context) -> Result<Expl
     };
     let mut explanation = Explanation::default();
     let local = match (subject, ask_agent(target, context).await) {
-        // A server does not know what is in a pod.
+        // Only the agent can inspect a pod.
         (ExplainSubject::Pod(_), Err(failure)) => return Err(failure),
         (_, local) => local,
     };
@@ -162,7 +161,7 @@ pub async fn explain(subject: &ExplainSubject, context: &Context) -> Result<Expl
             reason => failed(format!("the agent cannot look at process {pid}")).with_reason(reason),
         });
     }
-    // One side is enough: operators sit by a server, workload owners by an agent.
+    // Either source is enough: operators usually have access to a server, and workload owners to an agent.
     if let (Err(agent), Err(_)) = (local, central) {
         return Err(agent);
     }
@@ -173,10 +172,10 @@ pub async fn explain(subject: &ExplainSubject, context: &Context) -> Result<Expl
     Ok(explanation)
 }
 
-/// Registered identities among which one is looked for that was probably meant.
+/// Maximum number of identities to search for a similar one.
 const IDENTITIES_MAX: i32 = 500;
 
-/// The registered SPIFFE ID that is nearly this one.
+/// Finds the most similar registered SPIFFE ID.
 async fn find_near_identity(id: &SpiffeId, context: &Context) -> Option<String> {
     let channel = context.args.connect_server(&context.host).await.ok()?;
     let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -190,7 +189,7 @@ async fn find_near_identity(id: &SpiffeId, context: &Context) -> Option<String> 
     closest_id(&id.to_string(), &ids).map(str::to_owned)
 }
 
-/// Which entries a process would match that has only these selectors. The agent of this machine has no part in it.
+/// Explains which entries would match a process with exactly these selectors, without querying the local agent.
 async fn explain_selectors(
     selectors: &[Selector],
     context: &Context,
@@ -228,8 +227,7 @@ async fn ask_server(
 }
 
 impl Explanation {
-    /// Adds to the answer about an identity what may be a slip: that it is registered under a similar name, or for processes
-    /// that this machine cannot have.
+    /// Adds likely mistakes to the verdict: a similar registered ID, or selectors that no local process can match.
     async fn add_doubt(&mut self, id: &SpiffeId, context: &Context) {
         let given = self.matches.iter().find(|found| found.withheld.is_none());
         let selectors = given.map_or(&[][..], |found| &found.selectors);

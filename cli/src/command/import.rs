@@ -1,9 +1,7 @@
-//! `mintmark import`: takes over what another system has registered.
+//! `mintmark import`: imports registrations from another system.
 //!
-//! Always: nothing that is there already is changed, so that repeating a command does nothing; whatever cannot be taken is
-//! told, with the reason.
-//!
-//! Not here: reading from SPIRE (`source`), and what of it can be taken (`skip_reasons`).
+//! Existing records are never modified, so the command is idempotent. Every skipped record is reported with a reason.
+//! `source` reads from SPIRE, and `skip_reasons` decides what can be imported.
 
 mod report;
 mod skip_reasons;
@@ -41,7 +39,7 @@ use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Where SPIRE's server has its private socket unless its configuration says otherwise.
+/// Default admin socket of a SPIRE server.
 const SPIRE_SOCKET: &str = "/tmp/spire-server/private/api.sock";
 
 /// Subcommands of `mintmark import`.
@@ -96,7 +94,6 @@ pub struct SpireArgs {
     dry_run: bool,
 }
 
-/// Runs `mintmark import …`.
 pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failure> {
     let ImportCommand::Spire(args) = command;
     let channel = context.args.connect_server(&context.host).await?;
@@ -141,7 +138,7 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
     failure.map_or(Ok(()), Err)
 }
 
-/// Adds to this cluster what SPIRE has.
+/// Adds SPIRE's records to this cluster.
 struct Importer<'a> {
     channel: Channel,
     context: &'a Context,
@@ -149,7 +146,7 @@ struct Importer<'a> {
 }
 
 impl Importer<'_> {
-    /// Lets workloads here accept what SPIRE signs.
+    /// Imports SPIRE's authorities, so that local workloads trust SVIDs issued by SPIRE.
     async fn authorities(
         &self,
         own: &Bundle,
@@ -177,7 +174,7 @@ impl Importer<'_> {
         if !self.dry_run {
             let operation = "add SPIRE's authorities to the trust bundle";
             let now = append(self.channel.clone(), &missing, operation, self.context).await?;
-            // Somebody may have revoked one here: the servers then leave it out.
+            // The servers omit authorities that were revoked in this cluster.
             let still = MissingAuthorities::between(theirs, &now).names();
             for name in &still {
                 let why = "somebody has revoked it in this cluster";
@@ -189,7 +186,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Lets SPIRE's workloads accept what this cluster signs.
+    /// Adds this cluster's authorities to SPIRE, so that its workloads trust SVIDs issued here.
     async fn give_authorities(
         &self,
         own: &Bundle,
@@ -209,7 +206,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Federates with the trust domains that SPIRE federates with.
+    /// Imports SPIRE's federation relationships.
     async fn federations(
         &self,
         own: &TrustDomain,
@@ -266,7 +263,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Registers what SPIRE has registered.
+    /// Imports SPIRE's registration entries.
     async fn entries(
         &self,
         domain: &TrustDomain,
@@ -331,20 +328,20 @@ impl Importer<'_> {
     }
 }
 
-/// Servers do not write a URL as it was given to them.
+/// Compares parsed URLs, because servers normalize them.
 fn is_same_url(one: &str, other: &str) -> bool {
     let [one, other] = [one, other].map(|url| EndpointUrl::parse(url).ok());
     one.is_some() && one == other
 }
 
-/// Authorities that one bundle has and another does not.
+/// Authorities that are in one bundle but not in another.
 #[derive(Default)]
 struct MissingAuthorities {
     x509: Vec<types::X509Certificate>,
     jwt: Vec<types::JwtKey>,
-    /// Left out.
+    /// Tainted authorities, which are skipped.
     tainted: Vec<String>,
-    /// How many both have.
+    /// Number of authorities in both bundles.
     known: usize,
 }
 
@@ -391,7 +388,7 @@ impl MissingAuthorities {
     }
 }
 
-/// What an authority is called in lists, as far as its certificate can be read.
+/// Returns the display name of an authority, or a placeholder if its certificate cannot be parsed.
 fn certificate_name(certificate: &types::X509Certificate) -> String {
     let anchor = BundleCertificate::parse(&certificate.asn1);
     anchor.map_or_else(
@@ -400,7 +397,7 @@ fn certificate_name(certificate: &types::X509Certificate) -> String {
     )
 }
 
-/// Adds authorities to the bundle of a server, and returns all of it. SPIRE's servers and ours are asked in the same way.
+/// Appends authorities to the bundle of a SPIRE or Mintmark server, and returns the resulting bundle.
 async fn append(
     channel: Channel,
     missing: &MissingAuthorities,
@@ -417,7 +414,7 @@ async fn append(
     send_with_approval(context, operation, asked, call).await
 }
 
-/// A call that older SPIRE servers do not know answers nothing.
+/// Treats an RPC that older SPIRE servers do not implement as an empty response.
 fn unless_unknown<T: Default>(
     answer: Result<tonic::Response<T>, tonic::Status>,
 ) -> Result<tonic::Response<T>, tonic::Status> {

@@ -1,7 +1,7 @@
-//! What the author of an entry may not have thought of.
+//! Checks entries for likely mistakes.
 //!
-//! Always: what no workload can ever have is refused before anything is sent. What works, but for others than its author may
-//! think, is done and told.
+//! An entry that no workload can ever match is rejected before anything is sent. One that works, but perhaps not for
+//! the intended workloads, is created with a warning.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::selector_typos::{describe_problem, spire_only_selector_prefix};
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Refuses an entry that can never give anybody an identity.
+/// Rejects an entry that can never match a workload.
 pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure> {
     check_selectors(entry)?;
     let id = &entry.spiffe_id;
@@ -23,7 +23,7 @@ pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure
     Ok(())
 }
 
-/// Refuses selectors that no process has.
+/// Rejects selectors that no process can have.
 pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
     let texts = entry.selectors.iter().map(ToString::to_string);
     let wrong: Vec<(String, String)> = texts
@@ -52,7 +52,7 @@ pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
         ))
 }
 
-/// Warns about entries that were made.
+/// Prints warnings about newly created entries.
 pub fn print_advice(entries: &[EntryDocument]) {
     for warning in entries
         .iter()
@@ -63,7 +63,7 @@ pub fn print_advice(entries: &[EntryDocument]) {
     }
 }
 
-/// Whether a table without parents has two rows that say the same.
+/// Returns true if two rows would be identical in a table without a parent column.
 pub fn has_indistinguishable_rows(entries: &[EntryDocument]) -> bool {
     let mut seen = BTreeSet::new();
     entries.iter().any(|entry| {
@@ -72,7 +72,7 @@ pub fn has_indistinguishable_rows(entries: &[EntryDocument]) -> bool {
     })
 }
 
-/// One warning for all entries that only SPIRE's agents can serve: people import thousands of them.
+/// Returns a single warning for all entries that only SPIRE agents can serve, since an import may have thousands.
 fn of_spire(entries: &[EntryDocument]) -> Option<String> {
     let mut foreigners = BTreeSet::new();
     let mut count = 0_usize;
@@ -94,7 +94,7 @@ fn of_spire(entries: &[EntryDocument]) -> Option<String> {
     })
 }
 
-/// A warning for an entry whose selectors name a file, and nobody who runs it.
+/// Returns a warning if an entry's selectors identify an executable but not the user who runs it.
 fn open_to_all(entry: &EntryDocument) -> Option<String> {
     let mut selectors = entry.selectors.iter().map(ToString::to_string);
     let names_file = |text: &str| {

@@ -1,8 +1,8 @@
-//! `entry apply` and `entry diff`: files as the truth about entries.
+//! `entry apply` and `entry diff`: manage entries declaratively from files.
 //!
-//! Always: all files are read and checked before anything is sent; entries are made and changed before others are
-//! deleted, so no workload is without an identity between; repeating it changes nothing; whoever gets an identity, loses
-//! it or keeps it beside what the files say is told.
+//! All files are read and validated before anything is sent. Entries are created and updated before others are deleted,
+//! so no workload is left without an identity in between. Applying is idempotent, and the output reports which
+//! workloads gain an identity, lose one, or keep one that the files do not describe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,10 +25,10 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Files in a directory that hold entries.
+/// Extensions of the files to read from a directory.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
-/// Identifiers in the line that deletes entries.
+/// Maximum number of IDs in the suggested delete command.
 const NAMED_MAX: usize = 10;
 
 /// Flags that specify the desired entries.
@@ -67,28 +67,27 @@ pub struct ApplyArgs {
     dry_run: bool,
 }
 
-/// What was changed, or would be.
+/// The changes that were made, or would be in a dry run.
 #[derive(Debug, Default, Serialize)]
 struct ApplySummary {
     dry_run: bool,
     created: Vec<EntryDocument>,
     updated: Vec<EntryDocument>,
     deleted: Vec<EntryDocument>,
-    /// Not in the files, and for an identity that another entry was created or changed for.
+    /// Entries absent from the files that share a SPIFFE ID with a created or updated entry.
     kept: Vec<EntryDocument>,
     unchanged: usize,
-    /// What is different in those that were updated, by their identifiers.
+    /// The changed fields of each updated entry, by entry ID.
     #[serde(skip)]
     differences: BTreeMap<String, FieldChanges>,
-    /// Whether a change was refused, so that there was something to change.
+    /// Whether a change was rejected, which means that there was something to change.
     #[serde(skip)]
     has_failed: bool,
 }
 
-/// Name, old value and new value.
+/// Field name, old value and new value.
 type FieldChanges = Vec<(&'static str, String, String)>;
 
-/// Runs `entry apply`.
 pub async fn run(
     client: &mut EntryClient<Channel>,
     args: &ApplyArgs,
@@ -133,7 +132,6 @@ fn differences(updates: &[EntryUpdate]) -> BTreeMap<String, FieldChanges> {
         .collect()
 }
 
-/// Runs `entry diff`.
 pub async fn diff(
     client: &mut EntryClient<Channel>,
     entry_files_args: &EntryFilesArgs,
@@ -195,7 +193,7 @@ pub async fn diff(
     Err(Failure::new("MM-3209", Exit::Unhealthy, what))
 }
 
-/// What is different in an entry, below the line that names it.
+/// Formats the changed fields that are printed under an entry.
 fn field_lines(fields: &FieldChanges) -> String {
     let line = |(field, old, new): &_| format!("          {field}: {old} → {new}\n");
     fields.iter().map(line).collect()
@@ -248,7 +246,7 @@ impl EntryFilesArgs {
         Ok(changes)
     }
 
-    /// All entries of all files, in the form in which servers give them.
+    /// Reads the entries from all files, normalized to the form that servers return.
     fn read(&self, context: &Context) -> Result<Vec<DesiredEntry>, Failure> {
         let mut wanted = Vec::new();
         for given in self.files.iter().chain(&self.unflagged_files) {
@@ -272,7 +270,7 @@ impl EntryFilesArgs {
     }
 }
 
-/// A file itself, or those of a directory that hold entries.
+/// Returns the file itself, or the entry files in a directory.
 fn files(path: &Path, context: &Context) -> Result<Vec<PathBuf>, Failure> {
     let names = match context.host.disk.list(path) {
         Ok(names) if path.as_os_str() != "-" => names,
@@ -300,7 +298,7 @@ fn files(path: &Path, context: &Context) -> Result<Vec<PathBuf>, Failure> {
     Ok(found)
 }
 
-/// Makes the changes, and returns what was done and the first thing that was not.
+/// Applies the changes, and returns a summary and the first failure.
 async fn make(
     client: &mut EntryClient<Channel>,
     changes: EntryChanges,
@@ -313,7 +311,7 @@ async fn make(
         differences: differences(&changes.update),
         ..ApplySummary::default()
     };
-    // Together as they were given: each file or directory has its own kind of ids.
+    // Group by origin, because each file or directory has its own ID prefix.
     for created in changes
         .create
         .chunk_by(|one, other| one.origin == other.origin)
@@ -334,7 +332,7 @@ async fn make(
         let entries: Vec<_> = changes.update.into_iter().map(|one| one.entry).collect();
         applied.updated = requests::collect_results(outcomes, &entries, "update", &mut failure);
     }
-    // Something else may have been meant to take the place of what would go.
+    // Skip deletions after a failure: the failed entry may have been a replacement.
     if failure.is_none() && !changes.delete.is_empty() {
         let ids = changes.delete.iter().map(|entry| entry.id.clone());
         let (gone, end) = requests::delete(client, ids.collect()).await;
@@ -381,7 +379,7 @@ impl ApplySummary {
         context.output.print_lines(&text)
     }
 
-    /// The last line; none if all that was to change was refused, which the error says.
+    /// Returns the summary line, or `None` if every change was rejected, which the error already reports.
     fn summary(&self) -> Option<String> {
         let changed = self.created.len().saturating_add(self.updated.len());
         let changed = changed.saturating_add(self.deleted.len());
@@ -395,7 +393,7 @@ impl ApplySummary {
     }
 }
 
-/// Who still has an identity beside those that the files name, and how to take it away.
+/// Describes the entries that still grant an identity but are not in the files, and how to remove them.
 fn describe_kept(kept: &[EntryDocument]) -> Option<String> {
     let (stay, have_them) = match kept.len() {
         0 => return None,

@@ -1,10 +1,9 @@
-//! What has to change so that a cluster has the entries that files describe.
+//! Computes the changes that make a cluster's entries match a set of files. `apply` reads the files and executes them.
 //!
-//! Always: what is so already is not a change; an entry of the cluster stands for at most one of the files; nothing is
-//! deleted unless that was asked for. An entry whose selectors change in a file is changed, not created again beside the
-//! old one, if it was created from a file of the same name: only then is it known to be the file's.
-//!
-//! Not here: reading files and making the changes (`apply`).
+//! Entries that already match are not changed, each existing entry matches at most one desired entry, and nothing is
+//! deleted unless pruning was requested. If an entry's selectors change in a file, the entry is updated in place rather
+//! than duplicated, provided that it was created from a file of the same name. Only then is it known to belong to that
+//! file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,74 +19,72 @@ use super::document::EntryDocument;
 use super::field_formats::ExpiryTime;
 use crate::failure::{Exit, Failure};
 
-/// An entry that files describe.
+/// An entry defined in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredEntry {
-    /// File and line that describe the entry.
+    /// File and line of the definition.
     pub source_file: String,
-    /// The file or directory that was given.
+    /// The file or directory given on the command line.
     pub origin: EntryOrigin,
-    /// The revision from which the file was written; 0: it does not say.
+    /// The revision that the file is based on, or 0 if unspecified.
     pub revision: i64,
-    /// What it says, in the form in which servers give entries.
+    /// The entry, normalized to the form that servers return.
     pub entry: EntryDocument,
 }
 
-/// An entry that has to change.
+/// A change to an existing entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryUpdate {
-    /// What it has to be, with the identifier of the cluster's.
+    /// The desired entry, with the ID of the existing one.
     pub entry: EntryDocument,
-    /// Its fields that differ: name, old value, new value.
+    /// The fields that differ, as name, old value and new value.
     pub fields: Vec<(&'static str, String, String)>,
-    /// The revision that is to be changed; 0: whichever there is.
+    /// The revision to update, or 0 for any.
     pub expected_revision: i64,
-    /// The revision that the cluster has.
+    /// The entry's current revision in the cluster.
     pub revision: i64,
 }
 
 impl EntryUpdate {
-    /// Whether somebody has changed the entry since the file was written.
+    /// Returns true if the entry has changed since the file was written.
     pub fn is_stale(&self) -> bool {
         self.expected_revision > 0 && self.expected_revision < self.revision
     }
 
-    /// Whether other processes, or those of another node, get the identity afterwards.
+    /// Returns true if the update changes which workloads or nodes receive the identity.
     fn moves(&self) -> bool {
         let decides = |name| ["spiffe_id", "parent_id", "selectors"].contains(&name);
         self.fields.iter().any(|(name, _, _)| decides(*name))
     }
 }
 
-/// All that has to change.
+/// The difference between the files and the cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct EntryChanges {
-    /// Entries that are not there.
     pub create: Vec<DesiredEntry>,
-    /// Entries that differ.
     pub update: Vec<EntryUpdate>,
-    /// Entries that no file describes.
+    /// Entries to prune because no file defines them.
     pub delete: Vec<EntryDocument>,
-    /// Entries that no file describes and that stay, for an identity that another entry is created or changed for: those
-    /// with its parent or its selectors, and those that were created from these files.
+    /// Entries that no file defines but that are kept, and that share a SPIFFE ID with a created or updated entry.
+    /// Includes only those that have the same parent or selectors, or were created from these files.
     pub kept: Vec<EntryDocument>,
-    /// Entries that are not there, and would have expired.
+    /// Entries that are missing from the cluster and would already have expired.
     pub expired: Vec<EntryDocument>,
-    /// How many are as they should be.
+    /// Number of entries that already match.
     pub unchanged: usize,
-    /// How many there were that may be deleted if no file describes them.
+    /// Number of entries that were eligible for pruning.
     pub prunable_count: usize,
-    /// The cluster's, if it has an entry that shows it.
+    /// The cluster's trust domain, if an existing entry reveals it.
     pub trust_domain: Option<TrustDomain>,
 }
 
-/// Whether the entry with this id was not registered, but made when an agent joined with a token that names an alias.
-/// Without it, the alias would have no agent.
+/// Returns true if the entry was created by a join token that names a node alias. Without it, the alias would have no
+/// agent.
 pub fn is_join_token_alias(id: &str) -> bool {
     id.starts_with("join-token-")
 }
 
-/// What makes an entry the same as another: a server has no two entries with these three.
+/// The SPIFFE ID, parent and selectors, which together are unique among a server's entries.
 type EntryIdentity = (String, String, BTreeSet<String>);
 
 fn key(entry: &EntryDocument) -> EntryIdentity {
@@ -99,8 +96,8 @@ fn key(entry: &EntryDocument) -> EntryIdentity {
     )
 }
 
-/// An agent that joins with a token has one name in entries before that and another one afterwards. This is the first, in
-/// the place of either: a file names whichever it was when it was written.
+/// Normalizes the ID of a join-token agent to its form before joining. Entries refer to such an agent by different IDs
+/// before and after it joins, and a file may contain either.
 fn settled(text: &str) -> String {
     let alias = text.strip_prefix(AGENT_ID_SELECTOR);
     let (kind, id) = match alias.and_then(|rest| rest.strip_prefix(':')) {
@@ -113,7 +110,7 @@ fn settled(text: &str) -> String {
     }
 }
 
-/// Refuses files that describe one entry twice.
+/// Rejects files that define the same entry twice.
 pub fn check_no_duplicates(desired_entries: &[DesiredEntry]) -> Result<(), Failure> {
     let mut seen: BTreeMap<EntryIdentity, &DesiredEntry> = BTreeMap::new();
     let mut ids: BTreeMap<&str, &DesiredEntry> = BTreeMap::new();
@@ -136,7 +133,7 @@ pub fn check_no_duplicates(desired_entries: &[DesiredEntry]) -> Result<(), Failu
     Ok(())
 }
 
-/// Where an identity is given out: the parts of an entry that stay when its selectors change.
+/// The SPIFFE ID and parent, which identify an entry across a change of selectors.
 type IdentityLocation = (String, String);
 
 fn identity_location(entry: &EntryDocument) -> IdentityLocation {
@@ -144,7 +141,7 @@ fn identity_location(entry: &EntryDocument) -> IdentityLocation {
 }
 
 impl EntryChanges {
-    /// Compares files with a cluster. What only the cluster has in the scope `prune_scope` is to go.
+    /// Compares the files with the cluster. Entries in `prune_scope` that exist only in the cluster are to be deleted.
     pub fn between(
         desired_entries: Vec<DesiredEntry>,
         existing: Vec<EntryDocument>,
@@ -180,7 +177,7 @@ impl EntryChanges {
         let new = changes.find_described(desired_entries, &mut by_id);
         changes.find_replaced(new, is_own, &mut by_id, now);
         let touched = changes.touched();
-        // The same service on another node is no news, unless a file may have named the wrong node.
+        // The same service on another node is not worth reporting, unless a file may have named the wrong node.
         let is_beside_touched = |entry: &EntryDocument| {
             let (id, parent, selectors) = key(entry);
             touched.get(&id).is_some_and(|new| {
@@ -198,14 +195,14 @@ impl EntryChanges {
         changes
     }
 
-    /// Takes the entries out of the cluster's that the files describe, and returns what is in the files only.
+    /// Removes the entries that the files define from `by_id`, and returns those that exist only in the files.
     fn find_described(
         &mut self,
         wanted: Vec<DesiredEntry>,
         by_id: &mut BTreeMap<String, EntryDocument>,
     ) -> Vec<DesiredEntry> {
         let mut without_id = Vec::new();
-        // Those with an identifier first, so that none of the others takes their place.
+        // Match by ID first, so that entries without one cannot claim these.
         for one in wanted {
             match by_id.remove(&one.entry.id) {
                 Some(old) => self.compare(&old, one, 0),
@@ -227,8 +224,8 @@ impl EntryChanges {
         new
     }
 
-    /// Takes the entries out of the cluster's that were created from these files with other selectors. If several have the
-    /// same SPIFFE ID and parent, it does not matter which of them becomes which.
+    /// Removes from `by_id` the entries that were created from these files with different selectors. If several have
+    /// the same SPIFFE ID and parent, any pairing will do.
     fn find_replaced(
         &mut self,
         new: Vec<DesiredEntry>,
@@ -242,7 +239,7 @@ impl EntryChanges {
             former.push(entry.id.clone());
         }
         for one in new {
-            // The cluster has deleted it when its time came, and the file still has it.
+            // The cluster deleted the entry when it expired, but the file still lists it.
             if one.entry.expires_at.has_passed(now) {
                 self.expired.push(one.entry);
                 continue;
@@ -250,14 +247,14 @@ impl EntryChanges {
             let candidates = former.get_mut(&identity_location(&one.entry));
             let old = candidates.filter(|_| one.entry.id.is_empty());
             match old.and_then(Vec::pop).and_then(|id| by_id.remove(&id)) {
-                // With its revision: an entry that somebody changes in the meantime may be another one's by then.
+                // Require this revision: after a concurrent change, the entry may belong to another workload.
                 Some(old) => self.compare(&old, one, old.revision),
                 None => self.create.push(one),
             }
         }
     }
 
-    /// The entries by which other processes get an identity than before, by SPIFFE ID.
+    /// Returns the entries that change which workloads receive an identity, by SPIFFE ID.
     fn touched(&self) -> BTreeMap<String, Vec<EntryIdentity>> {
         let created = self.create.iter().map(|one| &one.entry);
         let moved = self.update.iter().filter(|one| one.moves());
@@ -269,12 +266,12 @@ impl EntryChanges {
         touched
     }
 
-    /// Whether everything is as it should be.
+    /// Returns true if there is nothing to change.
     pub fn is_empty(&self) -> bool {
         self.create.is_empty() && self.update.is_empty() && self.delete.is_empty()
     }
 
-    /// Notes whether an entry has to change: from the revision that the file names, else from this one.
+    /// Records an update if the entries differ. A revision in the file overrides `expected_revision`.
     fn compare(&mut self, old: &EntryDocument, wanted: DesiredEntry, expected_revision: i64) {
         let fields = differences(old, &wanted.entry);
         if fields.is_empty() {
@@ -314,7 +311,7 @@ fn differences(old: &EntryDocument, new: &EntryDocument) -> Vec<(&'static str, S
 }
 
 impl EntryDocument {
-    /// Everything that files decide, as text; lists without an order are sorted.
+    /// Returns the fields that files control, as text. Unordered lists are sorted.
     fn values(&self) -> Vec<(&'static str, String)> {
         let sorted = |items: BTreeSet<String>| Vec::from_iter(items).join(" ");
         let ExpiryTime(expires_at) = self.expires_at;

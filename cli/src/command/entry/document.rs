@@ -1,7 +1,7 @@
-//! A registration entry as people and scripts write it (JSON, YAML), and what is printed of one.
+//! The JSON and YAML representation of a registration entry.
 //!
-//! Always: the same shape is read and written, so `entry list -o json` can be edited and given back.
-//! Not here: files of entries (`entries_file`), and the forms of selectors (`selector_document`).
+//! Input and output have the same shape, so the output of `entry list -o json` can be edited and passed back in. See
+//! `entries_file` for whole files and `selector_document` for selectors.
 
 mod entries_file;
 mod selector_document;
@@ -22,96 +22,96 @@ use super::field_formats::{self, ExpiryTime, null_as_default};
 use crate::failure::{Exit, Failure};
 use crate::output::TableRow;
 
-/// One entry. What is empty counts as absent. Names are those of the flags too.
+/// A registration entry. Empty fields are treated as absent, and field names match the flags.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EntryDocument {
-    /// Identifier; chosen by the server when empty.
+    /// Entry ID. The server generates one if it is empty.
     #[serde(default, alias = "entry_id", deserialize_with = "null_as_default")]
     pub id: String,
-    /// The identity it gives.
+    /// The identity to issue.
     #[serde(deserialize_with = "field_formats::deserialize_spiffe_id")]
     pub spiffe_id: String,
-    /// The agent, node alias or server that may hand it out.
+    /// The agent, node alias or server authorized to serve the entry.
     #[serde(deserialize_with = "field_formats::deserialize_spiffe_id")]
     pub parent_id: String,
-    /// What a workload must have, all of it.
+    /// Selectors that a workload must all match.
     #[serde(alias = "selector", deserialize_with = "deserialize_selectors")]
     pub selectors: Vec<SelectorDocument>,
-    /// Lifetime of X.509-SVIDs, in seconds or as `10m`; 0: the cluster's.
+    /// X.509-SVID TTL, in seconds or as `10m`. 0 selects the cluster default.
     #[serde(
         default,
         alias = "ttl",
         deserialize_with = "field_formats::deserialize_ttl"
     )]
     pub x509_svid_ttl: u32,
-    /// Lifetime of JWT-SVIDs, in seconds or as `10m`; 0: the cluster's.
+    /// JWT-SVID TTL, in seconds or as `10m`. 0 selects the cluster default.
     #[serde(default, deserialize_with = "field_formats::deserialize_ttl")]
     pub jwt_svid_ttl: u32,
-    /// Trust domains whose bundles the workload gets.
+    /// Trust domains whose bundles the workload receives.
     #[serde(default, deserialize_with = "null_as_default")]
     pub federates_with: Vec<String>,
-    /// The identity may administer the cluster.
+    /// Whether the identity may administer the cluster.
     #[serde(default, deserialize_with = "null_as_default")]
     pub admin: bool,
-    /// The identity may run a downstream cluster.
+    /// SPIRE's flag for the identity of a downstream cluster.
     #[serde(default, deserialize_with = "null_as_default")]
     pub downstream: bool,
     /// DNS names of the X.509-SVID.
     #[serde(default, alias = "dns_name", deserialize_with = "null_as_default")]
     pub dns_names: Vec<String>,
-    /// Tells SVIDs of one workload apart.
+    /// Distinguishes between the SVIDs of one workload.
     #[serde(default, deserialize_with = "null_as_default")]
     pub hint: String,
-    /// The agent stores the SVID instead of serving it.
+    /// SPIRE's flag for an SVID that is stored instead of served. Mintmark agents do not serve it.
     #[serde(default, deserialize_with = "null_as_default")]
     pub store_svid: bool,
-    /// When the entry goes away: a date, or seconds since 1970; 0: never.
+    /// When the entry expires, as a date or a Unix timestamp in seconds. 0 means never.
     #[serde(default, alias = "entry_expiry")]
     pub expires_at: ExpiryTime,
-    /// The agent issues on demand only.
+    /// Whether the agent fetches the SVID only on demand.
     #[serde(default, deserialize_with = "null_as_default")]
     pub disable_x509_svid_prefetch: bool,
-    /// JWT-SVIDs carry a `jti`.
+    /// Whether JWT-SVIDs carry a `jti` claim.
     #[serde(default, deserialize_with = "null_as_default")]
     pub jwt_svid_include_jti: bool,
-    /// Goes up with each change, and begins above those of deleted entries. A file that has it was written when the entry was
-    /// like that, and undoes no later change.
+    /// Increases with each change, starting above the revisions of deleted entries. A file that specifies a revision
+    /// cannot overwrite a later change.
     #[serde(default, deserialize_with = "field_formats::deserialize_number")]
     pub revision: i64,
-    /// What a server of SPIRE counted, which says nothing about the entry here; not read.
+    /// SPIRE's revision counter, which is meaningless here. Ignored on input.
     #[serde(
         default,
         skip_serializing,
         deserialize_with = "field_formats::deserialize_number"
     )]
     pub revision_number: i64,
-    /// When it was made, seconds since 1970; not read.
+    /// Creation time as a Unix timestamp in seconds. Ignored on input.
     #[serde(default, deserialize_with = "field_formats::deserialize_number")]
     pub created_at: i64,
-    /// Where SPIRE's exports have the two fields before these.
+    /// Where SPIRE's exports put `disable_x509_svid_prefetch` and `jwt_svid_include_jti`.
     #[serde(default, skip_serializing)]
     pub additional_attributes: Option<AttributesDocument>,
 }
 
-/// Fields that SPIRE keeps apart.
+/// Fields that SPIRE nests in a separate object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AttributesDocument {
-    /// The agent issues on demand only.
+    /// Whether the agent fetches the SVID only on demand.
     pub disable_x509_svid_prefetch: bool,
-    /// JWT-SVIDs carry a `jti`.
+    /// Whether JWT-SVIDs carry a `jti` claim.
     pub jwt_svid_include_jti: bool,
 }
 
-/// `example.org` for `spiffe://example.org`. The server says what is wrong with anything else.
+/// Converts `spiffe://example.org` to `example.org`. Invalid input is passed through for the server to reject.
 fn domain_name(text: &str) -> String {
     let domain = TrustDomain::from_id_or_name(text);
     domain.map_or_else(|_| text.to_owned(), |domain| domain.to_string())
 }
 
 impl EntryDocument {
-    /// As it goes over the wire. What can be checked here is checked here.
+    /// Converts the entry to its wire form, validating what can be validated locally.
     pub fn to_wire(&self) -> Result<types::Entry, Failure> {
         let more = self.additional_attributes.unwrap_or_default();
         let mut selectors = Vec::with_capacity(self.selectors.len());
@@ -129,7 +129,7 @@ impl EntryDocument {
             selectors,
             x509_svid_ttl: seconds("x509_svid_ttl", self.x509_svid_ttl)?,
             jwt_svid_ttl: seconds("jwt_svid_ttl", self.jwt_svid_ttl)?,
-            // In the form in which servers give it back.
+            // Normalize to the form that servers return.
             federates_with: self
                 .federates_with
                 .iter()
@@ -150,7 +150,7 @@ impl EntryDocument {
         })
     }
 
-    /// For an update of all fields, of the entry as it was at this revision; 0: as it is.
+    /// Converts the entry for a full update that is conditional on `revision`, or unconditional if that is 0.
     pub fn to_wire_at_revision(&self, revision: i64) -> Result<types::Entry, Failure> {
         Ok(types::Entry {
             revision_number: revision,
@@ -194,20 +194,20 @@ impl EntryDocument {
         texts.join(separator)
     }
 
-    /// Its identifier and who gets the identity, in one line: in this, entries for one SPIFFE ID differ.
+    /// Formats the ID, selectors and parent on one line. These distinguish entries with the same SPIFFE ID.
     pub fn parent_and_selectors_line(&self) -> String {
         let selectors = self.selectors_text(", ");
         format!("{}  {selectors}  below {}", self.id, self.parent_id)
     }
 
-    /// Names and values for people.
+    /// Returns the labelled fields for human-readable output.
     pub fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = vec![
             ("id", self.id.clone()),
             ("spiffe id", self.spiffe_id.clone()),
             ("parent id", self.parent_id.clone()),
             ("selectors", self.selectors_text("\n")),
-            // People wonder why a new entry does not begin with 1.
+            // Users wonder why a new entry does not start at revision 1.
             (
                 "revision",
                 format!("{}, goes up with each change", self.revision),
@@ -271,7 +271,6 @@ impl TableRow for EntryDocument {
     }
 }
 
-/// A SPIFFE ID for the wire.
 pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Failure> {
     let parsed: SpiffeId = text.parse().map_err(|e| {
         Failure::new(
@@ -288,7 +287,6 @@ pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Fai
     })
 }
 
-/// A SPIFFE ID from the wire.
 pub fn spiffe_id_from_wire(id: &types::Spiffeid) -> String {
     format!("spiffe://{}{}", id.trust_domain, id.path)
 }

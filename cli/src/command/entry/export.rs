@@ -1,7 +1,7 @@
-//! `entry export`: entries as a file that `entry apply` takes.
+//! `entry export`: prints entries in the format accepted by `entry apply`.
 //!
-//! Always: the order depends on the entries only, and what the server keeps for itself is left out, so a file changes
-//! when an entry does. So are entries that join tokens made: another cluster has no use for them.
+//! Entries are sorted and server-managed fields are omitted, so the output changes only when an entry does. Entries
+//! created by join tokens are omitted too, since they are of no use to another cluster.
 
 use serde::Serialize;
 
@@ -73,7 +73,7 @@ impl From<EntryDocument> for ExportedEntry {
     }
 }
 
-/// Prints them as JSON if that was asked for, else as YAML.
+/// Prints the entries as JSON if requested, otherwise as YAML.
 pub fn print_entries(mut entries: Vec<EntryDocument>, output: Output) -> Result<(), Failure> {
     entries.retain(|entry| !is_join_token_alias(&entry.id));
     entries.sort_by(|one, other| {

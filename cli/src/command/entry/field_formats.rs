@@ -1,8 +1,8 @@
-//! The forms in which people and other programs write the fields of an entry.
+//! Parsers for the formats in which users and other tools write entry fields.
 //!
-//! Responsible for: lifetimes as numbers and as `10m`; times as seconds since 1970, as RFC 3339 and as a date; SPIFFE IDs
-//! as text and as the object that SPIRE exports; fields that are there and empty.
-//! Always holds: a form that is not certain is refused with the forms that are.
+//! TTLs may be numbers or durations such as `10m`; times may be Unix timestamps, RFC 3339 or dates; SPIFFE IDs may be
+//! text or SPIRE's object form; and fields may be present but empty. Ambiguous input is rejected with a list of the
+//! accepted formats.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,10 +13,10 @@ use mintmark_runtime::config::DurationText;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 
-/// 9999-12-31T23:59:59Z; later seconds are milliseconds.
+/// 9999-12-31T23:59:59Z. Larger values are assumed to be in milliseconds.
 const SECONDS_MAX: i64 = 253_402_300_799;
 
-/// Takes a field that is empty for one that is absent.
+/// Treats a null field as absent.
 pub fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
@@ -30,12 +30,12 @@ pub fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>
 )]
 enum TtlField {
     Seconds(u32),
-    /// Some programs write every number like this.
+    /// Some tools write every number as a float.
     Decimal(f64),
     Text(String),
 }
 
-/// Reads a lifetime in seconds: `600`, `"600"` or `10m`; 0 when there is none.
+/// Parses a TTL in seconds from `600`, `"600"` or `10m`. Returns 0 for null.
 pub fn deserialize_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
     match Option::deserialize(deserializer)? {
         None => Ok(0),
@@ -56,7 +56,7 @@ pub fn deserialize_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32
 
 const FRACTIONAL_TTL_ERROR: &str = "a lifetime must be in whole seconds";
 
-/// The seconds of a number such as `600.0`.
+/// Converts a number such as `600.0` to whole seconds.
 fn whole_seconds(seconds: f64) -> Result<u32, String> {
     let duration = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
     if duration.subsec_nanos() > 0 {
@@ -65,12 +65,12 @@ fn whole_seconds(seconds: f64) -> Result<u32, String> {
     u32::try_from(duration.as_secs()).map_err(|error| error.to_string())
 }
 
-/// A point in time: seconds since 1970; 0 stands for never.
+/// A Unix timestamp in seconds, where 0 means never.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct ExpiryTime(pub i64);
 
-/// What people write a time as, where it is none of the forms.
+/// The error for a time in an unsupported format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpiryTimeError(String);
 
@@ -124,7 +124,7 @@ impl<'de> Deserialize<'de> for ExpiryTime {
 }
 
 impl ExpiryTime {
-    /// Why no entry can have this expiry, if that is so.
+    /// Explains why this expiry is invalid for an entry, if it is.
     pub fn describe_problem(self, now: Timestamp) -> Option<String> {
         let Self(seconds) = self;
         if seconds == 0 {
@@ -139,23 +139,22 @@ impl ExpiryTime {
             .then(|| format!("{end} is in the past"))
     }
 
-    /// Whether there is an end, and it is over.
+    /// Returns true if an expiry is set and has passed.
     pub fn has_passed(self, now: Timestamp) -> bool {
         self.0 != 0 && Timestamp::from_unix_secs(self.0) <= now
     }
 }
 
-/// When an entry expires, as a flag says it.
+/// An entry's expiry, as given in a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpiryArg {
-    /// So long from now.
+    /// Relative to now.
     After(Duration),
-    /// Then, or never.
+    /// At an absolute time, or never.
     At(ExpiryTime),
 }
 
 impl ExpiryArg {
-    /// The time that is meant.
     pub fn resolve(self, now: Timestamp) -> ExpiryTime {
         match self {
             Self::After(duration) => ExpiryTime(now.saturating_add(duration).unix_secs()),
@@ -178,7 +177,7 @@ impl FromStr for ExpiryArg {
     }
 }
 
-/// Reads a SPIFFE ID: text, or `{trust_domain, path}` as SPIRE exports it.
+/// Parses a SPIFFE ID from text or from SPIRE's `{trust_domain, path}` form.
 pub fn deserialize_spiffe_id<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<String, D::Error> {
@@ -197,7 +196,7 @@ pub fn deserialize_spiffe_id<'de, D: Deserializer<'de>>(
     })
 }
 
-/// Reads a number that some programs write as text.
+/// Parses a number, which some tools write as a string.
 pub fn deserialize_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a number")]

@@ -1,8 +1,6 @@
-//! Whether SVIDs will live as long as somebody asks.
+//! Warns when a requested SVID TTL exceeds what the cluster will issue.
 //!
-//! Always: it only tells; a server gives as much as its authorities allow.
-//!
-//! Not here: the rule (`mintmark_identity::validity`).
+//! This is advisory: servers cap the TTL at what their authorities allow (`mintmark_identity::validity`).
 
 use std::time::Duration;
 
@@ -14,7 +12,6 @@ use super::document::EntryDocument;
 use crate::context::Context;
 use crate::output::print_note;
 
-/// Tells of lifetimes that the cluster will cut short.
 pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Context) {
     let asks = |entry: &&EntryDocument| entry.x509_svid_ttl > 0 || entry.jwt_svid_ttl > 0;
     if !entries.iter().any(|entry| asks(&entry)) {
@@ -46,7 +43,7 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
     }
 }
 
-/// What to say when `granted_ttl` is less than was wished for.
+/// Returns a warning if `granted_ttl` is shorter than `requested_ttl`.
 pub fn shortened_ttl_warning(
     policy: &TtlPolicy,
     requested_ttl: Duration,
@@ -63,7 +60,7 @@ pub fn shortened_ttl_warning(
     })
 }
 
-/// The lifetimes of the cluster, if it tells them.
+/// Fetches the cluster's TTL settings, if available.
 pub async fn fetch_ttl_policy(context: &Context) -> Option<TtlPolicy> {
     let channel = context.args.connect_server(&context.host).await.ok()?;
     let asked = ClusterClient::new(channel)

@@ -1,7 +1,7 @@
-//! Selectors that no process of this machine has: paths and names that do not exist here, or that a process never has.
+//! Warns about selectors that no local process can match, such as nonexistent paths and users.
 //!
-//! Always: it only tells, and only of entries that nobody but this machine's agent serves. What is on other machines cannot
-//! be known here, and a file may still be installed.
+//! The check is advisory, since a file may be installed later. It covers only entries served solely by the local agent,
+//! because other nodes cannot be inspected from here.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -18,14 +18,14 @@ use crate::connect::RESPONSE_BYTES_MAX;
 use crate::context::Context;
 use crate::output::print_note;
 
-/// Entries that are looked at; whoever makes thousands has them from a program.
+/// Maximum number of entries to warn about. Larger batches are usually generated.
 const ENTRIES_MAX: usize = 20;
-/// How programs begin that the kernel runs by itself.
+/// Magic number of native executables.
 const PROGRAM_MAGIC: &[u8] = b"\x7fELF";
-/// Longest first line of a script that is read.
+/// Maximum number of bytes read from a script's first line.
 const SCRIPT_LINE_MAX: u64 = 256;
 
-/// Warns of entries for this machine that no process here can match.
+/// Warns about entries for this node that no local process can match.
 pub async fn warn_about_unmatched_selectors(entries: &[EntryDocument], context: &Context) {
     let disk = &*context.host.disk;
     let doubtful = entries.iter().filter_map(|entry| {
@@ -47,7 +47,7 @@ pub async fn warn_about_unmatched_selectors(entries: &[EntryDocument], context: 
     }
 }
 
-/// The SPIFFE ID of this machine's agent, if one runs and answers this user.
+/// Returns the SPIFFE ID of the local agent, if it is running and accessible to this user.
 async fn own_agent(context: &Context) -> Option<String> {
     let channel = context.args.connect_agent(&context.host).await.ok()?;
     let mut client = AgentAdminClient::new(channel);
@@ -73,7 +73,7 @@ async fn is_served_only_by(agent: &str, entry: &EntryDocument, context: &Context
     own.any(|one| one.agents == [agent])
 }
 
-/// All reasons in one text, so that nobody corrects one and then meets the next.
+/// Joins all reasons into one message, so that the user can fix them at once.
 pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
     reasons.reduce(|text, next| match text.ends_with('?') {
         true => format!("{text} Also, {next}"),
@@ -81,7 +81,7 @@ pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
     })
 }
 
-/// Why no process of this machine has the selector, as far as that can be seen.
+/// Explains why no local process can match the selector, as far as that can be determined.
 pub fn no_local_match_reason(selector: &str, disk: &dyn Disk) -> Option<String> {
     let (name, value) = selector.strip_prefix("unix:")?.split_once(':')?;
     match name {
@@ -105,7 +105,8 @@ fn absent_name(kind: &str, by_number: &str, name: &str) -> String {
     }
 }
 
-/// The kernel tells an agent which file a process runs: not the link by which it was found, nor the script that it reads.
+/// Checks a path selector. The kernel reports the resolved executable, not a symlink to it or a script that it
+/// interprets.
 fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
     let path = Path::new(text);
     let real = match path.canonicalize() {
@@ -137,7 +138,7 @@ fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
     (real.to_string() != text).then(|| format!("{text} is a link; did you mean unix:path:{real}?"))
 }
 
-/// What runs a script.
+/// Returns the interpreter in a script's shebang line.
 fn interpreter(path: &Path, disk: &dyn Disk) -> Option<String> {
     let start = disk.read_from(path, 0, SCRIPT_LINE_MAX).ok()?;
     let line = start.strip_prefix(b"#!")?;

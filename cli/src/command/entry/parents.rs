@@ -1,6 +1,6 @@
-//! Whether any agent can serve an entry that was made, or is to be made.
+//! Warns when no agent can serve a new or planned entry.
 //!
-//! Always: it only tells; an agent may attest, and an alias get its entry, a moment later.
+//! The check is advisory, since an agent may attest, or an alias be registered, a moment later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +19,18 @@ use crate::connect::RESPONSE_BYTES_MAX;
 use crate::context::Context;
 use crate::output::print_note;
 
-/// Parents that are looked at, and foreign IDs that are named; a file of thousands of entries has a few.
+/// Maximum number of parents to check and foreign IDs to list. Even a file with thousands of entries has few.
 const PARENTS_MAX: usize = 20;
-/// Below the servers stand aliases of nodes, which no agent serves.
+/// Children of the server are node aliases, which no agent serves.
 const SERVER_PATH: &str = "/spire/server";
-/// Below issuers stand programs that show a token and need no agent.
+/// Children of an issuer are workloads that present a token and need no agent.
 const ISSUER_PATH_PREFIX: &str = "/spire/issuer/";
-/// Agents themselves. One that joins with a token has another name afterwards.
+/// Path prefix of agent IDs. The ID of a join-token agent changes when it joins.
 const AGENT_PATH_PREFIX: &str = "/spire/agent/";
-/// Agents whose names are looked at for one that was probably meant.
+/// Maximum number of agents to search for a similar name.
 const AGENTS_MAX: i32 = 500;
 
-/// Tells of parents that no attested agent stands for.
+/// Warns about parents that match no attested agent.
 pub async fn warn_about_unknown_parents(entries: &[EntryDocument], context: &Context) {
     let by_parent = by_parent(entries);
     if by_parent.is_empty() {
@@ -67,13 +67,13 @@ pub async fn warn_about_unknown_parents(entries: &[EntryDocument], context: &Con
     }
 }
 
-/// Tells of parents that no node has as its name, before there are entries below them.
+/// Warns about parents that match no node name, before their entries are created.
 pub async fn warn_about_unknown_parents_of_planned_entries(
     planned: &[EntryDocument],
     context: &Context,
 ) {
     let mut parents = by_parent(planned);
-    // The same files may name the node.
+    // The same files may define the node alias.
     let new: BTreeSet<&str> = planned.iter().map(|entry| &*entry.spiffe_id).collect();
     parents.retain(|parent, _| !parent.contains(AGENT_PATH_PREFIX) && !new.contains(parent));
     if parents.is_empty() {
@@ -82,7 +82,7 @@ pub async fn warn_about_unknown_parents_of_planned_entries(
     let Ok(channel) = context.args.connect_server(&context.host).await else {
         return;
     };
-    // Whoever may not see any node cannot be told which there are.
+    // There is nothing to suggest to a caller who cannot see any nodes.
     let names = node_names(&channel).await;
     if names.is_empty() {
         return;
@@ -93,7 +93,7 @@ pub async fn warn_about_unknown_parents_of_planned_entries(
         if names.iter().any(|name| name == parent) {
             continue;
         }
-        // There may be more agents than were listed, but each name of a node is an entry.
+        // The agent list may be incomplete, but every node name has an entry.
         let asked = ExplainEntriesRequest {
             spiffe_id: parent.to_owned(),
             selectors: Vec::new(),
@@ -107,8 +107,8 @@ pub async fn warn_about_unknown_parents_of_planned_entries(
     }
 }
 
-/// Tells of planned SPIFFE IDs that the cluster will refuse, because they are of another trust domain. If no entry has
-/// shown the cluster's own, the names of its nodes do.
+/// Warns about planned SPIFFE IDs that the cluster will reject for being in another trust domain. If no entry revealed
+/// the cluster's trust domain, it is taken from the node names.
 pub async fn warn_about_ids_outside_trust_domain<'a>(
     planned: impl Iterator<Item = &'a EntryDocument>,
     cluster_trust_domain: Option<TrustDomain>,
@@ -144,7 +144,7 @@ async fn trust_domain_of_nodes(context: &Context) -> Option<TrustDomain> {
     Some(known.trust_domain().clone())
 }
 
-/// One entry for each parent that needs an agent.
+/// Returns one entry for each parent that needs an agent.
 fn by_parent(entries: &[EntryDocument]) -> BTreeMap<&str, &EntryDocument> {
     let served = entries.iter().filter(|entry| {
         !entry.parent_id.ends_with(SERVER_PATH) && !entry.parent_id.contains(ISSUER_PATH_PREFIX)
@@ -163,7 +163,7 @@ fn warning(parent: &str, names: &[String]) -> String {
     format!("warning: no agent serves entries below {parent} yet: {advice}")
 }
 
-/// What entries can name as their parent.
+/// Returns the node names that entries can use as their parent.
 async fn node_names(channel: &Channel) -> Vec<String> {
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -180,7 +180,7 @@ async fn node_names(channel: &Channel) -> Vec<String> {
     sights.into_values().flat_map(|sight| sight.names).collect()
 }
 
-/// The name that is nearly this one, or the only one there is.
+/// Suggests the most similar name, or the only one.
 fn meant<'a>(parent: &str, names: &'a [String]) -> Option<&'a str> {
     match names {
         [only] => Some(only),
@@ -188,7 +188,7 @@ fn meant<'a>(parent: &str, names: &'a [String]) -> Option<&'a str> {
     }
 }
 
-/// The SPIFFE ID whose path is nearly that of this one.
+/// Returns the SPIFFE ID with the most similar path.
 pub fn closest_id<'a>(id: &str, ids: &'a [String]) -> Option<&'a str> {
     let paths: Vec<&str> = ids.iter().map(|id| strip_trust_domain(id)).collect();
     let near = closest_word(strip_trust_domain(id), &paths)?;

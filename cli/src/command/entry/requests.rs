@@ -1,6 +1,6 @@
-//! Requests about many entries, in as many parts as it takes.
+//! Batches and paginates requests for many entries.
 //!
-//! Always: the answers come back in the order of what was asked, up to the first request that failed as a whole.
+//! Results are returned in input order, up to the first request that fails as a whole.
 
 use ca_server::api::entry::origin::{EntryOrigin, ORIGIN_HEADER};
 use mintmark_proto::spire::entry as wire;
@@ -18,22 +18,21 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Entries asked for in one request.
 const PAGE_SIZE: i32 = 500;
-/// Bytes of entries in one request: half of what a server takes.
+/// Maximum bytes of entries per request: half of the server's limit.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
-/// Pages followed before giving up: more entries than a cluster can hold.
+/// Maximum number of pages to fetch, which covers more entries than a cluster can hold.
 const PAGES_MAX: usize = 100_000;
-/// Entries deleted in one request.
+/// Maximum number of entries deleted per request.
 const DELETED_MAX: usize = 10_000;
 
-/// What became of each entry that was asked for, up to the first request that failed as a whole.
+/// The result for each requested entry, up to the first request that failed as a whole.
 pub type BatchOutcomes = (
     Vec<(Option<types::Status>, Option<types::Entry>)>,
     Result<(), Failure>,
 );
 
-/// Sends as many requests as it takes, one after the other.
+/// Sends the entries in sequential batches.
 async fn in_batches(
     entries: Vec<types::Entry>,
     mut send: impl AsyncFnMut(
@@ -51,7 +50,7 @@ async fn in_batches(
     (outcomes, Ok(()))
 }
 
-/// Groups entries so that none has more than [`BATCH_BYTES`], unless a single entry has.
+/// Splits entries into batches of at most [`BATCH_BYTES`]. A larger entry gets its own batch.
 fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
     let mut batches = vec![Vec::new()];
     let mut bytes = 0_usize;
@@ -69,7 +68,7 @@ fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
     batches
 }
 
-/// Creates entries. Those from a file get ids by which `entry apply` knows them again.
+/// Creates entries. Those from a file get IDs that `entry apply` recognizes later.
 pub async fn create(
     client: &mut EntryClient<Channel>,
     entries: Vec<types::Entry>,
@@ -94,7 +93,7 @@ pub async fn create(
     .await
 }
 
-/// Updates the fields of the mask.
+/// Updates the fields selected by the mask.
 pub async fn update(
     client: &mut EntryClient<Channel>,
     entries: Vec<types::Entry>,
@@ -115,7 +114,7 @@ pub async fn update(
     .await
 }
 
-/// Deletes entries, and returns the identifiers of those that are gone.
+/// Deletes entries and returns the IDs of those deleted.
 pub async fn delete(
     client: &mut EntryClient<Channel>,
     ids: Vec<String>,
@@ -145,7 +144,7 @@ pub async fn delete(
     (deleted, failure.map_or(Ok(()), Err))
 }
 
-/// All entries that pass the filter.
+/// Lists all entries that match the filter.
 pub async fn list(
     client: &mut EntryClient<Channel>,
     filter: wire::list_entries_request::Filter,
@@ -172,7 +171,7 @@ pub async fn list(
     Ok(entries)
 }
 
-/// The entries that were created or changed. Failures are printed or kept.
+/// Returns the created or updated entries. The first failure is stored and later ones are printed.
 pub fn collect_results(
     (outcomes, end): BatchOutcomes,
     requested_entries: &[EntryDocument],
@@ -199,8 +198,8 @@ pub fn collect_results(
     entries
 }
 
-/// What helps the author of an entry, where the advice for the server's code is about more than entries. A developer may
-/// create what ends soon, which the server does not say where it asks for another role.
+/// Replaces the generic advice for an error code with advice specific to entries. For example, a developer may create
+/// short-lived entries, which the server's permission error does not mention.
 fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Failure {
     if let Some(existing) = existing.filter(|_| refused.exit() == Exit::Conflict) {
         let id = &existing.id;
@@ -219,7 +218,7 @@ fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Fail
     )
 }
 
-/// A command fails with the first thing that did not succeed, and tells of the others.
+/// Keeps the first failure as the command's result and prints later ones.
 pub fn record_failure(first_failure: &mut Option<Failure>, new_failure: Failure) {
     if first_failure.is_some() {
         print_note(&new_failure.to_string());

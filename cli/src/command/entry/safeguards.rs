@@ -1,15 +1,15 @@
-//! When files are not applied, although they can be read: they are older than the cluster, or a part of them is missing.
+//! Refuses to apply valid files that appear to be outdated or incomplete.
 //!
-//! Always: a refusal names the flag or the line that confirms what was meant.
+//! Each error names the flag or line with which the user can confirm the change.
 
 use super::changes::{EntryChanges, EntryUpdate};
 use crate::failure::{Exit, Failure};
 
-/// Entries that --prune deletes at once without being told how many: usual changes, also in small clusters.
+/// Number of entries that --prune may always delete by default, so that routine changes work in small clusters.
 const PRUNE_LIMIT_FLOOR: usize = 10;
-/// The same as a part of all entries: one in this many. A truncated file leaves out more.
+/// By default, --prune may also delete one in this many entries. A truncated file would omit more.
 const PRUNE_LIMIT_DIVISOR: usize = 4;
-/// Why nothing may be changed.
+/// Returns the reason to reject the changes, if any.
 pub fn find_unsafe_change(changes: &EntryChanges, prune_max: Option<usize>) -> Option<Failure> {
     changes
         .update
@@ -19,7 +19,7 @@ pub fn find_unsafe_change(changes: &EntryChanges, prune_max: Option<usize>) -> O
         .or_else(|| too_many(changes, prune_max))
 }
 
-/// A file that would undo somebody's change.
+/// Builds the error for a file that would overwrite a later change.
 fn stale(update: &EntryUpdate) -> Failure {
     let EntryUpdate {
         entry,
@@ -42,7 +42,7 @@ fn stale(update: &EntryUpdate) -> Failure {
         ))
 }
 
-/// More deletions than a change of the files explains, unless that number was allowed.
+/// Returns an error if there are more deletions than the explicit or default limit allows.
 fn too_many(changes: &EntryChanges, allowed: Option<usize>) -> Option<Failure> {
     let (count, all) = (changes.delete.len(), changes.prunable_count);
     let usual = PRUNE_LIMIT_FLOOR.max(all.checked_div(PRUNE_LIMIT_DIVISOR).unwrap_or_default());

@@ -1,7 +1,6 @@
-//! Finds misspelt selectors and suggests the right ones.
+//! Detects misspelled selectors and suggests corrections. `advice` decides what to do with the entry.
 //!
-//! Always: what agents of SPIRE give with some configuration is not a slip, nor is what tells nodes apart. Not here:
-//! what becomes of an entry that has one (`advice`).
+//! Node selectors, and selectors that a SPIRE agent can produce in some configuration, are not treated as typos.
 
 use std::path::{Component, Path};
 
@@ -10,9 +9,9 @@ use mintmark_runtime::config::closest_word;
 use node_agent::workload::registry::SELECTOR_KINDS;
 use node_agent::workload::unix::SELECTOR_NAMES as UNIX;
 
-/// Kinds of selectors of workloads that only SPIRE's agents give. Nodes have others.
+/// Workload selector types that only SPIRE agents produce. Node selectors have other types.
 const SPIRE_ONLY_TYPES: [&str; 3] = ["systemd", "windows", "slurm"];
-/// What people call things that selectors call otherwise.
+/// Common alternative names, as selector type, synonym and correct name.
 const SELECTOR_SYNONYMS: [(&str, &str, &str); 9] = [
     ("k8s", "namespace", "ns"),
     ("k8s", "serviceaccount", "sa"),
@@ -24,10 +23,10 @@ const SELECTOR_SYNONYMS: [(&str, &str, &str); 9] = [
     ("k8s", "node", "node-name"),
     ("docker", "image", "image_id"),
 ];
-/// What has a key and a value of its own, with a colon between them.
+/// Selectors whose value is itself a colon-separated key and value.
 const KEY_VALUE_SELECTORS: [&str; 4] = ["pod-label", "pod-owner", "pod-owner-uid", "label"];
 
-/// Why no process has this selector, and what was probably meant.
+/// Explains why no process can have this selector, and suggests a correction.
 pub fn describe_problem(text: &str) -> Option<String> {
     let (kind, value) = text.split_once(':').unwrap_or((text, ""));
     if TOKEN_SELECTOR_KINDS.contains(&kind) {
@@ -49,7 +48,7 @@ pub fn describe_problem(text: &str) -> Option<String> {
     meant.map(|meant| format!("did you mean {meant}?"))
 }
 
-/// `unix:uid:1000` for `uid:1000`.
+/// Adds a missing type, turning `uid:1000` into `unix:uid:1000`.
 fn without_kind(text: &str) -> Option<String> {
     let (name, value) = text.split_once(':')?;
     SELECTOR_KINDS.iter().find_map(|(kind, names)| {
@@ -58,7 +57,7 @@ fn without_kind(text: &str) -> Option<String> {
     })
 }
 
-/// The same for what comes after `unix:`.
+/// Checks the part of a selector after `unix:`.
 fn problem_of_unix(rest: &str) -> Option<String> {
     let (name, value) = rest.split_once(':').unwrap_or((rest, ""));
     if !UNIX.contains(&name) {
@@ -88,7 +87,7 @@ fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(is_digit)
 }
 
-/// Agents give the whole path of an executable, as the kernel has it.
+/// Checks that a path is absolute and normalized, as agents report it from the kernel.
 fn problem_of_path(text: &str) -> Option<String> {
     let path = Path::new(text);
     if text.starts_with(['~', '$']) || path.components().any(|one| one == Component::ParentDir) {
@@ -98,7 +97,7 @@ fn problem_of_path(text: &str) -> Option<String> {
     (whole.as_os_str() != text).then(|| format!("did you mean unix:path:{}?", whole.display()))
 }
 
-/// What is in front of a selector that only SPIRE's agents give: `systemd`, or `k8s:ns-label`.
+/// Returns the prefix of a selector that only SPIRE agents produce, such as `systemd` or `k8s:ns-label`.
 pub fn spire_only_selector_prefix(text: &str) -> Option<String> {
     let (kind, value) = text.split_once(':')?;
     if SPIRE_ONLY_TYPES.contains(&kind) {
@@ -109,7 +108,7 @@ pub fn spire_only_selector_prefix(text: &str) -> Option<String> {
     (!names.contains(&name)).then(|| format!("{kind}:{name}"))
 }
 
-/// What was meant by a selector that is nearly one of workloads.
+/// Suggests a correction for a selector that resembles a workload selector.
 fn suggest_selector(text: &str) -> Option<String> {
     let (kind, value) = text.split_once(':')?;
     let known: Vec<&str> = SELECTOR_KINDS
@@ -130,13 +129,13 @@ fn suggest_selector(text: &str) -> Option<String> {
     (meant != text).then_some(meant)
 }
 
-/// What the selectors of a kind are about.
+/// Returns the selector names of a type.
 fn names(kind: &str) -> Option<&'static [&'static str]> {
     let found = SELECTOR_KINDS.iter().find(|(own, _)| *own == kind)?;
     Some(found.1)
 }
 
-/// The value as an agent would give it, if it can be guessed.
+/// Guesses the value that an agent would produce.
 fn meant(kind: &str, names: &'static [&'static str], value: &str) -> Option<String> {
     let (name, rest) = value.split_once([':', '='])?;
     let other = SELECTOR_SYNONYMS

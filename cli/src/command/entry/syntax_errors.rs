@@ -1,11 +1,10 @@
-//! What the fields of an entry are called elsewhere, and what to say of a field that does not exist.
+//! Formats YAML and JSON parse errors, with suggestions for unknown entry fields.
 //!
-//! Responsible for the words of a parser's error, in YAML and in JSON. Always: another name is never taken for the right
-//! one, it is only told. Not here: which fields there are (`document`).
+//! Synonyms are only suggested, never accepted. The fields are defined in `document`.
 
 use mintmark_runtime::config::{closest_word, parse_unknown_field_error};
 
-/// Names that SPIRE's Kubernetes objects and other tools use, or that people guess, without case and underscores.
+/// Field names from SPIRE's Kubernetes resources, other tools and common guesses, in lowercase without underscores.
 const FIELD_SYNONYMS: [(&str, &str); 29] = [
     ("spiffe", "spiffe_id"),
     ("identity", "spiffe_id"),
@@ -37,7 +36,7 @@ const FIELD_SYNONYMS: [(&str, &str); 29] = [
     ("expiration", "expires_at"),
     ("notafter", "expires_at"),
 ];
-/// Names that are read too, and those that the manual has for them.
+/// Accepted aliases and their documented names.
 const FIELD_ALIASES: [(&str, &str); 5] = [
     ("entry_id", "id"),
     ("selector", "selectors"),
@@ -45,10 +44,10 @@ const FIELD_ALIASES: [(&str, &str); 5] = [
     ("dns_name", "dns_names"),
     ("entry_expiry", "expires_at"),
 ];
-/// What only an object for Kubernetes begins with.
+/// Top-level keys that indicate a Kubernetes resource.
 const KUBERNETES_OBJECT_KEYS: [&str; 4] = ["apiVersion", "kind", "metadata", "spec"];
 
-/// What is wrong with a text in YAML, and in which line.
+/// Describes a YAML parse error with its line number.
 pub fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
     let what = match error.without_snippet() {
         serde_saphyr::Error::SerdeUnknownField {
@@ -62,7 +61,7 @@ pub fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
     }
 }
 
-/// The same for JSON.
+/// Describes a JSON parse error with its line number.
 pub fn describe_json_error(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match parse_unknown_field_error(&text) {
@@ -86,7 +85,7 @@ fn describe_unknown_field<S: AsRef<str>>(field: &str, known: &[S]) -> String {
     }
 }
 
-/// The field that is called `field` elsewhere, if it is one of those that may stand there.
+/// Returns the field for which `field` is a synonym, if it is among `known`.
 fn usual_name(field: &str, known: &[&str]) -> Option<&'static str> {
     let plain: String = field
         .chars()
@@ -97,7 +96,7 @@ fn usual_name(field: &str, known: &[&str]) -> Option<&'static str> {
     known.contains(meant).then_some(*meant)
 }
 
-/// The name that the manual has for a field.
+/// Returns the documented name of a field.
 fn manual_name(field: &str) -> &str {
     let mut short_names = FIELD_ALIASES.iter();
     let found = short_names.find(|(short, _)| *short == field);

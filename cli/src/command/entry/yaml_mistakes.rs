@@ -1,11 +1,11 @@
-//! Slips in YAML that a parser reports elsewhere, or as something else: a field that is indented otherwise than those beside
-//! it, no space after a colon, and an entry of a list without its dash.
+//! Detects YAML mistakes that the parser reports misleadingly: inconsistent indentation, a missing space after a colon,
+//! and a list item without a dash.
 //!
-//! Always: asked only about text that could not be read, so that nothing is refused here.
+//! It runs only on text that failed to parse, so it never rejects valid input.
 
 use std::iter::zip;
 
-/// Fields that stand beside each other in an entry. Those that SPIRE keeps deeper are left out.
+/// The top-level fields of an entry, excluding those that SPIRE nests.
 const FIELDS: [&str; 20] = [
     "id",
     "entry_id",
@@ -29,9 +29,9 @@ const FIELDS: [&str; 20] = [
     "created_at",
 ];
 
-/// The first slip, and where it is.
+/// Describes the first mistake and its line.
 pub fn find_yaml_mistake(text: &str) -> Option<String> {
-    // How far the fields of the present entry are indented.
+    // Indentation of the current entry's fields.
     let mut indent: Option<usize> = None;
     let mut is_list = false;
     for (number, line) in zip(1_usize.., text.lines()) {

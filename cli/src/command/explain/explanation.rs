@@ -1,6 +1,4 @@
-//! What `mintmark explain` answers: which entries match a process, which nearly do, and the sentence that sums it up.
-//!
-//! Not here: whom it asks (`explain`).
+//! The result of `mintmark explain`: matching entries, near matches and a one-sentence verdict.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selector;
@@ -14,10 +12,10 @@ use crate::command::entry::selector_typos::describe_problem;
 use crate::output::to_one_line;
 use crate::time_format::format_unix_millis;
 
-/// Which identities somebody gets, and why.
+/// Which identities a subject receives, and why.
 #[derive(Debug, Default, Serialize)]
 pub struct Explanation {
-    /// The answer in one sentence.
+    /// A one-sentence summary.
     pub verdict: String,
     agent: String,
     agent_connected: bool,
@@ -28,7 +26,7 @@ pub struct Explanation {
     pub matches: Vec<MatchingEntry>,
     pub near: Vec<NearMatchEntry>,
     pub registered: Vec<RegisteredEntry>,
-    /// Whether no machine was asked about, so that nothing is said about one.
+    /// Whether the query was not about a particular node, so that the output must not refer to one.
     #[serde(skip)]
     pub is_for_any_machine: bool,
 }
@@ -47,9 +45,9 @@ pub struct MatchingEntry {
     svid_serial: String,
     pub svid_not_after: Option<String>,
     pub problem: String,
-    /// Which selectors a process needs for it.
+    /// The selectors that a process must match.
     pub(super) selectors: Vec<String>,
-    /// Why no process gets it, whatever its selectors.
+    /// Why no process receives the identity, regardless of its selectors.
     pub withheld: Option<String>,
 }
 
@@ -77,7 +75,7 @@ fn selector_texts(selectors: &[state::Selector]) -> Vec<String> {
         .collect()
 }
 
-/// Why the agent gives an entry to nobody.
+/// Explains why the agent serves an entry to no workload.
 fn withheld(entry: &state::Entry, now: Timestamp) -> Option<String> {
     let selectors = selector_texts(&entry.selectors).into_iter();
     let impossible = selectors.filter_map(|text| {
@@ -98,7 +96,8 @@ fn withheld(entry: &state::Entry, now: Timestamp) -> Option<String> {
 }
 
 impl MatchingEntry {
-    /// What the node does with it, being the first of `all`. Without a process, it says which ones it is for.
+    /// Describes how the node handles this entry, the first of `all` matches. Without a process, lists the required
+    /// selectors.
     fn verdict(&self, all: usize, is_without_process: bool) -> String {
         let id = &self.spiffe_id;
         if let Some(why) = &self.withheld {
@@ -138,7 +137,7 @@ impl NearMatchEntry {
 }
 
 impl RegisteredEntry {
-    /// What a process lacks for it.
+    /// Describes the selectors that the process lacks.
     fn difference(&self) -> String {
         let id = &self.spiffe_id;
         match self.missing.is_empty() {
@@ -186,7 +185,7 @@ impl RegisteredEntry {
 }
 
 impl Explanation {
-    /// What servers say of a process that has only these selectors, on any machine.
+    /// Builds an explanation from a server's response for a process with exactly these selectors, on any node.
     pub(super) fn for_any_machine(
         selectors: &[Selector],
         response: &cluster::ExplainEntriesResponse,
@@ -201,13 +200,11 @@ impl Explanation {
         explanation
     }
 
-    /// Adds what a server knows.
     pub(super) fn merge_server_response(&mut self, response: &cluster::ExplainEntriesResponse) {
         self.server_asked = true;
         self.registered = response.matches.iter().map(RegisteredEntry::new).collect();
     }
 
-    /// Adds what the agent of this machine knows.
     pub(super) fn merge_agent_response(
         &mut self,
         response: &agent::ExplainResponse,
@@ -258,13 +255,13 @@ impl Explanation {
             .collect();
     }
 
-    /// The answer in one sentence, once everybody was asked.
+    /// Returns the one-sentence summary, after all responses have been merged.
     pub(super) fn verdict(&self) -> String {
         let given = self.matches.iter().find(|found| found.withheld.is_none());
         if let Some(found) = given.or(self.matches.first()) {
             return found.verdict(self.matches.len(), self.selectors.is_empty());
         }
-        // An entry that matches completely below another parent is nearer than one that lacks a selector here.
+        // A full match under another parent is closer than a local entry with a missing selector.
         match self.registered.iter().find(|r| r.missing.is_empty()) {
             Some(elsewhere) if elsewhere.agents.is_empty() => {
                 return format!(
@@ -293,7 +290,7 @@ impl Explanation {
         }
     }
 
-    /// The same for a process that may run on any machine.
+    /// Returns the summary for a process that may run on any node.
     fn verdict_anywhere(&self) -> String {
         let served = |one: &&RegisteredEntry| !one.agents.is_empty();
         let matching = || self.registered.iter().filter(|one| one.missing.is_empty());
@@ -315,7 +312,7 @@ impl Explanation {
         }
     }
 
-    /// What fits on a small screen: what the process has, and what is nearest to it.
+    /// Returns a short form that fits a small screen: the process's selectors and the closest entries.
     pub(super) fn summary_fields(&self) -> Vec<(&'static str, String)> {
         if self.is_for_any_machine {
             let near = first(&self.registered, 5, RegisteredEntry::difference);
@@ -345,7 +342,7 @@ impl Explanation {
         fields
     }
 
-    /// Those that whoever registers a program goes by, in two lines.
+    /// Formats the selectors commonly used in entries, on at most two lines.
     fn usual_selectors(&self) -> String {
         let is_usual = |selector: &&String| {
             !selector.starts_with("unix:sha256:") && !selector.starts_with("unix:supplementary_")
@@ -356,7 +353,7 @@ impl Explanation {
         first(&rows, 2, Clone::clone)
     }
 
-    /// Everything that is known.
+    /// Returns the full explanation.
     pub(super) fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = vec![("verdict", self.verdict.clone())];
         if !self.agent.is_empty() {
@@ -406,7 +403,7 @@ impl Explanation {
     }
 }
 
-/// The first few lines; the last one says how to see all.
+/// Formats the first `max` items, followed by a hint on how to see the rest.
 fn first<T>(items: &[T], max: usize, line: impl Fn(&T) -> String) -> String {
     let mut text = lines(items.get(..max).unwrap_or(items), line);
     let more = items.len().saturating_sub(max);

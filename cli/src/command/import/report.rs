@@ -1,4 +1,4 @@
-//! What an import did, or would do.
+//! The result of an import or a dry run.
 
 use std::collections::BTreeMap;
 
@@ -9,29 +9,29 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::print_note;
 
-/// Names in the line about one reason.
+/// Maximum number of names listed per reason.
 const NAMED_MAX: usize = 5;
 
-/// What became of everything that SPIRE has.
+/// The outcome for every SPIRE record.
 #[derive(Debug, Default, Serialize)]
 pub struct ImportReport {
     pub dry_run: bool,
-    /// Authorities of SPIRE that workloads here accept from now on.
+    /// SPIRE authorities that local workloads now trust.
     pub authorities: Vec<String>,
-    /// Authorities of this cluster that SPIRE's workloads accept from now on.
+    /// Authorities of this cluster that SPIRE's workloads now trust.
     #[serde(rename = "given_authorities")]
     pub authorities_added_to_spire: Vec<String>,
-    /// Trust domains.
+    /// Names of the imported trust domains.
     pub federations: Vec<String>,
     pub entries: Vec<EntryDocument>,
-    /// How much was there already.
+    /// Number of records that already existed.
     pub unchanged: usize,
-    /// What is there and says something else.
+    /// Records that already exist with different contents.
     #[serde(rename = "different")]
     pub conflicts: Vec<String>,
-    /// What cannot be taken, by the reason.
+    /// Records that cannot be imported, by reason.
     pub left_out: BTreeMap<String, Vec<String>>,
-    /// What the reader has to know.
+    /// Additional notes for the user.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }

@@ -1,6 +1,6 @@
-//! Why an entry of SPIRE cannot be taken.
+//! Pure checks that decide whether a SPIRE entry can be imported.
 //!
-//! Always: pure. What is refused here would give nobody an identity, or would name a node that does not exist.
+//! An entry is skipped if it would match no workload or would refer to a node that does not exist.
 
 use ca_server::state::AGENT_ID_SELECTOR;
 use mintmark_identity::clock::Timestamp;
@@ -10,10 +10,10 @@ use mintmark_identity::trust_domain::TrustDomain;
 use crate::command::entry::advice::check_selectors;
 use crate::command::entry::document::EntryDocument;
 
-/// Ways to attest whose agents have the same names and selectors here.
+/// Node attestors whose agent IDs and selectors are the same in Mintmark.
 const COMPATIBLE_ATTESTORS: [&str; 2] = ["k8s_psat", "x509pop"];
 
-/// What keeps an entry from being taken, and what to do about it.
+/// Explains why an entry cannot be imported, and what to do about it.
 pub fn entry_skip_reason(
     entry: &EntryDocument,
     domain: &TrustDomain,
@@ -53,7 +53,7 @@ pub fn entry_skip_reason(
         .map(|failure| failure.reason().to_owned())
 }
 
-/// The same for an entry that gives a name to nodes.
+/// Explains why a node alias entry cannot be imported.
 fn node_obstacle(entry: &EntryDocument) -> Option<String> {
     let selectors = entry.selectors.iter().map(ToString::to_string);
     let methods = selectors.filter_map(|selector| {
@@ -72,7 +72,7 @@ fn node_obstacle(entry: &EntryDocument) -> Option<String> {
     })
 }
 
-/// How the agent with this ID attested; `None` for what is no agent.
+/// Returns the attestation method in an agent ID, or `None` for other IDs.
 fn agent_method(id: &SpiffeId) -> Option<String> {
     let tail = id.path().strip_prefix("/spire/agent/")?;
     tail.split('/').next().map(str::to_owned)

@@ -1,9 +1,7 @@
-//! What a SPIRE server has, from its API or from what its command line has written.
+//! Reads a SPIRE server's records from its API or from the output of its CLI.
 //!
-//! Always: a file may have a byte order mark, Windows line ends, and one JSON document or several; whatever is in it is
-//! taken or named in an error, and nothing is passed over.
-//!
-//! Not here: what can be taken of it (`skip_reasons`).
+//! A file may have a byte order mark, Windows line endings and any number of JSON documents. Every document is either
+//! parsed or reported in an error; none is silently ignored.
 
 use std::path::{Path, PathBuf};
 
@@ -34,19 +32,19 @@ use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// Everything that SPIRE has.
+/// The records read from SPIRE.
 #[derive(Debug, Default)]
 pub struct SpireRecords {
-    /// The server's trust domain; `None`: files do not say it.
+    /// The server's trust domain, or `None` if the records came from files.
     pub trust_domain: Option<String>,
     pub entries: Vec<EntryDocument>,
-    /// Of its own trust domain and of others.
+    /// Bundles of its own and of federated trust domains.
     pub bundles: Vec<types::Bundle>,
     pub relationships: Vec<types::FederationRelationship>,
 }
 
 impl SpireRecords {
-    /// Only a cluster of the same trust domain can give the same identities.
+    /// Checks that the trust domains match, since the cluster could not otherwise issue the same identities.
     pub fn check_trust_domain(&self, local_domain: &TrustDomain) -> Result<(), Failure> {
         match self.trust_domain.as_deref() {
             Some(theirs) if theirs != local_domain.as_str() => {
@@ -64,7 +62,7 @@ impl SpireRecords {
         bundles.find(|bundle| bundle.trust_domain == domain.as_str())
     }
 
-    /// Bundles of other trust domains than `local_domain` whose endpoint SPIRE does not tell.
+    /// Returns the foreign bundles for which SPIRE reports no endpoint.
     pub fn bundles_without_endpoint(
         &self,
         local_domain: &TrustDomain,
@@ -76,10 +74,10 @@ impl SpireRecords {
         })
     }
 
-    /// Takes one JSON document, whichever command wrote it.
+    /// Adds one JSON document from any of SPIRE's commands.
     fn add(&mut self, document: Value, own: &TrustDomain) -> Result<(), String> {
         let fields = match document {
-            // Some commands print several answers at once.
+            // Some commands print an array of responses.
             Value::Array(items) => {
                 return items.into_iter().try_for_each(|item| self.add(item, own));
             }
@@ -99,7 +97,7 @@ impl SpireRecords {
                         let all = read::<Vec<RelationshipRecord>>(value)?;
                         self.relationships.extend(all.into_iter().map(Into::into));
                     }
-                    // Where the next page would begin.
+                    // Ignore the pagination token.
                     "next_page_token" => {}
                     other => return Err(format!("there is a field `{other}` beside a list")),
                 }
@@ -128,7 +126,7 @@ impl SpireRecords {
     }
 }
 
-/// `bundle show -format spiffe` does not say whose bundle it is: it is always the server's own.
+/// Parses the output of `bundle show -format spiffe`, which names no trust domain and is always the server's own.
 fn own_document(fields: Map<String, Value>, own: &TrustDomain) -> Result<types::Bundle, String> {
     let text = Value::Object(fields).to_string();
     let read = Bundle::from_document(own, text.as_bytes());
@@ -140,7 +138,7 @@ fn read<T: DeserializeOwned>(value: Value) -> Result<T, String> {
     serde_json::from_value(value).map_err(|error| error.to_string())
 }
 
-/// A bundle as SPIRE's command line prints it.
+/// A bundle as printed by SPIRE's CLI.
 #[derive(Deserialize)]
 struct BundleRecord {
     trust_domain: String,
@@ -171,7 +169,7 @@ struct JwtRecord {
     tainted: bool,
 }
 
-/// A federation as SPIRE's command line prints it.
+/// A federation relationship as printed by SPIRE's CLI.
 #[derive(Deserialize)]
 struct RelationshipRecord {
     trust_domain: String,
@@ -233,7 +231,7 @@ impl From<RelationshipRecord> for types::FederationRelationship {
     }
 }
 
-/// Reads files that SPIRE's command line has written.
+/// Reads files written by SPIRE's CLI.
 pub fn read_files(
     files: &[PathBuf],
     local_domain: &TrustDomain,
@@ -255,7 +253,7 @@ fn unreadable(path: &Path, why: String) -> Failure {
     Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
 }
 
-/// Takes everything in a text. People append the output of one command to that of another.
+/// Parses every document in the text, since users may concatenate the output of several commands.
 fn parse_text(text: &str, own: &TrustDomain, records: &mut SpireRecords) -> Result<(), String> {
     let documents = serde_json::Deserializer::from_str(text).into_iter::<Value>();
     let mut count = 0_usize;
@@ -269,7 +267,7 @@ fn parse_text(text: &str, own: &TrustDomain, records: &mut SpireRecords) -> Resu
     }
 }
 
-/// Asks a SPIRE server for everything.
+/// Fetches all records from a SPIRE server.
 pub async fn fetch_from_spire_server(
     socket: &Path,
     context: &Context,
@@ -293,7 +291,7 @@ pub async fn fetch_from_spire_server(
     let others = read_bundles(channel.clone()).await?;
     Ok(SpireRecords {
         trust_domain: Some(own.trust_domain.clone()),
-        // What SPIRE counted says nothing here.
+        // SPIRE's revisions and creation times do not apply here.
         entries: entries
             .into_iter()
             .map(|entry| EntryDocument {

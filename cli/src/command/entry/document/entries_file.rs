@@ -1,7 +1,6 @@
-//! Files of entries, in JSON or YAML: one entry, a list, or `{entries: […]}`, which is the shape that SPIRE's files and
-//! exports have.
+//! Parses JSON or YAML files that contain one entry, a list, or SPIRE's `{entries: […]}` form.
 //!
-//! Always: an error says in which line something is wrong, and what was probably meant.
+//! Errors give the line number and, where possible, a suggested fix.
 
 use mintmark_identity::text::find_lookalike_character;
 use serde::Deserialize;
@@ -15,7 +14,7 @@ use crate::command::entry::syntax_errors;
 use crate::command::entry::yaml_mistakes::find_yaml_mistake;
 use crate::failure::{Exit, Failure};
 
-/// What a file, or one of its documents, may hold.
+/// The entries in a file, or in one of its documents.
 struct Entries(Vec<EntryDocument>);
 
 impl<'de> Deserialize<'de> for Entries {
@@ -24,7 +23,7 @@ impl<'de> Deserialize<'de> for Entries {
     }
 }
 
-/// Goes by the first key, so that an error says what is wrong with the entry and not that no shape fits.
+/// Picks the shape from the first key, so that errors describe the entry instead of reporting that no shape matched.
 struct EntriesVisitor;
 
 impl<'de> Visitor<'de> for EntriesVisitor {
@@ -34,7 +33,7 @@ impl<'de> Visitor<'de> for EntriesVisitor {
         f.write_str("an entry, a list of entries, or a list under `entries`")
     }
 
-    /// An empty document, as the last of several.
+    /// Accepts an empty document, such as a trailing one.
     fn visit_unit<E: serde::de::Error>(self) -> Result<Entries, E> {
         Ok(Entries(Vec::new()))
     }
@@ -54,7 +53,7 @@ impl<'de> Visitor<'de> for EntriesVisitor {
             return Ok(Entries(vec![EntryDocument::deserialize(entry)?]));
         }
         let entries = fields.next_value()?;
-        // SPIRE's exports tell where the next page would begin.
+        // SPIRE's exports include a pagination token.
         while let Some(key) = fields.next_key::<String>()? {
             if key != "next_page_token" {
                 return Err(serde::de::Error::unknown_field(&key, &["entries"]));
@@ -65,7 +64,7 @@ impl<'de> Visitor<'de> for EntriesVisitor {
     }
 }
 
-/// The fields of a map whose first key was read already.
+/// A map whose first key has already been read.
 struct PeekedMapAccess<A> {
     first: Option<String>,
     fields: A,
@@ -89,10 +88,10 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for PeekedMapAccess<A> {
     }
 }
 
-/// Reads entries from JSON or YAML text, of any length and in any number of documents.
+/// Parses entries from JSON or YAML text of any length and with any number of documents.
 pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failure> {
     let wrong = |mut why: String, line: u64| {
-        // Some errors are noticed a line later.
+        // The parser detects some errors one line late.
         let mut near = (1..)
             .zip(text.lines())
             .filter(|(number, _)| line.abs_diff(*number) < 2);
@@ -109,7 +108,7 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
             .with_reason(why)
             .with_next_step("see the example in `mintmark entry create --help`")
     };
-    // YAML contains JSON, but a JSON parser gives better errors for JSON.
+    // YAML is a superset of JSON, but the JSON parser gives better errors.
     let documents: Vec<Entries> = if text.trim_start().starts_with(['{', '[']) {
         let parsed = serde_json::from_str(text);
         vec![parsed.map_err(|e| wrong(syntax_errors::describe_json_error(&e), e.line() as u64))?]
@@ -128,8 +127,8 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
     Ok(entries)
 }
 
-/// The library's bounds are for configuration. These follow from the text, which is in memory already; the bounds on
-/// what a few lines can be made to stand for stay.
+/// Scales the parser's limits, whose defaults suit configuration files, to the text that is already in memory. The
+/// limits on alias expansion are unchanged.
 fn for_length(length: usize) -> serde_saphyr::Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {

@@ -1,4 +1,4 @@
-//! Selectors in an entry: text (`unix:uid:1000`) or objects (`{type, value}`), a list of them or a single one.
+//! The selectors of an entry, written as text (`unix:uid:1000`) or objects (`{type, value}`), singly or in a list.
 
 use mintmark_identity::selector::Selector;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
@@ -12,7 +12,7 @@ use crate::failure::{Exit, Failure};
 pub enum SelectorDocument {
     /// `kind:value`.
     Text(String),
-    /// As SPIRE's files have it.
+    /// The form used in SPIRE's files.
     Object {
         /// Kind, such as `unix`.
         #[serde(rename = "type")]
@@ -32,7 +32,6 @@ impl std::fmt::Display for SelectorDocument {
 }
 
 impl SelectorDocument {
-    /// The selector that it stands for.
     pub fn parse(&self) -> Result<Selector, Failure> {
         let parsed = match self {
             Self::Text(text) => text.parse::<Selector>(),
@@ -61,7 +60,7 @@ impl<'de> Deserialize<'de> for SelectorDocument {
     }
 }
 
-/// Tells of the space that makes a text an object, which is easily overlooked.
+/// Reports the easily overlooked space that makes YAML parse a selector as an object.
 struct SelectorVisitor;
 
 impl<'de> Visitor<'de> for SelectorVisitor {
