@@ -1,8 +1,8 @@
-//! `mintmark dev`: a whole cluster on this machine, for development and tests.
+//! `mintmark dev`: runs a complete local cluster for development and testing.
 //!
-//! Real crypto, real attestation, real files; loopback only, no root, no prompts. Servers and agent
-//! are processes of their own with configuration files that an operator would recognise; everything
-//! they need is in one directory, which is removed with the cluster unless `--dir` named it.
+//! The cluster uses real cryptography, attestation and files, listens only on loopback, and needs neither root nor
+//! prompts. The servers and the agent are separate processes with ordinary configuration files. All state is in one
+//! directory, which is removed on exit unless it was given with `--dir`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -43,9 +43,9 @@ use interrupts::Interrupts;
 use layout::{AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec};
 use running::RunningDaemons;
 
-/// How long the cluster may take to serve its first SVID before `dev` gives up.
+/// How long to wait for the cluster to serve its first SVID.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often servers get other ports before `dev` gives up.
+/// Maximum number of times to move servers to different ports.
 const MOVES_MAX: u32 = 3;
 
 #[derive(Debug, Args)]
@@ -88,12 +88,12 @@ pub struct DevArgs {
     pub command: Vec<String>,
 }
 
-/// Runs `mintmark dev`; the result is the exit code of the command that `--exec` ran.
+/// Runs `mintmark dev` and returns the exit code, which with `--exec` is that of the command.
 pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     let started = tokio::time::Instant::now();
     let (root, is_directory_temporary) = directory(&args, &context.host)?;
     let layout = DevDirectory::new(root)?;
-    // Looked at once more when the directory is ours; here nothing is touched yet.
+    // Check before changing anything. This is checked again once the directory is locked.
     let disk = &*context.host.disk;
     let is_new = requested_cluster::load_existing_spec(&args, &layout, disk)?.is_none();
     if is_new
@@ -122,7 +122,7 @@ async fn cluster(
     context: &Context,
 ) -> Result<u8, Failure> {
     let disk = &*context.host.disk;
-    // Others may pass through a temporary one to the workloads' socket, and see and change nothing.
+    // Other users may traverse a temporary directory to reach the workload socket, but not list or modify it.
     let mode = if is_directory_temporary { 0o711 } else { 0o755 };
     disk.create_dir_all(layout.root(), mode)
         .map_err(|e| unusable(layout.root(), &e))?;
@@ -207,7 +207,7 @@ async fn start_and_stay(
     }
 }
 
-/// Brings the cluster up until it serves an SVID.
+/// Starts the cluster and waits until it serves an SVID.
 async fn start(
     args: &DevArgs,
     layout: &DevDirectory,
@@ -224,7 +224,7 @@ async fn start(
             if started.is_ok() || moves == MOVES_MAX || !running.failed_to_bind(layout, disk) {
                 return started;
             }
-            // Nobody keeps a port free while a server that is to have it starts.
+            // Another process can take a port before the server binds it.
             moves += 1;
             std::mem::take(running).stop().await;
             ports::replace_busy_ports(layout, &mut plan, &context.host).await?;
@@ -237,7 +237,7 @@ async fn start(
     }
 }
 
-/// A cluster that does not come up, and what it waits for, if that is known.
+/// Builds the startup timeout error, including what the cluster is waiting for if known.
 fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let what = "the cluster does not serve an SVID";
     let failure = Failure::new("MM-3120", Exit::Timeout, what);
@@ -253,10 +253,10 @@ fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     }
 }
 
-/// What this command exits with when a signal ends its cluster.
+/// Returns the exit code for a cluster stopped by a signal.
 fn ended(args: &DevArgs, signal: Signal) -> u8 {
     print_note("stopping");
-    // Ctrl-C is how one ends a cluster; a job that was cancelled did not succeed.
+    // Ctrl-C is the normal way to stop a cluster, but a cancelled job has not succeeded.
     if args.exec {
         exec::exit_code_of_signal(signal)
     } else {
@@ -264,12 +264,12 @@ fn ended(args: &DevArgs, signal: Signal) -> u8 {
     }
 }
 
-/// What a start found out.
+/// The identities registered during startup.
 #[derive(Debug)]
 pub struct DevWorkload {
     /// SPIFFE ID of the user who started the cluster.
     pub workload_spiffe_id: String,
-    /// Parent of entries.
+    /// Parent ID for entries.
     pub node_alias: String,
 }
 
@@ -306,7 +306,7 @@ impl DevWorkload {
     }
 }
 
-/// Where the cluster lives, and whether it goes away with it.
+/// Returns the cluster's directory and whether it is temporary.
 fn directory(args: &DevArgs, host: &Host) -> Result<(PathBuf, bool), Failure> {
     if let Some(dir) = &args.dir {
         let absolute = std::path::absolute(dir).map_err(|e| unusable(dir, &e))?;
@@ -326,8 +326,8 @@ fn directory(args: &DevArgs, host: &Host) -> Result<(PathBuf, bool), Failure> {
     ))
 }
 
-/// A directory of our own. In the temporary directory of all users nothing of it is shared: a folder
-/// between would be of whoever came first, who could put another cluster in its place.
+/// Returns the path of a private directory. In the shared temporary directory there is no intermediate directory,
+/// because the first user to create it would own it and could substitute another cluster.
 fn temporary_directory(runtime: Option<PathBuf>, everybodys: &Path, tag: &str) -> PathBuf {
     match runtime {
         Some(ours) => ours.join("mintmark").join(format!("dev-{tag}")),
@@ -335,7 +335,7 @@ fn temporary_directory(runtime: Option<PathBuf>, everybodys: &Path, tag: &str) -
     }
 }
 
-/// The plan of an earlier start, or a new one.
+/// Loads the spec from a previous run, or creates a new one.
 async fn plan(
     args: &DevArgs,
     layout: &DevDirectory,
@@ -391,7 +391,7 @@ fn held(path: &Path) -> Failure {
         .with_next_step("stop that one first, or choose another directory with --dir")
 }
 
-/// Removes a directory that is ours, because we made it; the logs stay if an error speaks of them.
+/// Removes a directory that this command created, keeping the logs if an error refers to them.
 fn remove(root: &Path, keep_logs: bool, disk: &dyn Disk) {
     if !keep_logs {
         let _ = std::fs::remove_dir_all(root);

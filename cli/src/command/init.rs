@@ -1,7 +1,7 @@
-//! `mintmark init`: a server that goes on running, from nothing, with what to do next.
+//! `mintmark init`: installs and starts a server, then prints the next steps.
 //!
-//! Always: what is there stays. A configuration that exists is used as it is, and answers that contradict it are
-//! refused, so the command can be repeated after whatever stopped it.
+//! An existing configuration is reused, and answers that contradict it are rejected, so the command can safely be
+//! repeated after a failure.
 
 pub mod answers;
 mod machine_name;
@@ -73,7 +73,7 @@ pub struct InitArgs {
     setup: SetupArgs,
 }
 
-/// Runs `mintmark init`; the result is the exit code.
+/// Runs `mintmark init` and returns the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     args.setup.check_root_privileges()?;
     let manner = args.setup.run_mode();
@@ -92,7 +92,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
         let answers = InitAnswers::collect(&args, context).await?;
         server_config_file::write_server_config(&answers, &places, manner, context)?;
     }
-    // It can be replaced until the server has joined; afterwards nobody reads it.
+    // The token can be replaced until the server has joined, and is not read after that.
     if let Some(token) = token {
         context.write_secret(&places.state_dir, &places.join_token_file(), &token)?;
     }
@@ -115,7 +115,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     }
 }
 
-/// The token with which the server joins. One that has a configuration may have joined already.
+/// Reads the join token. It is optional if a configuration exists, since the server may already have joined.
 fn token(args: &InitArgs, is_new: bool, context: &Context) -> Result<Option<String>, Failure> {
     if args.token.is_some() {
         print_note(

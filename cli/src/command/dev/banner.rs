@@ -1,27 +1,23 @@
-//! The one screen that a development cluster prints: what runs, where, and what to do next.
+//! The banner of a development cluster: what is running, where, and the next steps.
 
 use super::endpoints::Endpoints;
 use crate::shell::quote;
 
-/// What the screen is made from.
+/// The inputs to the banner.
 #[derive(Debug)]
 pub struct Banner<'a> {
-    /// Version of this binary.
     pub version: &'a str,
-    /// Where everything is.
     pub endpoints: &'a Endpoints,
-    /// Directory of the cluster.
     pub directory: &'a str,
-    /// Directory to put on the search path, if `mintmark` does not mean this binary yet.
+    /// Directory to add to `PATH`, if `mintmark` does not already resolve to this binary.
     pub dir_missing_from_path: Option<String>,
-    /// Whether the directory goes away with the cluster.
     pub is_directory_temporary: bool,
     /// Milliseconds from the start of the command to the first SVID.
     pub ready_after_ms: u128,
 }
 
 impl Banner<'_> {
-    /// The text, without colour.
+    /// Renders the banner without colour.
     pub fn text(&self) -> String {
         let e = self.endpoints;
         let mut lines = vec![
@@ -80,7 +76,7 @@ impl Banner<'_> {
 
     fn steps(&self) -> Vec<(&'static str, String)> {
         let e = self.endpoints;
-        // Not the reader, whose programs would all get it.
+        // Avoid the current user, all of whose processes would receive the identity.
         let other = match e.workload_spiffe_id.ends_with("/user/www-data") {
             true => "nobody",
             false => "www-data",

@@ -1,8 +1,8 @@
-//! `DIR/bundle.pem`: the trust bundle for scripts, for as long as the cluster runs.
+//! Maintains `DIR/bundle.pem`, the trust bundle for scripts, while the cluster runs.
 //!
-//! Always: a reader finds a complete bundle, and never an older one than before. The file changes
-//! as soon as the agent hears of a new bundle, or within about a second if the agent no longer
-//! hears of it (it was banned, or its user's entry deleted), even when servers are killed.
+//! Readers always see a complete bundle, and never an older one than before. The file is updated as soon as the agent
+//! receives a new bundle, or within about a second if the agent no longer receives updates (because it was banned or
+//! its user's entry was deleted). This holds even when servers are killed.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -23,9 +23,8 @@ use crate::command::bundle;
 use crate::failure::Failure;
 use crate::output::print_note;
 
-/// How often servers are asked, whether there is news or not.
+/// How often to poll the servers in the absence of updates.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long one may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -37,7 +36,6 @@ pub struct BundleFile {
 }
 
 impl BundleFile {
-    /// The file of a cluster.
     pub fn new(layout: &DevDirectory, plan: &DevClusterSpec, host: &Host) -> Self {
         let servers = plan.servers.iter();
         Self {
@@ -48,7 +46,7 @@ impl BundleFile {
         }
     }
 
-    /// Keeps the file up to date, and never ends. If it cannot be written, the reason is printed once.
+    /// Keeps the file up to date forever. Each distinct write error is printed once.
     pub async fn keep_updated(mut self, workload_socket: PathBuf) -> Infallible {
         let source = X509Source::spawn(Settings {
             clock: self.host.clock.clone(),
@@ -58,7 +56,7 @@ impl BundleFile {
         let mut news = source.watch();
         let mut told = BTreeSet::new();
         loop {
-            // What the agent says is only a reason to look.
+            // An update from the agent only triggers a refresh from the servers.
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
                 Some(_) = news.next() => {}
@@ -73,7 +71,7 @@ impl BundleFile {
         }
     }
 
-    /// Writes the newest bundle that any server has, unless it stands there. Whether there is one.
+    /// Writes the newest bundle from any server if the file differs. Returns false if no server provided one.
     pub async fn refresh(&mut self) -> Result<bool, Failure> {
         let Some(newest) = self.newest().await else {
             return Ok(false);
@@ -92,7 +90,7 @@ impl BundleFile {
         Ok(true)
     }
 
-    /// A server may be behind, or gone.
+    /// Queries every server, since some may be lagging or unreachable.
     async fn newest(&self) -> Option<Bundle> {
         let mut newest: Option<Bundle> = None;
         for socket in &self.servers {

@@ -1,8 +1,8 @@
-//! The daemons of a development cluster: each a process of its own, so that one can be killed for
-//! real, and all of them end with the one that started them.
+//! The daemon processes of a development cluster. Each is a separate process so that it can be killed individually, and
+//! all exit with their parent.
 //!
-//! A child's standard input is a pipe that stays open as long as the parent lives; daemons started
-//! with `--exit-with-parent` drain and end when it closes, also when the parent was killed.
+//! A child's standard input is a pipe that stays open while the parent lives. With `--exit-with-parent`, the daemon
+//! drains and exits when the pipe closes, even if the parent was killed.
 
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -15,7 +15,6 @@ use crate::failure::{Exit, Failure};
 /// How long a daemon may take to drain before it is killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a daemon is started.
 #[derive(Debug)]
 struct DaemonCommand {
     role: String,
@@ -23,18 +22,18 @@ struct DaemonCommand {
     log: std::fs::File,
 }
 
-/// One running daemon.
+/// A running daemon.
 #[derive(Debug)]
 pub struct DaemonProcess {
     name: String,
     child: Child,
     start: DaemonCommand,
-    /// Open for as long as we want it to run. Kept apart from `child`, whose `wait` would close it.
+    /// Closing this pipe stops the daemon. It is kept outside `child`, whose `wait` would close it.
     lifeline: Option<ChildStdin>,
 }
 
 impl DaemonProcess {
-    /// Starts `mintmark <role> run --config <config>` with its log going to `log`.
+    /// Starts `mintmark <role> run --config <config>`, logging to `log`.
     pub fn start(
         name: &str,
         role: &str,
@@ -52,7 +51,7 @@ impl DaemonProcess {
             .stdin(Stdio::piped())
             .stdout(log.try_clone().map_err(|e| failed(&e))?)
             .stderr(log.try_clone().map_err(|e| failed(&e))?)
-            // This process handles Ctrl-C, and ends its children in order.
+            // This process handles Ctrl-C and stops its children in order.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -70,7 +69,7 @@ impl DaemonProcess {
         })
     }
 
-    /// Starts it once more, after it ended.
+    /// Starts the daemon again after it has exited.
     pub fn restart(&self) -> Result<Self, Failure> {
         let DaemonCommand { role, config, log } = &self.start;
         Self::start(&self.name, role, config, log)
@@ -80,17 +79,17 @@ impl DaemonProcess {
         &self.name
     }
 
-    /// Its process id, while it runs.
+    /// Returns the process ID while the daemon is running.
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Whether it ended already, and how.
+    /// Returns the exit status if the daemon has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Asks it to drain, and kills it when it takes too long.
+    /// Tells the daemon to drain, and kills it after a timeout.
     pub async fn stop(mut self) {
         if self.exit_status().is_some() {
             return;

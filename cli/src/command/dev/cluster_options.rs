@@ -1,4 +1,4 @@
-//! What a development cluster is made with: which lifetimes and which signatures.
+//! The TTLs and signature mode of a development cluster.
 
 use clap::ValueEnum;
 use mintmark_identity::validity::{RequestedTtls, TtlError, TtlPolicy};
@@ -18,7 +18,7 @@ pub enum PostQuantumMode {
 }
 
 impl PostQuantumMode {
-    /// As it stands in configuration files.
+    /// Returns the value used in configuration files.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Off => "off",
@@ -27,22 +27,21 @@ impl PostQuantumMode {
     }
 }
 
-/// What the configuration of every server says.
+/// Options written to every server's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterOptions {
-    /// Post-quantum signatures.
     pub pq: PostQuantumMode,
-    /// Lifetime of X.509-SVIDs, in seconds.
     pub x509_ttl: Seconds,
-    /// Lifetime of authorities, in seconds; the servers' default if absent.
+    /// Authority TTL, or `None` for the server default.
     pub ca_ttl: Option<Seconds>,
 }
 
 impl ClusterOptions {
-    /// All lifetimes, with the servers' defaults.
+    /// Resolves all TTLs, applying the server defaults.
     ///
     /// # Errors
-    /// When they do not fit into each other.
+    ///
+    /// Fails if the TTLs are incompatible.
     pub fn ttl_policy(self) -> Result<TtlPolicy, TtlError> {
         TtlPolicy::resolve(RequestedTtls {
             ca: self.ca_ttl.map(Seconds::duration),

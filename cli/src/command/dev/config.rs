@@ -1,4 +1,4 @@
-//! The configuration files of a development cluster: what an operator would write, for loopback.
+//! Generates the configuration files of a development cluster, which are ordinary ones bound to loopback.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use super::cluster_options::ClusterOptions;
 use super::layout::{DevDirectory, DevServerSpec};
 use crate::failure::{Exit, Failure};
 
-/// A ca-server's file.
+/// A server's configuration file.
 #[derive(Debug, Serialize)]
 struct ServerFile<'a> {
     trust_domain: &'a str,
@@ -35,7 +35,7 @@ struct Listen<'a> {
     admin_socket: &'a Path,
 }
 
-/// Other development clusters are on this machine too.
+/// Federation settings. Private addresses are needed to reach other development clusters on this machine.
 #[derive(Debug, Serialize)]
 struct Federation<'a> {
     listen: &'a str,
@@ -61,13 +61,13 @@ struct Log {
     level: &'static str,
 }
 
-/// How a further server finds the first.
+/// How an additional server joins the cluster.
 #[derive(Debug, Clone, Serialize)]
 pub struct JoinConfig<'a> {
     /// API address of a member.
     pub address: &'a str,
     pub token_file: &'a Path,
-    /// Hash of the trust-domain key.
+    /// Hash of the trust domain key.
     pub pin: &'a str,
 }
 
@@ -81,7 +81,7 @@ struct Sink<'a> {
     path: &'a Path,
 }
 
-/// The text of a server's file. The first server also copies the audit log to a file.
+/// Renders a server's configuration. The first server also copies the audit log to a file.
 pub fn server_config(
     options: ClusterOptions,
     layout: &DevDirectory,
@@ -124,7 +124,7 @@ pub fn server_config(
     to_toml(&file)
 }
 
-/// The agent's file.
+/// The agent's configuration file.
 #[derive(Debug, Serialize)]
 struct AgentFile<'a> {
     trust_domain: &'a str,
@@ -138,7 +138,7 @@ struct AgentFile<'a> {
     trust_domain_key: &'a str,
 }
 
-/// The text of the agent's file.
+/// Renders the agent's configuration.
 pub fn agent_config(
     layout: &DevDirectory,
     trust_domain: &str,
@@ -153,7 +153,7 @@ pub fn agent_config(
         keys_dir: &layout.keys_dir("agent"),
         socket_path: &layout.workload_socket(),
         admin_socket_path: &layout.admin_socket("agent"),
-        // Beside the other keys, so that it goes away with them.
+        // Store it with the other keys so that they are deleted together.
         cache_key_dir: &layout.keys_dir("agent"),
         join_token_file: token_file,
         trust_domain_key: pin,

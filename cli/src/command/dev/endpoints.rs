@@ -1,27 +1,24 @@
-//! `DIR/endpoints.json`: how scripts and every `mintmark` command find a development cluster.
+//! `DIR/endpoints.json`, through which scripts and `mintmark` commands discover a development cluster.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Where everything is. Fields are added, never renamed.
+/// The addresses and paths of a cluster. Fields may be added but never renamed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Endpoints {
-    /// Format of this file.
+    /// File format version.
     pub version: u32,
-    /// Name of the trust domain.
     pub trust_domain: String,
     /// Workload API address, as in `SPIFFE_ENDPOINT_SOCKET`.
     pub workload_socket: String,
-    /// Private socket of the agent.
     pub agent_admin_socket: PathBuf,
     /// Trust bundle in PEM.
     pub bundle: PathBuf,
     /// SPIFFE ID registered for the user who started the cluster.
     pub workload_spiffe_id: String,
-    /// SPIFFE ID that stands for the node; parent of entries.
+    /// SPIFFE ID of the node, used as the parent of entries.
     pub node_alias: String,
-    /// Process id of the agent.
     pub agent_pid: u32,
     pub servers: Vec<ServerEndpoint>,
 }
@@ -31,11 +28,10 @@ pub struct ServerEndpoint {
     pub name: String,
     /// gRPC address.
     pub api: String,
-    /// Address for its peers.
+    /// Address for other servers.
     pub peer: String,
-    /// Private admin socket.
     pub admin_socket: PathBuf,
-    /// Address of probes and metrics.
+    /// Address for health probes and metrics.
     pub http: String,
     pub pid: u32,
 }

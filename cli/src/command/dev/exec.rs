@@ -1,4 +1,4 @@
-//! `--exec`: a command that finds the cluster by itself.
+//! `--exec`: runs a command with its environment pointing at the cluster.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
@@ -17,14 +17,14 @@ use super::layout::DevDirectory;
 use crate::failure::{Exit, Failure};
 use crate::shell::quote;
 
-/// How long the command may take to end when it is told to.
+/// How long the command has to exit after a signal.
 const END_GRACE: Duration = Duration::from_secs(10);
-/// Linux reads no more of the line that names a script's interpreter.
+/// Maximum length of a shebang line that Linux reads.
 const SCRIPT_LINE_MAX: u64 = 256;
 
-/// Runs the command and returns its exit code; 128 + signal when a signal ended it.
+/// Runs the command and returns its exit code, or 128 + the signal number if it was killed.
 ///
-/// Only the command handles Ctrl-C: the terminal sends it the signal too, and a shell or a debugger keeps running.
+/// Ctrl-C is left to the command, which also receives it from the terminal, so that a shell or debugger keeps running.
 pub async fn run_command(
     command: &[String],
     layout: &DevDirectory,
@@ -41,7 +41,7 @@ pub async fn run_command(
         .args(arguments)
         .env("SPIFFE_ENDPOINT_SOCKET", &endpoints.workload_socket)
         .env("MINTMARK_DIR", layout.root())
-        // They would name another cluster, and count more.
+        // These would take precedence and point at a different cluster.
         .env_remove("MINTMARK_SERVER_SOCKET")
         .env_remove("MINTMARK_AGENT_SOCKET")
         .env("PATH", path_with_this_binary())
@@ -60,7 +60,7 @@ pub async fn run_command(
     Ok(exit_code(status))
 }
 
-/// The exit code of a program that has ended; 128 + signal when a signal ended it.
+/// Returns a process's exit code, or 128 + the signal number if it was killed.
 pub fn exit_code(status: ExitStatus) -> u8 {
     let code = status
         .code()
@@ -68,7 +68,7 @@ pub fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// A program that could not be started, with what lets it run.
+/// Builds the error for a program that failed to start, with advice on how to fix it.
 pub fn spawn_error(program: &str, error: &std::io::Error, disk: &dyn Disk) -> Failure {
     Failure::new("MM-3131", Exit::Usage, format!("cannot run `{program}`"))
         .with_cause(error)
@@ -100,7 +100,7 @@ fn advice(program: &str, kind: std::io::ErrorKind, disk: &dyn Disk) -> String {
     }
 }
 
-/// Why Linux does not take the first line of a script that looks right in an editor.
+/// Diagnoses a shebang line that looks correct in an editor but that Linux rejects.
 fn script_fault(program: &str, disk: &dyn Disk) -> Option<String> {
     let start = disk
         .read_from(Path::new(program), 0, SCRIPT_LINE_MAX)
@@ -119,26 +119,26 @@ fn script_fault(program: &str, disk: &dyn Disk) -> Option<String> {
     })
 }
 
-/// What a process that this signal ended exits with, as shells tell it.
+/// Returns the exit code that shells report for a process killed by this signal.
 pub fn exit_code_of_signal(signal: Signal) -> u8 {
     u8::try_from(signal as i32).unwrap_or(1).saturating_add(128)
 }
 
-/// Passes a signal on to the command, and gives it time to end before its cluster does.
+/// Forwards a signal to the command, and gives it time to exit before the cluster stops.
 async fn end(child: &mut Child, signal: Signal) -> u8 {
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
     if let Some(pid) = pid {
-        // It may have ended by itself meanwhile.
+        // The command may already have exited.
         let _ = kill(Pid::from_raw(pid), signal);
     }
     if tokio::time::timeout(END_GRACE, child.wait()).await.is_err() {
-        // Dropping it kills it.
+        // The child is killed on drop.
         tracing::warn!("the command did not end in time");
     }
     exit_code_of_signal(signal)
 }
 
-/// The directory of this binary, if a shell that is told `mintmark` does not find this one.
+/// Returns the directory of this binary, unless `mintmark` on `PATH` already resolves to it.
 pub fn binary_dir_missing_from_path() -> Option<String> {
     let own = std::env::current_exe().ok()?;
     #[expect(
@@ -153,8 +153,7 @@ pub fn binary_dir_missing_from_path() -> Option<String> {
     Some(directory.display().to_string())
 }
 
-/// The search path, with the directory of this binary in front: `mintmark` means this very binary,
-/// in scripts too.
+/// Returns `PATH` with this binary's directory prepended, so that `mintmark` in scripts resolves to this binary.
 fn path_with_this_binary() -> OsString {
     #[expect(
         clippy::disallowed_methods,

@@ -1,6 +1,4 @@
-//! What can be seen of a development cluster from outside: whether a directory has one, and which of its daemons run.
-//!
-//! Always: nothing is changed.
+//! Read-only inspection of a development cluster: whether a directory contains one, and which daemons are running.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,23 +11,21 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 use crate::shell::quote_path;
 
-/// How often daemons are looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Daemons of a `mintmark dev` that was killed end within this time.
+/// The daemons of a killed `mintmark dev` exit within this time.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// After this, a start says what it waits for.
+/// How long startup waits before printing what it is waiting for.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// A directory that `mintmark dev --dir DIR` made.
+/// A cluster created by `mintmark dev --dir DIR`.
 #[derive(Debug)]
 pub struct ExistingDevCluster {
-    /// Where its files are.
     pub layout: DevDirectory,
     spec: DevClusterSpec,
 }
 
 impl ExistingDevCluster {
-    /// The cluster of this directory, if it has one.
+    /// Returns the cluster in this directory, if any.
     pub fn find(directory: &Path, host: &Host) -> Option<Self> {
         let root = std::path::absolute(directory).ok()?;
         let layout = DevDirectory::new(root).ok()?;
@@ -37,12 +33,12 @@ impl ExistingDevCluster {
         Some(Self { layout, spec })
     }
 
-    /// The command that starts the whole cluster.
+    /// Returns the command that starts the whole cluster.
     pub fn start_command(&self) -> String {
         format!("mintmark dev --dir {}", quote_path(self.layout.root()))
     }
 
-    /// The command that gives the node a new agent. While `mintmark dev` runs, that is all it takes.
+    /// Returns the command that creates a new join token for the agent. A running `mintmark dev` does the rest.
     pub fn new_token_command(&self) -> String {
         format!(
             "mintmark token generate --spiffe-id spiffe://{}/node/dev --write {}",
@@ -51,20 +47,20 @@ impl ExistingDevCluster {
         )
     }
 
-    /// Whether `mintmark dev` runs, which alone restarts daemons.
+    /// Returns true if `mintmark dev` is running. Nothing else restarts the daemons.
     pub fn is_supervisor_running(&self, host: &Host) -> bool {
         host.disk
             .exists(&self.layout.endpoints_path())
             .unwrap_or(false)
     }
 
-    /// Whether none of its daemons answers. One that may not be asked counts as running.
+    /// Returns true if no daemon accepts connections. One that denies permission counts as running.
     pub async fn is_stopped(&self, host: &Host) -> bool {
         find_running(&self.layout, &self.spec, host).await.is_none()
     }
 }
 
-/// The first daemon that runs on the directory.
+/// Returns the first daemon that is running in the directory.
 async fn find_running<'a>(
     layout: &DevDirectory,
     spec: &'a DevClusterSpec,
@@ -80,8 +76,8 @@ async fn find_running<'a>(
     None
 }
 
-/// Waits for the daemons of an earlier start, which would be taken for those of this one. One that somebody started by hand
-/// does not end by itself.
+/// Waits for the daemons of a previous run to exit, so that they are not mistaken for new ones. A manually started
+/// daemon does not exit on its own.
 pub async fn wait_for_previous_daemons_to_exit(
     layout: &DevDirectory,
     spec: &DevClusterSpec,

@@ -1,4 +1,4 @@
-//! What ends a development cluster from outside: Ctrl-C, `SIGTERM`, a terminal that closes.
+//! Signals that stop a development cluster: Ctrl-C, `SIGTERM` and terminal hangup.
 
 use std::future::poll_fn;
 use std::path::Path;
@@ -8,12 +8,12 @@ use mintmark_runtime::disk::Disk;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The signals that are heard, from when this is made: one that comes while nobody waits is not lost.
+/// Signal listeners, registered on construction so that a signal is not lost while no task is waiting.
 #[derive(Debug)]
 pub struct Interrupts(Vec<(Signal, tokio::signal::unix::Signal)>);
 
 impl Interrupts {
-    /// Those that end this process. Under `nohup`, which is there to outlive the terminal, its closing is not.
+    /// Listens for the terminating signals. `SIGHUP` is excluded if it is ignored, as under `nohup`.
     pub fn listen(disk: &dyn Disk) -> Self {
         let status = disk.read(Path::new("/proc/self/status"));
         let status = status.unwrap_or_default();
@@ -25,14 +25,13 @@ impl Interrupts {
         if ignored & bit(Signal::SIGHUP) == 0 {
             wanted.push((Signal::SIGHUP, SignalKind::hangup()));
         }
-        // A signal that cannot be handled ends this process as usual.
+        // If a handler cannot be installed, the signal keeps its default action.
         let heard = wanted
             .into_iter()
             .filter_map(|(name, kind)| Some((name, signal(kind).ok()?)));
         Self(heard.collect())
     }
 
-    /// Waits for one, and says which.
     pub async fn wait_for_signal(&mut self) -> Signal {
         poll_fn(|context| {
             for (name, stream) in &mut self.0 {
@@ -46,15 +45,15 @@ impl Interrupts {
     }
 }
 
-/// Whether the terminal sends Ctrl-C to this process and its children.
+/// Returns true if the terminal sends Ctrl-C to this process and its children.
 pub fn is_in_terminal_foreground(disk: &dyn Disk) -> bool {
     let stat = disk.read(Path::new("/proc/self/stat"));
     in_foreground(&String::from_utf8_lossy(&stat.unwrap_or_default()))
 }
 
-/// Whether `/proc/self/stat` is of a process in the foreground of its terminal (proc_pid_stat(5)).
+/// Returns true if `/proc/self/stat` shows a process in its terminal's foreground group (proc_pid_stat(5)).
 fn in_foreground(stat: &str) -> bool {
-    // The name of the program stands in parentheses, and may have some itself.
+    // The command name is in parentheses and may itself contain parentheses.
     let Some((_, fields)) = stat.rsplit_once(')') else {
         return false;
     };
@@ -63,14 +62,14 @@ fn in_foreground(stat: &str) -> bool {
     group.is_some() && group == foreground
 }
 
-/// The signals that a process ignores, by its `/proc/self/status`.
+/// Parses the mask of ignored signals from `/proc/self/status`.
 fn ignored(status: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     mask.unwrap_or_default()
 }
 
-/// Its place in a mask of `/proc/self/status`.
+/// Returns the signal's bit in a `/proc/self/status` mask.
 fn bit(signal: Signal) -> u64 {
     let place = u32::try_from(signal as i32).unwrap_or_default();
     1_u64

@@ -1,7 +1,7 @@
-//! Where a development cluster keeps its things, and what has to be the same when it starts again.
+//! The directory layout and persistent spec of a development cluster.
 //!
-//! The plan (trust domain, ports, number of servers) is written before anything is started, so that a
-//! second start on the same directory finds the cluster where its own log says it is.
+//! The spec (trust domain, ports and number of servers) is written before anything starts, so that a restart uses the
+//! addresses recorded in the cluster's own log.
 
 use std::path::{Path, PathBuf};
 
@@ -11,39 +11,37 @@ use serde::{Deserialize, Serialize};
 use super::cluster_options::ClusterOptions;
 use crate::failure::{Exit, Failure};
 
-/// Name of the agent; everything else is a server.
+/// Name of the agent. All other daemons are servers.
 pub const AGENT_NAME: &str = "agent";
-/// Name of the directory of logs.
 pub const LOGS_DIRECTORY: &str = "log";
-/// Longest path of a Unix socket on Linux, without the closing zero.
+/// Maximum length of a Unix socket path on Linux, excluding the terminating NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// What is decided once for a directory.
+/// The settings fixed when a cluster is first created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevClusterSpec {
-    /// Format of this file.
+    /// File format version.
     pub version: u32,
-    /// Name of the trust domain.
     pub trust_domain: String,
-    /// The servers, in the order they were made.
+    /// The servers in order of creation.
     pub servers: Vec<DevServerSpec>,
-    /// What the cluster is made with; unknown of a directory that is older than this field.
+    /// The cluster's options, or `None` if the directory predates this field.
     #[serde(default)]
     pub shape: Option<ClusterOptions>,
 }
 
-/// One server of the plan.
+/// One server in the spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevServerSpec {
-    /// Its name and the name of its directory.
+    /// Name of the server and of its directory.
     pub name: String,
     /// gRPC address for agents and clients.
     pub api: String,
-    /// Address for its peers.
+    /// Address for other servers.
     pub peer: String,
-    /// Address of probes and metrics.
+    /// Address for health probes and metrics.
     pub http: String,
-    /// Where other trust domains fetch the bundle; unknown of a directory that is older than this field.
+    /// Address of the bundle endpoint. Empty if the directory predates this field.
     #[serde(default)]
     pub bundle_endpoint: String,
 }
@@ -55,7 +53,7 @@ pub struct DevDirectory {
 }
 
 impl DevDirectory {
-    /// A layout below `root`, which has to be short enough for Unix sockets.
+    /// Creates a layout under `root`, which must be short enough for Unix socket paths.
     pub fn new(root: PathBuf) -> Result<Self, Failure> {
         let layout = Self { root };
         let longest = layout.admin_socket("server-10");
@@ -75,70 +73,64 @@ impl DevDirectory {
         Ok(layout)
     }
 
-    /// The directory itself.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// What is decided once.
     pub fn spec_path(&self) -> PathBuf {
         self.root.join("dev.json")
     }
 
-    /// Addresses and sockets, for scripts.
+    /// Returns the file that lists addresses and sockets for scripts.
     pub fn endpoints_path(&self) -> PathBuf {
         self.root.join("endpoints.json")
     }
 
-    /// The trust bundle in PEM, for scripts.
+    /// Returns the PEM trust bundle file for scripts.
     pub fn bundle_path(&self) -> PathBuf {
         self.root.join("bundle.pem")
     }
 
-    /// Data of a daemon: sealed, can be copied.
+    /// Returns a daemon's data directory, which is encrypted and safe to copy.
     pub fn data_dir(&self, daemon: &str) -> PathBuf {
         self.root.join("data").join(daemon)
     }
 
-    /// Keys of a daemon: what opens its data, never beside it.
+    /// Returns the directory of the keys that decrypt a daemon's data. It is kept separate from the data.
     pub fn keys_dir(&self, daemon: &str) -> PathBuf {
         self.root.join("keys").join(daemon)
     }
 
-    /// Configuration of a daemon.
     pub fn config_path(&self, daemon: &str) -> PathBuf {
         self.root.join("config").join(format!("{daemon}.toml"))
     }
 
-    /// Removes what a daemon knows and has, so that the next one of its name starts again.
+    /// Removes a daemon's configuration, data and keys, so that the next daemon with this name starts fresh.
     pub fn remove_daemon_data(&self, daemon: &str, disk: &dyn Disk) -> std::io::Result<()> {
-        // First what says that there is one.
+        // Remove the configuration first, since it marks the daemon as existing.
         disk.remove_file(&self.config_path(daemon))?;
         clear(disk, &self.data_dir(daemon))?;
         clear(disk, &self.keys_dir(daemon))
     }
 
-    /// Token that a daemon joins with.
     pub fn join_token_path(&self, daemon: &str) -> PathBuf {
         self.root.join("config").join(format!("{daemon}.token"))
     }
 
-    /// Log of a daemon.
     pub fn log_path(&self, daemon: &str) -> PathBuf {
         self.root.join(LOGS_DIRECTORY).join(format!("{daemon}.log"))
     }
 
-    /// The world-connectable socket of the agent (Workload API, SDS).
+    /// Returns the agent's socket for the Workload API and SDS, to which any user can connect.
     pub fn workload_socket(&self) -> PathBuf {
         self.root.join("public").join("api.sock")
     }
 
-    /// The private socket of a daemon.
     pub fn admin_socket(&self, daemon: &str) -> PathBuf {
         self.root.join("admin").join(format!("{daemon}.sock"))
     }
 
-    /// Reads the plan of an earlier start, if there was one.
+    /// Reads the spec from a previous run, if any.
     pub fn read_spec(&self, disk: &dyn Disk) -> Result<Option<DevClusterSpec>, Failure> {
         let path = self.spec_path();
         let bytes = match disk.read(&path) {
@@ -165,13 +157,12 @@ impl DevDirectory {
         Ok(Some(plan))
     }
 
-    /// Writes the plan.
     pub fn write_spec(&self, disk: &dyn Disk, plan: &DevClusterSpec) -> Result<(), Failure> {
         write_json(disk, &self.spec_path(), plan)
     }
 }
 
-/// Removes all files below a directory.
+/// Recursively removes all files in a directory.
 fn clear(disk: &dyn Disk, directory: &Path) -> std::io::Result<()> {
     for name in disk.list(directory)? {
         let path = directory.join(name);
@@ -184,7 +175,7 @@ fn clear(disk: &dyn Disk, directory: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Writes a document, readable by everybody.
+/// Writes a world-readable JSON file.
 pub fn write_json<T: Serialize>(disk: &dyn Disk, path: &Path, value: &T) -> Result<(), Failure> {
     let failed = |e: &dyn std::error::Error| {
         Failure::new(

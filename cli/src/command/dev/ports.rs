@@ -1,4 +1,4 @@
-//! Free ports on loopback, all different.
+//! Allocates distinct free ports on loopback.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +11,14 @@ use super::relocation::replace_addresses;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Systems take the ports of outgoing connections from above these. So no connection takes a port between our look and
-/// the start of the server that is to have it, or while the cluster is down.
+/// Start of the port range, which is below the ephemeral range. Outgoing connections therefore cannot take a port
+/// before its server binds it, or while the cluster is down.
 const FIRST_PORT: u16 = 10_000;
 const PORT_RANGE_LEN: u16 = 22_768;
-/// Ports to try before any will do.
+/// Number of ports to try before accepting any free port.
 const TRIES: usize = 100;
 
-/// Picks `count` free addresses on 127.0.0.1. They are held together while picking, so that no two
-/// are alike, and free again afterwards.
+/// Picks `count` free addresses on 127.0.0.1. All stay bound until the last is picked, so they are distinct.
 pub async fn pick_free_ports(host: &Host, count: usize) -> Result<Vec<String>, Failure> {
     let mut held: Vec<Box<dyn Listener>> = Vec::with_capacity(count);
     for _ in 0..count {
@@ -34,7 +33,7 @@ pub async fn pick_free_ports(host: &Host, count: usize) -> Result<Vec<String>, F
         .collect())
 }
 
-/// Assigns new ports to servers whose ports are in use, and says so.
+/// Assigns new ports to servers whose ports are in use, and prints the changes.
 pub async fn replace_busy_ports(
     layout: &DevDirectory,
     plan: &mut DevClusterSpec,

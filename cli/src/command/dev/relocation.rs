@@ -1,6 +1,6 @@
-//! Adapts a cluster whose directory was moved, or whose ports are in use.
+//! Updates the configuration of a cluster whose directory has moved or whose ports are in use.
 //!
-//! Always: its daemons use the directory that they are started in, and never the one that it was made in.
+//! Daemons always use the directory they are started in, never the one in which the cluster was created.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use toml::Value;
 use super::layout::DevDirectory;
 use crate::failure::{Exit, Failure};
 
-/// Points the configuration files of an earlier start to this directory.
+/// Rewrites the paths in existing configuration files to point to this directory.
 pub fn update_paths(layout: &DevDirectory, disk: &dyn Disk) -> Result<(), Failure> {
     rewrite(layout, disk, |file, daemon| {
         let old = made_in(file, daemon).filter(|old| old != layout.root());
@@ -24,7 +24,7 @@ pub fn update_paths(layout: &DevDirectory, disk: &dyn Disk) -> Result<(), Failur
     })
 }
 
-/// Puts addresses into the place of others, in the configuration files of all daemons.
+/// Replaces addresses in the configuration files of all daemons.
 pub fn replace_addresses(
     layout: &DevDirectory,
     disk: &dyn Disk,
@@ -35,7 +35,7 @@ pub fn replace_addresses(
     })
 }
 
-/// Writes each daemon's file again that `change` changes.
+/// Applies `change` to each daemon's configuration, and saves those that changed.
 fn rewrite(
     layout: &DevDirectory,
     disk: &dyn Disk,
@@ -66,14 +66,14 @@ fn rewrite(
     Ok(())
 }
 
-/// The directory for which a daemon's file was written.
+/// Returns the cluster directory for which a daemon's configuration was written.
 fn made_in(file: &toml::Table, daemon: &str) -> Option<PathBuf> {
     let data = Path::new(file.get("data_dir")?.as_str()?);
     let folder = data.parent().filter(|_| data.ends_with(daemon))?;
     folder.parent().map(Path::to_owned)
 }
 
-/// Replaces every text for which there is a new one; tells whether there was any.
+/// Replaces every string for which `new` returns a value. Returns true if any was replaced.
 fn replace(file: &mut toml::Table, new: &dyn Fn(&str) -> Option<String>) -> bool {
     fn visit(value: &mut Value, new: &dyn Fn(&str) -> Option<String>) -> bool {
         match value {

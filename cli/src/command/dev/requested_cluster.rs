@@ -1,7 +1,7 @@
-//! What the flags of `mintmark dev` ask for, compared with the cluster that the directory has already.
+//! Compares the flags of `mintmark dev` with the cluster already in the directory.
 //!
-//! Always: the first start on a directory decides it, because the cluster's log records it. A later
-//! start that asks for something else is refused before anything is changed.
+//! The first start fixes the options, because the cluster's log records them. A later start with different options is
+//! rejected before anything is changed.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use super::layout::{DevClusterSpec, DevDirectory};
 use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 
-/// Lifetime of X.509-SVIDs where nothing else is asked for: short, so that one can watch them rotate.
+/// Default X.509-SVID TTL, short enough to watch SVIDs rotate.
 const X509_TTL: Seconds = Seconds(120);
 
-/// The options that the flags ask for, and the defaults.
+/// Returns the options from the flags, with defaults applied.
 pub fn cluster_options(args: &DevArgs) -> ClusterOptions {
     ClusterOptions {
         pq: args.pq.unwrap_or_default(),
@@ -26,23 +26,23 @@ pub fn cluster_options(args: &DevArgs) -> ClusterOptions {
     }
 }
 
-/// How many servers a new cluster has.
+/// Returns the number of servers for a new cluster.
 pub fn server_count(args: &DevArgs) -> usize {
     usize::from(args.servers.unwrap_or(1))
 }
 
-/// The plan of an earlier start on the directory, if there was one. Reads, and changes nothing.
+/// Loads the spec from a previous run, if any, without changing anything.
 ///
 /// # Errors
-/// When its cluster is not what is asked for now; when there is none, and the lifetimes that are asked for
-/// do not fit into each other.
+///
+/// Fails if the existing cluster conflicts with the flags, or if there is none and the requested TTLs are incompatible.
 pub fn load_existing_spec(
     args: &DevArgs,
     layout: &DevDirectory,
     disk: &dyn Disk,
 ) -> Result<Option<DevClusterSpec>, Failure> {
     let Some(plan) = layout.read_spec(disk)? else {
-        // A server would say the same, later.
+        // Fail early: a server would reject these TTLs later.
         cluster_options(args).ttl_policy().map_err(|e| {
             let what = "the lifetimes do not fit together";
             Failure::new("MM-3106", Exit::Usage, what).with_cause(&e)
@@ -72,7 +72,7 @@ pub fn load_existing_spec(
         ))
 }
 
-/// Each flag that asks for something else than what is there.
+/// Describes each flag that conflicts with the existing cluster.
 fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
     let mut differences = Vec::new();
     let mut compare = |flag: &str, asked: Option<String>, made: Option<String>| {
@@ -102,7 +102,7 @@ fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
     compare(
         "ca-ttl",
         args.ca_ttl.map(|ttl| ttl.to_string()),
-        // Without the flag the servers chose, and it may be asked for by its value.
+        // If the flag was omitted at creation, passing the server's default value is not a conflict.
         shape
             .and_then(|shape| shape.ttl_policy().ok())
             .map(|ttl| seconds(ttl.ca)),

@@ -1,9 +1,8 @@
-//! The daemons of a development cluster while they run.
+//! Supervises the daemons of a development cluster.
 //!
-//! Always: the end of a daemon is reported once. The cluster keeps running as long as there is
-//! something to ask: until its last server ends, and also after the trust domain has denied the
-//! agent, because somebody may want to see what a ban does. A new token brings a denied agent back.
-//! An agent that ends for another reason has a bug, and ends the cluster.
+//! Each daemon's exit is reported once. The cluster keeps running until its last server exits, even if the agent is
+//! banned or evicted, so that users can observe the effect. A new join token restarts a denied agent. Any other agent
+//! exit indicates a bug and stops the cluster.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,44 +20,43 @@ use crate::exit_message::read_exit_message;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// How often a daemon is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// What an agent exits with that was banned or evicted (`docs/errors.md`).
+/// Exit code of a banned or evicted agent (`docs/errors.md`).
 const EXIT_DENIED: i32 = 77;
-/// What a server exits with that was removed from the cluster, among others.
+/// Exit code of a server that was removed from the cluster. Other errors use it too.
 const EXIT_REMOVED: i32 = 78;
-/// What a daemon exits with whose directories another one uses.
+/// Exit code of a daemon whose directories are in use by another.
 const EXIT_IN_USE: i32 = 75;
-/// How long that is believed to be the one of a start before this, which still ends.
+/// How long to assume that the directories are held by a previous run that is still shutting down.
 const PREVIOUS_RUN_GRACE: Duration = Duration::from_secs(15);
-/// How its last words begin.
+/// Start of a removed server's final error message.
 const REMOVED_ERROR_PREFIX: &str = "error[MM-1014]";
-/// How those of a server begin that finds its port or socket in use.
+/// Start of the final error message of a server whose port or socket is in use.
 const BIND_ERROR_PREFIX: &str = "error[MM-1005]";
 
-/// The daemons that run, agent last.
+/// The running daemons, with the agent last.
 #[derive(Debug, Default)]
 pub struct RunningDaemons {
     daemons: Vec<DaemonProcess>,
-    /// Since when one waits for its directories.
+    /// When a daemon first found its directories in use.
     waits_since: Option<Instant>,
-    /// Servers of the cluster that are not started here, while it has no quorum.
+    /// Externally managed servers that the cluster needs for a quorum.
     awaited_external_servers: Option<String>,
 }
 
 impl RunningDaemons {
-    /// Takes a daemon in; it replaces one of the same name that ended.
+    /// Adds a daemon, replacing an exited one with the same name.
     pub fn add(&mut self, daemon: DaemonProcess) {
         self.daemons.retain(|other| other.name() != daemon.name());
         self.daemons.push(daemon);
     }
 
-    /// Which servers the cluster waits for that somebody else has to start.
+    /// Describes the servers that the cluster is waiting for and that this command does not start.
     pub fn awaited_external_servers(&self) -> Option<&str> {
         self.awaited_external_servers.as_deref()
     }
 
-    /// Notes them, and tells of them once.
+    /// Records the awaited servers and prints them once.
     pub fn set_awaited_external_servers(&mut self, names: &[String]) {
         if self.awaited_external_servers.is_some() {
             return;
@@ -71,7 +69,6 @@ impl RunningDaemons {
         self.awaited_external_servers = Some(missing);
     }
 
-    /// How many servers were started.
     pub fn server_count(&self) -> usize {
         self.daemons
             .iter()
@@ -79,7 +76,6 @@ impl RunningDaemons {
             .count()
     }
 
-    /// The process id of a daemon that runs.
     pub fn pid(&self, name: &str) -> Option<u32> {
         self.daemons
             .iter()
@@ -87,8 +83,8 @@ impl RunningDaemons {
             .pid()
     }
 
-    /// Fails when one of them ended already. One whose directories are still in use, because `mintmark dev` was
-    /// killed a moment ago, is started again.
+    /// Fails if a daemon has exited. A daemon whose directories are still held by a recently killed `mintmark dev` is
+    /// restarted instead.
     pub fn check_all_running(
         &mut self,
         layout: &DevDirectory,
@@ -121,7 +117,7 @@ impl RunningDaemons {
         Ok(())
     }
 
-    /// Whether a daemon ended because it could not listen.
+    /// Returns true if a daemon exited because it could not bind its address.
     pub fn failed_to_bind(&mut self, layout: &DevDirectory, disk: &dyn Disk) -> bool {
         self.daemons.iter_mut().any(|daemon| {
             daemon.exit_status().is_some_and(|status| !status.success())
@@ -130,7 +126,7 @@ impl RunningDaemons {
         })
     }
 
-    /// Whether the agent ended because the trust domain denies it.
+    /// Returns true if the agent exited because it was banned or evicted.
     pub fn agent_is_denied(&mut self) -> bool {
         let agent = self.daemons.iter_mut().find(|one| one.name() == AGENT_NAME);
         agent
@@ -138,7 +134,7 @@ impl RunningDaemons {
             .is_some_and(is_denial)
     }
 
-    /// Stays until too little is left, and says who ends.
+    /// Reports daemon exits until the cluster can no longer run.
     pub async fn supervise(
         &mut self,
         layout: &DevDirectory,
@@ -146,7 +142,7 @@ impl RunningDaemons {
         disk: &dyn Disk,
     ) -> Result<u8, Failure> {
         let mut told = BTreeSet::new();
-        // What a denied agent had joined with.
+        // The token with which the denied agent had joined.
         let mut spent_token = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -157,7 +153,7 @@ impl RunningDaemons {
                     servers = servers.saturating_add(usize::from(name != AGENT_NAME));
                     continue;
                 };
-                // Somebody may have started it by hand.
+                // The agent may have been started manually.
                 let in_use = status.code() == Some(EXIT_IN_USE);
                 if name == AGENT_NAME && !is_denial(status) && !in_use {
                     let what = format!("the agent ended: {status}");
@@ -189,7 +185,6 @@ impl RunningDaemons {
         }
     }
 
-    /// Says where the logs are.
     pub fn print_log_paths(&self, layout: &DevDirectory) {
         let names: Vec<String> = self
             .daemons
@@ -201,7 +196,7 @@ impl RunningDaemons {
         }
     }
 
-    /// Ends all of them, the agent first.
+    /// Stops all daemons, the agent first.
     pub async fn stop(self) {
         for daemon in self.daemons.into_iter().rev() {
             daemon.stop().await;
@@ -209,13 +204,13 @@ impl RunningDaemons {
     }
 }
 
-/// Whether a server ended because an operator removed it.
+/// Returns true if a server exited because an operator removed it.
 fn was_removed(status: ExitStatus, log: &Path, disk: &dyn Disk) -> bool {
     status.code() == Some(EXIT_REMOVED)
         && read_exit_message(log, disk).starts_with(REMOVED_ERROR_PREFIX)
 }
 
-/// What is said when an operator removed a server; its place is made free for another.
+/// Deletes a removed server's data so that it can be replaced, and returns the message to print.
 fn removed(layout: &DevDirectory, name: &str, disk: &dyn Disk) -> String {
     let outlook = match layout.remove_daemon_data(name, disk) {
         Ok(()) => "the next start on this directory replaces it".to_owned(),
@@ -228,7 +223,7 @@ fn is_denial(status: ExitStatus) -> bool {
     status.code() == Some(EXIT_DENIED)
 }
 
-/// What is said when the agent was denied: its own error, and what still works.
+/// Builds the message for a denied agent: its error, and what still works.
 fn denied(layout: &DevDirectory, workload: &DevWorkload, disk: &dyn Disk) -> String {
     format!(
         "the agent ended: {}\n\

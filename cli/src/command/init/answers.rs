@@ -1,6 +1,6 @@
-//! What a new server has to know: from flags, from the machine, and from the person at the terminal.
+//! Collects the settings of a new server from flags, the host and interactive prompts.
 //!
-//! Always: without a terminal nothing is asked, and what is missing is an error that names the flag.
+//! Without a terminal there are no prompts, and a missing value is an error that names its flag.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
@@ -17,27 +17,26 @@ use crate::failure::{Exit, Failure};
 use crate::installation::DaemonPaths;
 use crate::output::print_note;
 
-/// Everything that the configuration depends on.
+/// The inputs to a server's configuration.
 #[derive(Debug)]
 pub struct InitAnswers {
-    /// Name of the trust domain.
     pub trust_domain: String,
-    /// What operators see.
+    /// Display name of the server.
     pub name: String,
-    /// Where others reach the API.
+    /// Advertised API address.
     pub api: Address,
-    /// Where other servers reach this one.
+    /// Advertised address for other servers.
     pub peer: Address,
-    /// How to join.
+    /// The cluster to join, if any.
     pub join: Option<JoinAnswers>,
 }
 
-/// How a server finds its cluster.
+/// The cluster that a server joins.
 #[derive(Debug)]
 pub struct JoinAnswers {
     /// API address of a member.
     pub address: Address,
-    /// Hash of the cluster's key.
+    /// Hash of the trust domain key.
     pub pin: String,
 }
 
@@ -83,9 +82,8 @@ impl InitAnswers {
     }
 }
 
-/// Answers may not contradict a configuration that is there. Only a server that has no cluster yet may join another one than
-/// the file says: its disk was lost, or it was given up.
-/// Tells whether the file changed.
+/// Rejects answers that contradict an existing configuration, and returns true if the file was changed. Only a server
+/// with no cluster, because its disk was lost or it was abandoned, may change its join target.
 pub fn reconcile_existing_config(
     args: &InitArgs,
     paths: &DaemonPaths,
@@ -127,7 +125,7 @@ pub fn reconcile_existing_config(
     Ok(has_changed)
 }
 
-/// The configuration of a server, as that reads it.
+/// Loads a configuration as the server would.
 fn load(path: &Path, context: &Context) -> Result<Config, Failure> {
     ca_server::app::load_file(&context.host, path).map_err(|error| {
         let error = ca_server::RunError::from(ca_server::StartError::from(error));
@@ -145,7 +143,7 @@ fn join(args: &InitArgs) -> Result<Option<JoinAnswers>, Failure> {
     }))
 }
 
-/// An IPv6 address needs brackets before a port.
+/// Wraps an IPv6 address in brackets so that a port can follow.
 fn bracketed(host: &str) -> String {
     if host.contains(':') {
         format!("[{host}]")
@@ -154,7 +152,7 @@ fn bracketed(host: &str) -> String {
     }
 }
 
-/// Where the cluster sees this machine.
+/// Returns the local address of the route to the cluster.
 async fn own_address(cluster: &Address, context: &Context) -> Result<String, Failure> {
     let found = context.host.network.local_address_towards(cluster).await;
     let own = found.map_err(|e| {

@@ -1,6 +1,6 @@
-//! Whether a machine has a name already: a second one would get its identities.
+//! Checks whether a node name is taken, since a second node with that name would receive the same identities.
 //!
-//! Always: an agent counts also while it is switched off, because it comes back without a token.
+//! An offline agent still holds its name, because it can return without a new token.
 
 use mintmark_proto::spire::agent::GetAgentRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
@@ -15,7 +15,7 @@ use crate::command::entry::document::{EntryDocument, spiffe_id_to_wire};
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::Failure;
 
-/// The agent that joined with this name, unless it is banned or was evicted.
+/// Returns the agent that joined with this name, unless it was banned or evicted.
 pub async fn find_active_agent_by_name(
     name: &str,
     channel: &Channel,

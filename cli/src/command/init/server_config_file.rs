@@ -1,7 +1,6 @@
-//! The configuration of a new server.
+//! Writes the configuration of a new server.
 //!
-//! Always: it contains no secret. Where systemd runs the server, the key-encryption key is a credential and lies apart
-//! from the data.
+//! The file contains no secrets. Under systemd, the key-encryption key is a credential stored separately from the data.
 
 use std::path::{Path, PathBuf};
 
@@ -16,10 +15,10 @@ use crate::failure::{Exit, Failure};
 use crate::installation::DaemonPaths;
 use crate::service::{RunMode, is_systemd_service};
 
-/// The first line of a file that is written here.
+/// First line of every generated file.
 pub const GENERATED_HEADER: &str =
     "# Written by `mintmark init`. docs/configuration.md explains every key.\n";
-/// The credential that the unit loads, and the file where systemd looks for it.
+/// Name of the credential that the unit loads, and of its file in the credential store.
 const CREDENTIAL: &str = "mintmark-kek";
 const CREDENTIAL_STORE_DIR: &str = "/etc/credstore";
 
@@ -57,7 +56,7 @@ struct Join<'a> {
     pin: &'a str,
 }
 
-/// Writes it, with the directories that it names.
+/// Writes the configuration and creates the directories that it refers to.
 pub fn write_server_config(
     answers: &InitAnswers,
     paths: &DaemonPaths,
@@ -71,7 +70,7 @@ pub fn write_server_config(
     if kek.is_some() {
         write_credential(context)?;
     }
-    // On loopback nobody else can connect, and several servers may share a port.
+    // Keep loopback addresses: they are unreachable from other hosts, and let several servers use the same port.
     let listen = |address: &Address| {
         if address.is_loopback() {
             address.to_string()
@@ -104,7 +103,7 @@ pub fn write_server_config(
     write_config(&file, paths, context)
 }
 
-/// Changes whom a server joins, and nothing else in its configuration. Tells whether that was another one before.
+/// Replaces only the join target in a server's configuration. Returns true if it changed.
 pub fn update_join_target(
     join: &answers::JoinAnswers,
     paths: &DaemonPaths,
@@ -138,7 +137,7 @@ pub fn update_join_target(
     Ok(true)
 }
 
-/// A file without its table `join`, however that is written.
+/// Removes the `join` table from TOML text, in whichever syntax it is written.
 fn without_join(text: &str) -> String {
     let (mut table, mut kept) = (String::new(), String::new());
     for line in text.lines() {
@@ -156,7 +155,7 @@ fn without_join(text: &str) -> String {
     kept
 }
 
-/// Writes a daemon's configuration, after the directory for its state.
+/// Creates a daemon's state directory, then writes its configuration.
 pub fn write_config<T: Serialize>(
     file: &T,
     paths: &DaemonPaths,
@@ -172,7 +171,7 @@ pub fn write_config<T: Serialize>(
     context.write(&paths.config, &format!("{GENERATED_HEADER}{text}"), 0o644)
 }
 
-/// Draws the key-encryption key, unless there is one.
+/// Generates the key-encryption key unless it exists.
 fn write_credential(context: &Context) -> Result<(), Failure> {
     let path = Path::new(CREDENTIAL_STORE_DIR).join(CREDENTIAL);
     if context.host.disk.exists(&path).unwrap_or(false) {
