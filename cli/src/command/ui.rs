@@ -1,9 +1,8 @@
-//! `mintmark ui`: a page in the browser that answers operators' questions about the cluster.
+//! `mintmark ui`: a read-only web console for the cluster.
 //!
-//! Always: it only reads; it asks the servers as the operator who started it, so it shows what that operator's commands
-//! show, and nothing is kept here; only a browser that was let in by an address from this command gets an answer.
-//!
-//! Not here: the page that each server has for its own machine (`ca_server::status_page`).
+//! It queries the servers as the operator who started it, so it shows the same data as that operator's commands, and it
+//! stores nothing. Only browsers that opened a login URL from this command are served. Each server's own status page is
+//! in `ca_server::status_page`.
 
 mod access;
 mod changes;
@@ -67,10 +66,10 @@ struct UiAddress {
     address: String,
 }
 
-/// Runs `mintmark ui`, until somebody ends it.
+/// Runs `mintmark ui` until it is interrupted.
 pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     let connection = OperatorConnection::new(context.clone(), args.consistency.consistency);
-    // Who cannot reach the cluster is told here, and not in the browser.
+    // Report connection errors in the terminal rather than in the browser.
     connection.open().await?;
     let failed = |cause: &dyn std::error::Error| {
         let what = format!("cannot listen on port {}", args.port);

@@ -1,11 +1,8 @@
-//! Who gets the page: the browser that was opened with an address from this command.
+//! Restricts the console to browsers that opened a login URL from this command.
 //!
-//! Always: the address is exchanged for a cookie at once, so it stands in no link; the cookie goes only to the page's own
-//! folder, whose name nobody can guess, because browsers send cookies to every port of a machine; a request that names
-//! this machine by anything but a loopback address or `localhost` is refused, so that no web site can have a browser read
-//! the page by pointing a name of its own here (DNS rebinding).
-//!
-//! Not here: what the operator may see, which the servers decide.
+//! The key in the URL is immediately exchanged for a cookie, so it never appears in links. Browsers send cookies to
+//! every port of a host, so the cookie is scoped to an unguessable path. To prevent DNS rebinding, requests are
+//! rejected unless their host is a loopback address or `localhost`. The servers decide what the operator may see.
 
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
@@ -18,16 +15,16 @@ use mintmark_identity::secret::SecretBytes;
 
 const COOKIE: &str = "mintmark";
 
-/// The secrets of one page.
+/// The secrets of one console session.
 pub struct UiAuthenticator {
     secret_path_prefix: String,
     cookie: String,
     key: String,
-    /// For the browser that this command opens: others can see the arguments of a process.
+    /// A single-use key for the browser that this command launches, since other users can see process arguments.
     key_for_once: Mutex<Option<String>>,
 }
 
-/// 256 random bits as text.
+/// Returns 256 random bits in base64url.
 fn draw_secret(entropy: &dyn Entropy) -> String {
     URL_SAFE_NO_PAD.encode(draw_bytes::<32>(entropy))
 }
@@ -46,24 +43,24 @@ impl UiAuthenticator {
         }
     }
 
-    /// Where the page is, without a slash at the end.
+    /// Returns the console's base path, without a trailing slash.
     pub fn secret_path_prefix(&self) -> String {
         format!("/{}", self.secret_path_prefix)
     }
 
-    /// The path that lets a browser in, as long as this command runs.
+    /// Returns a login path that is valid for as long as this command runs.
     pub fn login_link(&self) -> String {
         format!("/?key={}", self.key)
     }
 
-    /// The same for one browser.
+    /// Returns a login path that can be used once.
     pub fn one_time_login_link(&self) -> String {
         let key = self.key_for_once.lock();
         let key = key.unwrap_or_else(PoisonError::into_inner).clone();
         format!("/?key={}", key.unwrap_or_default())
     }
 
-    /// The cookie for who came with this key, if it is one of ours.
+    /// Returns the session cookie if the key is valid.
     pub fn exchange_key_for_cookie(&self, presented_key: &str) -> Option<String> {
         let for_once = self.key_for_once.lock();
         let mut for_once = for_once.unwrap_or_else(PoisonError::into_inner);
@@ -80,7 +77,6 @@ impl UiAuthenticator {
         ))
     }
 
-    /// Whether a browser that was let in sent this request.
     pub fn has_valid_cookie(&self, headers: &HeaderMap) -> bool {
         let cookies = headers.get_all(header::COOKIE).iter();
         let mut cookies = cookies
@@ -93,14 +89,14 @@ impl UiAuthenticator {
     }
 }
 
-/// Whether a request is for this machine by a name that nobody else can own.
+/// Returns true if the request's host is a loopback name, which an attacker cannot own.
 pub fn has_loopback_host(headers: &HeaderMap) -> bool {
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next().and_then(|host| host.to_str().ok());
     let Some(host) = host.filter(|_| hosts.next().is_none()) else {
         return false;
     };
-    // A port that was forwarded has another number.
+    // Ignore the port, which differs when it is forwarded.
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next(),
         None => host.split(':').next(),

@@ -1,4 +1,4 @@
-//! Who changed it?
+//! The page that lists changes from the audit log.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,17 @@ use super::page_content::{Cell, PageContent, Table, page_url, short_id};
 use crate::command::audit::{CHANGE_ACTIONS, audit_client, parse_serial, search_leaves};
 use crate::failure::Failure;
 
-/// Leaves on a page.
+/// Number of events per page.
 const PAGE_SIZE: usize = 50;
-/// Leaves that one command can append at the same time: so many may have to be skipped on the next page.
+/// Maximum number of events that one command appends with the same timestamp. The next page may have to skip that many.
 const SAME_TIME_MAX: usize = 1_000;
-/// What is asked of the log.
+/// The filter and position of the page.
 #[derive(Debug, Default)]
 pub struct ChangesQuery {
     /// A SPIFFE ID, or the ID of an entry, an operator or a certificate.
     pub about: String,
-    /// Whether issued SVIDs are shown too.
     pub include_issuances: bool,
-    /// The time and number of the last leaf on the page before.
+    /// The time and index of the last event on the previous page.
     pub older_than: Option<(i64, u64)>,
 }
 
@@ -41,7 +40,7 @@ impl ChangesQuery {
         };
         let search = SearchRequest {
             actions,
-            // What has the same time may be on the next page.
+            // Events with the same timestamp may continue on the next page.
             until_ms: self
                 .older_than
                 .map_or(0, |(time, _)| time.saturating_add(1)),
@@ -67,7 +66,7 @@ impl ChangesQuery {
     }
 }
 
-/// The last changes, or those of something.
+/// Lists the most recent changes, optionally for one subject.
 pub async fn list_changes(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -126,7 +125,7 @@ pub async fn list_changes(
     })
 }
 
-/// The leaves that fit, the last ones first; one more than a page has, if there is one.
+/// Returns the matching events, newest first, with one extra if there is another page.
 async fn find(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -193,7 +192,7 @@ fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
     ]
 }
 
-/// Who it was, by a name if the page may know it.
+/// Describes an actor, by name if it is known.
 pub fn describe_actor(actor: &str, names: &BTreeMap<String, String>) -> String {
     let operator = SpiffeId::parse(actor).ok().and_then(|id| id.operator());
     let name = operator.and_then(|id| names.get(&id.to_string()));
@@ -205,7 +204,7 @@ pub fn describe_actor(actor: &str, names: &BTreeMap<String, String>) -> String {
     }
 }
 
-/// What operators are called, for those who may see that.
+/// Fetches the operators' names, or none if the caller may not see them.
 pub async fn operator_names(channel: &Channel) -> BTreeMap<String, String> {
     let mut client = SignInClient::new(channel.clone());
     let listed = client.list_names(ListNamesRequest {}).await;

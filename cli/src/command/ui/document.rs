@@ -1,7 +1,7 @@
-//! The page as HTML.
+//! Renders the console's pages as HTML.
 //!
-//! Always: pure; texts of others go through [`HtmlWriter`], which leaves them texts; it works without JavaScript, by
-//! keyboard and on a narrow screen.
+//! Rendering is pure, and untrusted text is escaped by [`HtmlWriter`]. Pages work without JavaScript, by keyboard and
+//! on narrow screens.
 
 use ca_server::status_page::html::HtmlWriter;
 use ca_server::status_page::relative_time::format_relative_time;
@@ -11,17 +11,16 @@ use super::operator::Operator;
 use super::page_content::{Cell, CellContent, PageContent, Table};
 use crate::failure::Failure;
 
-/// A question that the page answers.
+/// A page of the console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageDefinition {
     pub path: &'static str,
-    /// In the menu.
     pub menu_label: &'static str,
     pub title: &'static str,
     pub search_field: Option<SearchField>,
 }
 
-/// What a question is about.
+/// The search field of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SearchField {
     pub name: &'static str,
@@ -63,11 +62,11 @@ pub const CHANGES: PageDefinition = PageDefinition {
 };
 const QUESTIONS: [PageDefinition; 4] = [EXPIRING, IDENTITIES, EXPLAIN_MISSING_IDENTITY, CHANGES];
 
-/// What is shown.
+/// A page to render.
 pub struct Page<'a> {
-    /// None on the first page, which has all questions.
+    /// `None` for the home page, which includes the questions of all pages.
     pub definition: Option<PageDefinition>,
-    /// What was asked about.
+    /// The search text.
     pub text: &'a str,
     pub operator: &'a Operator,
     pub answer: &'a Result<PageContent, Failure>,
@@ -118,7 +117,7 @@ impl Page<'_> {
             .definition
             .map_or("Mintmark", |definition| definition.title);
         let domain = self.operator.trust_domain();
-        // Without an answer from a server, nobody knows whose page it is.
+        // The trust domain is unknown if no server responded.
         let (dash, home) = match domain.as_str() {
             "" => ("", "Mintmark"),
             domain => (" – ", domain),
@@ -194,7 +193,7 @@ impl Page<'_> {
         }
     }
 
-    /// A table whose rows become cards where there is no room for columns.
+    /// Renders a table whose rows turn into cards on narrow screens.
     fn table(&self, html: &mut HtmlWriter, table: &Table) {
         html.markup("<section>");
         if !table.heading.is_empty() {
@@ -272,7 +271,7 @@ fn render_failure(html: &mut HtmlWriter, failure: &Failure) {
         .markup("</p></div>");
 }
 
-/// What somebody sees whom this command did not let in.
+/// Renders the page for unauthenticated browsers.
 pub fn render_access_denied() -> String {
     let mut html = HtmlWriter::default();
     html.markup("<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Mintmark</title>")

@@ -1,4 +1,4 @@
-//! The first page: all questions, and what expires next.
+//! The home page, with links to all pages and the next expirations.
 
 use tonic::transport::Channel;
 
@@ -7,7 +7,7 @@ use super::page_content::{Cell, PageContent, Table};
 use crate::command::expiring::{ExpiringItem, ExpiringItems, list_expiring};
 use crate::failure::Failure;
 
-/// Ends on the first page, and on the page about them.
+/// Number of expirations shown on the home page and on their own page.
 const HOME_EXPIRING_LIMIT: u32 = 5;
 const EXPIRING_PAGE_LIMIT: u32 = 200;
 
@@ -18,7 +18,6 @@ pub async fn home_page(
     expiring(connection, channel, HOME_EXPIRING_LIMIT).await
 }
 
-/// What expires next?
 pub async fn expiring_page(
     connection: &OperatorConnection,
     channel: &Channel,

@@ -1,4 +1,4 @@
-//! Who has this identity?
+//! The pages that search identities and show their holders.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,14 @@ use crate::command::audit::{audit_client, search_leaves};
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::{Exit, Failure};
 
-/// Entries on a page.
+/// Number of entries per page.
 const PAGE_SIZE: i32 = 50;
-/// SVIDs of one identity that are shown.
+/// Maximum number of SVIDs shown per identity.
 const SVIDS_MAX: u64 = 100;
-/// Agents of one entry that are named.
+/// Maximum number of agents listed per entry.
 const AGENTS_MAX: usize = 3;
 
-/// Entries that have the words of a text.
+/// Searches for entries that contain the words of `text`.
 pub async fn find_identities(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -81,7 +81,7 @@ pub async fn find_identities(
     })
 }
 
-/// Everything about one identity: who may get it, and who has it now.
+/// Shows an identity's entries and current holders.
 pub async fn show_identity(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -155,7 +155,7 @@ fn summary(id: &str, entries: usize, svids: usize) -> String {
     format!("{entries} {id}, and {svids} valid now.")
 }
 
-/// The leaves of SVIDs that are valid now, the last ones first.
+/// Returns the issuance events of currently valid SVIDs, newest first.
 async fn held_svids(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -174,7 +174,7 @@ async fn held_svids(
         query,
         connection.consistency,
         |leaf| {
-            // Leaves about an agent also name what it got for others.
+            // Events about an agent also include the SVIDs it received for workloads.
             if leaf.subject == id {
                 held.push(leaf);
             }
@@ -185,7 +185,7 @@ async fn held_svids(
     Ok(held)
 }
 
-/// What people call the machines of agents.
+/// Node display names by agent.
 struct MachineNames(BTreeMap<String, String>);
 
 impl MachineNames {
@@ -249,7 +249,7 @@ impl MachineNames {
     }
 }
 
-/// The agent that got it for a workload, else who asked.
+/// Returns the agent that received the SVID for a workload, otherwise the requester.
 fn holder(leaf: &Leaf) -> String {
     let agent = leaf.issuance.as_ref().map(|issuance| &issuance.agent);
     let agent = agent.filter(|agent| !agent.is_empty());

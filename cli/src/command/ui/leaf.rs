@@ -1,6 +1,6 @@
-//! One leaf of the audit log, and the proof that the signed log has it.
+//! The page for one audit log leaf and its inclusion proof.
 //!
-//! Always: the proof was verified here, as its reader will do it.
+//! The proof is verified here in the same way as its recipient will verify it.
 
 use mintmark_audit::document::LeafDocument;
 use mintmark_consensus::store::erased::{is_erased, stored_hash};
@@ -17,7 +17,7 @@ use crate::command::audit::{audit_client, leaf};
 use crate::connect::send_request;
 use crate::failure::{Exit, Failure};
 
-/// A leaf with everything that it says.
+/// Shows all fields of a leaf.
 pub async fn show_leaf(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -36,11 +36,11 @@ pub async fn show_leaf(
             Vec::new(),
         ),
         Some((proof, key)) => {
-            // The name of the key: its hash and the key itself follow.
+            // A verifier key consists of the name, the key hash and the key.
             let log = key.split('+').next().unwrap_or_default();
             let summary =
                 format!("Leaf {number} is in the signed log {log}: the proof is verified.");
-            // Without its text, others could not check it.
+            // Others cannot verify the proof of an erased leaf.
             let link = (!is_erased(&proof.extra))
                 .then(|| ("Save the proof", page_url("proof", &[("number", &text)])));
             (summary, link.into_iter().collect())
@@ -61,7 +61,7 @@ pub async fn show_leaf(
     })
 }
 
-/// The proof as a file, which `mintmark audit verify` reads.
+/// Returns the proof as a file for `mintmark audit verify`.
 pub async fn leaf_proof(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -96,13 +96,13 @@ async fn read_leaf(
         .await?;
     let first = stream.message().await;
     let first = first.map_err(|status| Failure::from_status("read the log", &status))?;
-    // Who sees only a part gets the next leaf of that part.
+    // A caller with a scoped role gets the next visible leaf instead.
     let first = first.filter(|first| first.first_index == number);
     let bytes = first.and_then(|first| first.leaves.into_iter().next());
     bytes.ok_or_else(|| missing(number))
 }
 
-/// The proof, and the key of the log; None while the last checkpoint is older than the leaf.
+/// Returns the proof and the log's key, or `None` if the latest checkpoint does not include the leaf yet.
 async fn prove(
     connection: &OperatorConnection,
     channel: &Channel,
@@ -147,7 +147,7 @@ async fn prove(
     Ok(Some((proof, key)))
 }
 
-/// The fields of a document, each with its path.
+/// Flattens a document into rows of field paths and values.
 fn add_rows(path: &str, value: &Value, rows: &mut Vec<Vec<Cell>>) {
     let text = match value {
         Value::Object(fields) => {

@@ -1,6 +1,6 @@
-//! The cluster, as the operator who started the page reaches it.
+//! The console's connection to the cluster.
 //!
-//! Always: the servers know the operator as they do in every command, so they decide what the page shows.
+//! It authenticates as the operator, like any other command, so the servers decide what the console shows.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::shell::quote;
 
-/// After this time, the way to the cluster is looked for again: the operator's SVID is renewed meanwhile.
+/// Age at which to reconnect, in order to pick up the operator's renewed SVID.
 const CHANNEL_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// How the page reaches the cluster.
+/// A cached connection to the cluster.
 pub struct OperatorConnection {
     pub context: Context,
     pub consistency: Consistency,
@@ -39,7 +39,7 @@ impl OperatorConnection {
         }
     }
 
-    /// A channel to a server. The next questions use it too.
+    /// Returns a channel to a server, which later requests reuse.
     pub async fn open(&self) -> Result<Channel, Failure> {
         let mut last = self.last.lock().await;
         if let Some((made, channel)) = &*last
@@ -53,7 +53,7 @@ impl OperatorConnection {
         Ok(channel)
     }
 
-    /// Has the next question look for a server again, because this one failed.
+    /// Drops a failed channel so that the next request reconnects.
     pub async fn reset_channel(&self) {
         *self.last.lock().await = None;
     }
@@ -62,7 +62,7 @@ impl OperatorConnection {
         self.context.now()
     }
 
-    /// A command that says the same as the page.
+    /// Formats the CLI command that is equivalent to a page.
     pub fn command(&self, arguments: &[&str]) -> String {
         let context = self.context.args.context.as_deref();
         let context = context.filter(|name| !name.is_empty());
@@ -76,11 +76,11 @@ impl OperatorConnection {
     }
 }
 
-/// Who looks at the page, and at what.
+/// The current operator and the cluster they are viewing.
 #[derive(Debug, Default)]
 pub struct Operator {
     who: WhoAmIResponse,
-    /// Only for those who may see servers.
+    /// Present only if the operator may see servers.
     status: Option<Status>,
 }
 
@@ -99,7 +99,7 @@ impl Operator {
         })
     }
 
-    /// The name of the cluster, if that is known.
+    /// Returns the trust domain name, or an empty string if it is unknown.
     pub fn trust_domain(&self) -> String {
         if let Some(status) = &self.status {
             return status.trust_domain.clone();
@@ -108,7 +108,7 @@ impl Operator {
         caller.map_or_else(String::new, |id| id.trust_domain().to_string())
     }
 
-    /// Who it is, and how far that one sees; empty while no server says it.
+    /// Describes the operator and their roles. Empty if no server has responded.
     pub fn describe(&self) -> String {
         if self.who.caller.is_empty() {
             return String::new();
@@ -124,7 +124,7 @@ impl Operator {
         }
     }
 
-    /// What is wrong with servers, if the operator may know.
+    /// Describes unreachable servers, if the operator may see them.
     pub fn server_problems(&self) -> Option<String> {
         let members = &self.status.as_ref()?.members;
         let silent = members.iter().filter(|member| member.silent);

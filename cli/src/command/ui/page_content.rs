@@ -1,16 +1,15 @@
-//! What the page says about a question: a sentence, tables, and the command that says the same.
+//! The content of a page: a summary, tables and the equivalent command.
 //!
-//! Always: plain data, in which texts of others are only texts. Not here: markup (`document`).
+//! This is plain data with no markup; `document` escapes and renders it.
 
 use mintmark_identity::clock::Timestamp;
 
-/// One cell of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cell {
     pub content: CellContent,
-    /// Where it leads.
+    /// Link target.
     pub href: Option<String>,
-    /// Whether it deserves attention.
+    /// Whether to highlight the cell.
     pub needs_attention: bool,
 }
 
@@ -60,30 +59,30 @@ impl Cell {
     }
 }
 
-/// A part of an answer.
+/// A section of a page.
 #[derive(Debug)]
 pub struct Table {
     pub heading: &'static str,
-    /// None for a list of names and values.
+    /// Empty for a list of names and values.
     pub columns: Vec<&'static str>,
     pub rows: Vec<Vec<Cell>>,
-    /// What is said if there are no rows.
+    /// Text shown if there are no rows.
     pub empty_message: &'static str,
 }
 
-/// What a page shows, before it becomes HTML.
+/// The content of a page before rendering.
 #[derive(Debug, Default)]
 pub struct PageContent {
-    /// The answer in one sentence, if it has one.
+    /// A one-sentence summary, if any.
     pub summary: String,
     pub tables: Vec<Table>,
-    /// Other questions about the same: what they ask, and where.
+    /// Related pages, as label and URL.
     pub links: Vec<(&'static str, String)>,
-    /// The command that says the same.
+    /// The equivalent CLI command.
     pub command: String,
 }
 
-/// The address of a page with these parameters.
+/// Builds the URL of a page with query parameters.
 pub fn page_url(page: &str, parameters: &[(&str, &str)]) -> String {
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(parameters)
@@ -91,7 +90,7 @@ pub fn page_url(page: &str, parameters: &[(&str, &str)]) -> String {
     format!("{page}?{query}")
 }
 
-/// A SPIFFE ID without its trust domain, which the page has at its top.
+/// Strips the trust domain, which the page header already shows.
 pub fn short_id(id: &str) -> String {
     let path = id
         .strip_prefix("spiffe://")

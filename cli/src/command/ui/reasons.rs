@@ -1,4 +1,4 @@
-//! Why does this process or pod have no identity?
+//! The page that explains why a process or pod has no identity.
 
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -9,7 +9,7 @@ use crate::command::entry::selector_typos;
 use crate::command::explain::{ExplainSubject, Explanation, RegisteredEntry, explain};
 use crate::failure::{Exit, Failure};
 
-/// Rows of each table.
+/// Maximum number of rows per table.
 const ROWS_MAX: usize = 50;
 
 pub async fn explain_subject(
@@ -31,7 +31,7 @@ pub async fn explain_subject(
     })
 }
 
-/// A process ID, a SPIFFE ID, a pod as `namespace/name`, or selectors.
+/// Parses a process ID, a SPIFFE ID, a pod as `namespace/name`, or selectors.
 fn parse_subject(text: &str) -> Result<ExplainSubject, Failure> {
     let wrong = |why: String| {
         let what = format!(
@@ -125,7 +125,7 @@ fn tables(found: &Explanation) -> Vec<Table> {
         };
         vec![identity(&one.spiffe_id), state]
     });
-    // Without a machine in the question, an entry fits as soon as any machine serves it.
+    // If the query names no node, an entry matches when any node serves it.
     let is_fitting = |one: &&RegisteredEntry| {
         found.is_for_any_machine && one.missing.is_empty() && !one.agents.is_empty()
     };

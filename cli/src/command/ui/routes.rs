@@ -1,7 +1,7 @@
-//! Requests of the browser.
+//! The console's HTTP routes.
 //!
-//! Always: every answer but the first one needs the cookie; only GET and HEAD are answered; a page loads nothing but its own
-//! style and script, stands in no frame of others, and is kept in no cache.
+//! Every request except the login needs the session cookie, and only GET and HEAD are allowed. Pages load only their
+//! own stylesheet and script, and cannot be framed or cached.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ const SCRIPT: &str = include_str!("page.js");
 const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'self'; frame-ancestors 'none'";
 
-/// What every request needs.
+/// State shared by all requests.
 pub struct UiState {
     pub access: UiAuthenticator,
     pub connection: OperatorConnection,
@@ -41,7 +41,6 @@ pub struct UiState {
 
 type SharedPageState = State<Arc<UiState>>;
 
-/// Everything that the page serves.
 pub fn routes(state: Arc<UiState>) -> Router {
     let secret_path_prefix = state.access.secret_path_prefix();
     let at = |page: &str| format!("{secret_path_prefix}/{page}");
@@ -58,7 +57,7 @@ pub fn routes(state: Arc<UiState>) -> Router {
         .with_state(state)
 }
 
-/// Answers only who was let in, and lets in who comes with a key.
+/// Middleware that requires the session cookie, or exchanges a login key for it.
 async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> Response {
     let headers = request.headers();
     let mut response = if !has_loopback_host(headers) {
@@ -105,7 +104,7 @@ fn missing_page() -> Response {
     (StatusCode::NOT_FOUND, "There is no such page.\n").into_response()
 }
 
-/// Parameters of all pages. What is missing is empty.
+/// The query parameters of all pages. Missing ones are empty.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct PageQuery {
@@ -128,7 +127,7 @@ impl PageQuery {
         })
     }
 
-    /// `TIME-NUMBER`, as the page before wrote it.
+    /// Parses the `TIME-NUMBER` cursor from the previous page.
     fn last_seen(&self) -> Option<(i64, u64)> {
         let (time, number) = self.before.split_once('-')?;
         Some((time.parse().ok()?, number.parse().ok()?))
@@ -150,7 +149,7 @@ async fn show_page(
     }
 }
 
-/// What a browser asks for.
+/// The requested page.
 enum View {
     Home,
     Expiring,
@@ -193,7 +192,7 @@ impl View {
         }
     }
 
-    /// What stands in the search field.
+    /// Returns the text for the search field.
     fn text(&self) -> &str {
         match self {
             Self::Home | Self::Expiring | Self::Leaf(_) => "",
@@ -243,7 +242,7 @@ async fn save_proof(State(page): SharedPageState, Query(asked): Query<PageQuery>
     }
 }
 
-/// Asks the cluster, and shows what it says, or why it says nothing.
+/// Queries the cluster and renders the result or the error.
 async fn respond(connection: &OperatorConnection, view: &View) -> Response {
     let both = Box::pin(async {
         let channel = connection.open().await?;
