@@ -1,4 +1,4 @@
-//! The commands, one file each.
+//! Command implementations, one module per command.
 
 pub mod access;
 pub mod agent;

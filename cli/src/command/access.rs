@@ -1,8 +1,6 @@
-//! `mintmark access`: reviews of who has which role.
+//! `mintmark access`: periodic reviews of role grants.
 //!
-//! Always: confirming never brings back a grant that somebody has ended.
-//!
-//! Not here: when a grant lapses, which the servers decide (`state::grants`).
+//! Confirming never restores a deleted grant. The servers decide when a grant lapses (`state::grants`).
 
 use std::time::Duration;
 
@@ -64,7 +62,7 @@ pub struct ConfirmArgs {
     review_by: EndTime,
 }
 
-/// A grant, as somebody who reviews it sees it.
+/// A grant in the review output.
 #[derive(Debug, Serialize)]
 struct ReviewDocument {
     id: String,
@@ -78,7 +76,6 @@ struct ReviewDocument {
     basis: String,
 }
 
-/// Runs `mintmark access …`.
 pub async fn run(command: AccessCommand, context: &Context) -> Result<(), Failure> {
     match command {
         AccessCommand::Review(args) => review(&args, context).await,
@@ -95,7 +92,7 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
         let state = review_state(grant, now, args.within.0);
         !has_ended && (args.all || ![CONFIRMED, ENDS].contains(&state))
     });
-    // Those without a date come last.
+    // Grants without a review date sort last.
     grants.sort_by_key(|grant| grant.review_by.map_or(i64::MAX, Timestamp::unix_millis));
     let documents = grants.iter().map(|grant| ReviewDocument {
         id: grant.id.to_string(),
@@ -117,10 +114,9 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
 }
 
 const CONFIRMED: &str = "confirmed";
-/// It has an end, so nobody has to think of it.
+/// Review state of a grant that expires, and therefore needs no review.
 const ENDS: &str = "ends";
 
-/// Where a grant stands.
 fn review_state(grant: &Grant, now: Timestamp, within: Duration) -> &'static str {
     match grant.review_by {
         None if grant.until.is_some() => ENDS,

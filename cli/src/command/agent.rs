@@ -1,4 +1,4 @@
-//! `mintmark agent`: run one, and what operators do with attested nodes.
+//! `mintmark agent`: runs an agent and manages attested nodes.
 
 mod init;
 mod lookup;
@@ -31,9 +31,9 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{TableRow, print_note};
 
-/// Agents asked for in one request.
+/// Number of agents per request.
 const PAGE_SIZE: i32 = 500;
-/// Pages followed before giving up.
+/// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 100_000;
 
 /// Subcommands of `mintmark agent`.
@@ -90,23 +90,23 @@ Examples:
     Prune(PruneArgs),
 }
 
-/// An attested node, as it is printed.
+/// The output form of an attested node.
 #[derive(Debug, Serialize)]
 struct AgentDocument {
     id: String,
     attestation_type: String,
     selectors: Vec<String>,
     x509_svid_serial_number: String,
-    /// The same as `mintmark x509 fetch` and the audit log have it.
+    /// The serial number as shown by `mintmark x509 fetch` and the audit log.
     serial: String,
     x509_svid_expires_at: i64,
     banned: bool,
     can_reattest: bool,
-    /// What entries call its node: this stays when the agent attests anew.
+    /// Node names that entries refer to. They survive re-attestation.
     names: Vec<String>,
-    /// What the agent says its machine is called.
+    /// Host name reported by the agent.
     host: String,
-    /// When a server last saw it; absent while nobody knows.
+    /// When a server last saw the agent, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_seen_at: Option<i64>,
     connected: bool,
@@ -144,7 +144,7 @@ impl AgentDocument {
         }
     }
 
-    /// With what servers have seen of it.
+    /// Adds the presence information from the servers.
     fn seen(self, sight: AgentSight) -> Self {
         let last_seen = Timestamp::from_unix_millis(sight.last_seen_ms).unix_secs();
         Self {
@@ -168,7 +168,7 @@ impl AgentDocument {
         }
     }
 
-    /// Whether its SVID expired before this time. A banned agent is not gone, nor is one that waits for its first SVID.
+    /// Returns true if the agent's SVID expired before this time, unless it is banned or still awaits its first SVID.
     fn is_gone(&self, before: Timestamp) -> bool {
         let expires = self.x509_svid_expires_at;
         !self.banned && expires > 0 && Timestamp::from_unix_secs(expires) < before
@@ -210,7 +210,7 @@ impl TableRow for AgentDocument {
     }
 }
 
-/// What was done to whom.
+/// The output of a ban or eviction.
 #[derive(Debug, Default, Serialize)]
 struct AgentActionDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -219,7 +219,6 @@ struct AgentActionDocument {
     evicted: Option<String>,
 }
 
-/// Runs `mintmark agent …`.
 pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure> {
     match command {
         AgentCommand::Run(args) => daemon::run_agent(args, context).await,
@@ -299,7 +298,7 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
     }
 }
 
-/// Warns of machines that joined with one name. A banned agent gets nothing by it.
+/// Warns about nodes that joined with the same name. Banned agents are ignored, since they receive no SVIDs.
 fn tell_shared_names(agents: &[AgentDocument]) {
     let admitted = agents.iter().filter(|agent| !agent.banned);
     for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
@@ -310,7 +309,7 @@ fn tell_shared_names(agents: &[AgentDocument]) {
     }
 }
 
-/// The digits of a serial number that SPIRE's API has in decimal.
+/// Converts a serial number from the decimal form in SPIRE's API to hexadecimal.
 fn hexadecimal(decimal: &str) -> String {
     let serial: Result<u128, _> = decimal.parse();
     serial.map_or_else(|_| String::new(), |serial| format!("{serial:032x}"))
@@ -345,7 +344,7 @@ async fn list(
     Ok(agents)
 }
 
-/// The same agents, with the machines that they are.
+/// Fetches presence information and adds it to the agents.
 async fn with_sights(agents: Vec<AgentDocument>, channel: &Channel) -> Vec<AgentDocument> {
     let mut sights = BTreeMap::new();
     for page in agents.chunks(AGENTS_PER_QUERY_MAX) {

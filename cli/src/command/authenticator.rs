@@ -1,9 +1,7 @@
-//! `mintmark authenticator`: security keys, phones and computers with which people approve.
+//! `mintmark authenticator`: manages the WebAuthn authenticators used for approvals.
 //!
-//! Always: the private key stays in the authenticator. The browser only shows the cluster's page, and brings back what the
-//! authenticator has signed for this operator.
-//!
-//! Not here: approving (`request`), and the page (`ca_server::approval_page`).
+//! The private key never leaves the authenticator. The browser only loads the cluster's page
+//! (`ca_server::approval_page`) and returns the assertion signed for this operator. Approving is in `request`.
 
 use std::time::Duration;
 
@@ -27,7 +25,7 @@ use crate::remote::callback::BrowserCallback;
 use crate::remote::session::signed_in_identity;
 use crate::time_format::format_unix_millis;
 
-/// How long somebody may take at the browser.
+/// How long to wait for the user to finish in the browser.
 pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Subcommands of `mintmark authenticator`.
@@ -44,7 +42,7 @@ Examples:
   mintmark authenticator add --name 'blue security key'
   mintmark authenticator add --name laptop --no-browser")]
     Add(AddArgs),
-    /// List your authenticators, or all authenticators if you have a cluster-wide oversight role.
+    /// List your authenticators, or all authenticators if you have cluster-wide read access.
     #[command(after_help = "Example:\n  mintmark authenticator list")]
     List,
     /// Revoke an authenticator permanently. It cannot be registered again.
@@ -76,7 +74,7 @@ pub struct AddArgs {
     callback_port: u16,
 }
 
-/// An authenticator, as it is printed.
+/// The output form of an authenticator.
 #[derive(Debug, Serialize)]
 struct AuthenticatorDocument {
     id: String,
@@ -134,7 +132,6 @@ impl TableRow for AuthenticatorDocument {
     }
 }
 
-/// Runs `mintmark authenticator …`.
 pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(), Failure> {
     match command {
         AuthenticatorCommand::Add(args) => add(args, context).await,
@@ -209,7 +206,7 @@ async fn send_authenticator(
     Ok(added.authenticator.unwrap_or_default())
 }
 
-/// Where authenticators sign.
+/// Fetches the URL of the approval page.
 async fn approval_page(context: &Context) -> Result<String, Failure> {
     let mut client = connect_approvals(context).await?;
     let asked = client.get_rule(wire::GetRuleRequest {});
@@ -222,7 +219,7 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
     }
 }
 
-/// Without a page, no authenticator can sign.
+/// The error for a cluster with no approval page, which authenticators require.
 pub fn no_signing_page_error() -> Failure {
     let what = "this cluster has no page where authenticators sign";
     Failure::new("MM-3720", Exit::NotFound, what).with_next_step(
@@ -230,7 +227,7 @@ pub fn no_signing_page_error() -> Failure {
     )
 }
 
-/// Opens a page, and prints its address for those who have to open it themselves.
+/// Opens a URL in the browser if requested, and prints it so that it can be opened manually.
 pub fn open_or_print_url(url: &str, should_open_browser: bool) {
     let how = match should_open_browser && browser::open(url) {
         true => "A browser opens. If it does not, go to",
@@ -239,7 +236,7 @@ pub fn open_or_print_url(url: &str, should_open_browser: bool) {
     print_note(&format!("{how}\n\n  {url}\n"));
 }
 
-/// What the page brings back: the credential's ID, its key, and what it has signed.
+/// Parses the page's response: the credential ID, the public key and the assertion.
 fn parse_answer(name: String, answer: &str) -> Option<wire::NewAuthenticator> {
     let parts = answer.split('.').map(|part| URL_SAFE_NO_PAD.decode(part));
     let parts: Vec<Vec<u8>> = parts.collect::<Result<_, _>>().ok()?;

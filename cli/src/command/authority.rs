@@ -1,4 +1,4 @@
-//! `mintmark authority`: the signing authorities, and how to withdraw one whose key may be known.
+//! `mintmark authority`: lists, rotates, taints and revokes signing authorities.
 
 mod rotate;
 
@@ -98,7 +98,7 @@ struct AuthorityDocument {
     kind: &'static str,
     state: &'static str,
     tainted: bool,
-    /// Of a SPIRE server that runs beside the cluster.
+    /// Whether the authority belongs to a SPIRE server running alongside the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     foreign: bool,
     hybrid: bool,
@@ -164,7 +164,6 @@ impl AuthorityDocument {
     }
 }
 
-/// Runs `mintmark authority …`.
 pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Failure> {
     let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
     match command {
@@ -205,7 +204,8 @@ async fn revoke(
         Ok(done) => return show(done.authority, after_revoke, context),
         Err(failure) => failure,
     };
-    // Whoever waits for others to approve it cannot ask how it ended if the authority signed their own sign-in.
+    // If the revoked authority signed the requester's own session, the requester can no longer query the outcome of the
+    // approval.
     match is_session_signed_by_revoked_authority(&id, context).await {
         Ok(true) => {
             let authority = before.map(|mut authority| {
@@ -218,7 +218,7 @@ async fn revoke(
     }
 }
 
-/// Prints all authorities; `mintmark cluster authorities` does too.
+/// Prints all authorities. Also used by `mintmark cluster authorities`.
 pub(super) async fn list_authorities(
     client: &mut ClusterClient<Channel>,
     consistency: ConsistencyArgs,
@@ -264,7 +264,7 @@ async fn prepare(
         .print_item(&Prepared { authority_id }, &fields)
 }
 
-/// Prints how a withdrawn authority stands, and for people what comes next.
+/// Prints the state of a tainted or revoked authority, with the next step in human-readable output.
 fn show(
     authority: Option<state::Authority>,
     next: fn(&state::Authority) -> String,

@@ -1,4 +1,4 @@
-//! `mintmark backup`: copies of the whole cluster.
+//! `mintmark backup`: backs up and restores the cluster.
 
 mod create;
 mod entries;
@@ -91,7 +91,6 @@ Examples:
     Restore(RestoreArgs),
 }
 
-/// Runs `mintmark backup …`.
 pub async fn run(command: BackupCommand, context: &Context) -> Result<(), Failure> {
     match command {
         BackupCommand::Keygen { file, passphrase } => keygen::keygen(&file, &passphrase, context),

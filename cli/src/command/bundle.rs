@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::OutputFormat;
 
-/// What a PEM block with a SubjectPublicKeyInfo is called (RFC 7468 section 13).
+/// PEM label of a SubjectPublicKeyInfo (RFC 7468 section 13).
 const PUBLIC_KEY: &str = "PUBLIC KEY";
 
 /// Subcommands of `mintmark bundle`.
@@ -53,7 +53,6 @@ pub enum BundleFormat {
     Jwks,
 }
 
-/// Runs `mintmark bundle …`.
 pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failure> {
     let BundleCommand::Show {
         format,
@@ -81,14 +80,14 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
             let keys = serde_json::to_string(&OpenIdKeySet::from(&bundle));
             context.output.print_raw(&keys.map_err(|e| unreadable(&e))?)
         }
-        // The document is JSON in itself.
+        // The document is already JSON.
         (BundleFormat::Spiffe, _) => context
             .output
             .print_raw(&String::from_utf8_lossy(&bundle.to_document())),
     }
 }
 
-/// A bundle, as it is printed for programs.
+/// The machine-readable form of a bundle.
 #[derive(Debug, Serialize)]
 struct BundleDocument {
     trust_domain: String,
@@ -136,7 +135,7 @@ impl BundleDocument {
     }
 }
 
-/// The bundle of the server's own trust domain.
+/// Fetches the bundle of the server's own trust domain.
 pub async fn fetch_bundle(channel: Channel) -> Result<Bundle, Failure> {
     let mut client = BundleClient::new(channel);
     let asked = wire::GetBundleRequest { output_mask: None };
@@ -144,7 +143,7 @@ pub async fn fetch_bundle(channel: Channel) -> Result<Bundle, Failure> {
     from_wire(&bundle)
 }
 
-/// The last bundle of another trust domain.
+/// Fetches the latest known bundle of a federated trust domain.
 async fn fetch_foreign_bundle(
     channel: Channel,
     trust_domain: &TrustDomain,
@@ -159,7 +158,6 @@ async fn fetch_foreign_bundle(
     from_wire(&bundle)
 }
 
-/// A bundle as a server sent it.
 pub fn from_wire(bundle: &types::Bundle) -> Result<Bundle, Failure> {
     Bundle::try_from(bundle).map_err(|e| unreadable(&e))
 }
@@ -169,7 +167,7 @@ fn unreadable(cause: &dyn std::error::Error) -> Failure {
     Failure::new("MM-3301", Exit::Failure, what).with_cause(cause)
 }
 
-/// The X.509 authorities of a bundle as PEM.
+/// Encodes the X.509 authorities of a bundle as PEM.
 pub fn to_pem(bundle: &Bundle) -> String {
     pem::encode_certificates(bundle.x509.iter().map(|anchor| &anchor.certificate))
 }

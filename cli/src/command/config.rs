@@ -1,6 +1,6 @@
-//! `mintmark config check`: whether a daemon would start with a file, and what is doubtful in it.
+//! `mintmark config check`: reports errors and warnings in a configuration file.
 //!
-//! Always: the daemon's own code reads and checks the file, so both say the same.
+//! The file is parsed and validated by the daemon's own code, so the result matches what the daemon would report.
 
 use std::path::{Path, PathBuf};
 
@@ -19,9 +19,9 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 use crate::service::DaemonRole;
 
-/// A key that no daemon has.
+/// A key that no daemon accepts.
 const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
-/// The code of a daemon's error that has none of its own.
+/// Fallback code for daemon errors that have none.
 const DAEMON_FAILED: &str = "MM-3016";
 
 /// Subcommands of `mintmark config`.
@@ -61,10 +61,9 @@ struct ConfigCheckResult {
     warnings: Vec<Finding>,
 }
 
-/// Runs `mintmark config …`.
 pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failure> {
     let ConfigCommand::Check { file, kind: given } = command;
-    // Once: it may be a pipe.
+    // Read only once, because the file may be a pipe.
     let content = context.read(&file)?;
     if given.is_none() && export::is_export_config(&decode_text(&file, &content)?) {
         export::check(&content, &file, context)?;
@@ -135,12 +134,12 @@ async fn check_agent(
     Ok(findings)
 }
 
-/// What the daemon would say.
+/// Reports an error as the daemon would.
 fn refused(error: &dyn std::error::Error) -> Failure {
     Failure::from_daemon_error(DAEMON_FAILED, error).with_exit(Exit::Usage)
 }
 
-/// Whose configuration a file is.
+/// Determines which daemon a configuration file is for.
 pub fn daemon_kind(
     path: &Path,
     explicit_kind: Option<DaemonKindArg>,
@@ -149,7 +148,7 @@ pub fn daemon_kind(
     kind_of(&context.read(path)?, path, explicit_kind)
 }
 
-/// The one that has most of its keys. Also a file that cannot be parsed has some.
+/// Picks the daemon that recognizes the most keys in the file. This works even if the file does not parse.
 fn kind_of(
     content: &[u8],
     path: &Path,
@@ -177,7 +176,7 @@ fn kind_of(
         std::cmp::Ordering::Greater => Ok(DaemonRole::Server),
         std::cmp::Ordering::Less => Ok(DaemonRole::Agent),
         std::cmp::Ordering::Equal => {
-            // Keys are not found in what is no TOML or YAML at all.
+            // The keys may be missing because the file is not valid TOML or YAML.
             parse::<IgnoredAny>(&text, ConfigFormat::from_path(path), path)
                 .map_err(|error| refused(&error))?;
             let what = format!("{} may be a server's or an agent's", path.display());
@@ -188,7 +187,7 @@ fn kind_of(
     }
 }
 
-/// The outermost keys of a daemon, which its parser tells whoever gives a wrong one.
+/// Returns a daemon's top-level keys, which its parser lists in the error for an unknown key.
 fn keys<T: DeserializeOwned>() -> Vec<String> {
     match parse::<T>(UNKNOWN_KEY_LINE, ConfigFormat::Toml, Path::new("")) {
         Err(ConfigError::UnknownKeys(keys)) => {
@@ -198,7 +197,7 @@ fn keys<T: DeserializeOwned>() -> Vec<String> {
     }
 }
 
-/// The key of a line, or the outermost part of it: `listen` of `[listen]` and of `listen.api = …`.
+/// Returns the first component of a line's key: `listen` for both `[listen]` and `listen.api = …`.
 fn first_word(line: &str) -> &str {
     let line = line.trim_start_matches('[').trim_start_matches(['"', '\'']);
     let end = line.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');

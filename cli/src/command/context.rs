@@ -1,4 +1,4 @@
-//! `mintmark context`: clusters with names, and which one commands go to.
+//! `mintmark context`: manages named clusters and selects the default one.
 
 use std::sync::Arc;
 
@@ -126,7 +126,6 @@ impl TableRow for ContextDocument {
     }
 }
 
-/// Runs `mintmark context …`.
 pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failure> {
     match command {
         ContextCommand::Add(args) => add(args, context).await,
@@ -208,7 +207,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         servers: given.servers,
         trust_domain,
         pin: statement.pin,
-        // It has to be found from other directories too.
+        // Store an absolute path so that it works from any directory.
         identity: identity.map(|path| match path.to_str() {
             Some(id) if id.starts_with("spiffe://") => path.clone(),
             _ => std::path::absolute(path).unwrap_or_else(|_| path.clone()),
@@ -240,7 +239,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The cluster of servers that the own identity's bundle verifies.
+/// Identifies the cluster by authenticating its servers with the bundle of the user's own identity.
 async fn recognised(
     given: &RemoteCluster,
     context: &Context,

@@ -1,6 +1,6 @@
-//! `mintmark server run` and `mintmark agent run`: the two daemons, in the foreground.
+//! `mintmark server run` and `mintmark agent run`: run a daemon in the foreground.
 //!
-//! Exit codes here follow sysexits, because service managers read them.
+//! Exit codes follow sysexits, because service managers interpret them.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// The code of a daemon's error that has none of its own.
+/// Fallback code for daemon errors that have none.
 const DAEMON_FAILED: &str = "MM-3016";
 
 /// Subcommands of `mintmark server`.
@@ -36,7 +36,6 @@ pub struct RunArgs {
 }
 
 impl RunArgs {
-    /// Runs this configuration.
     pub fn new(config: PathBuf) -> Self {
         Self {
             config,
@@ -55,7 +54,7 @@ impl RunArgs {
             .map_err(|error| Failure::new("MM-3112", Exit::Usage, problem).with_cause(&error))
     }
 
-    /// Tells an error with its causes, as the daemon writes its log, and returns the exit code.
+    /// Prints an error and its causes in the daemon's log format, and returns the exit code.
     fn complain(&self, error: &dyn Error, exit: u8, context: &Context) -> u8 {
         let failure = Failure::from_daemon_error(DAEMON_FAILED, error);
         match log_format_from_file(&*context.host.disk, &self.config) {
@@ -66,7 +65,7 @@ impl RunArgs {
     }
 }
 
-/// Runs `mintmark server run`; the result is the exit code.
+/// Runs `mintmark server run` and returns the exit code.
 pub async fn run(command: ServerCommand, context: &Context) -> Result<u8, Failure> {
     let ServerCommand::Run(args) = command;
     let (path, parent) = (args.config.clone(), args.parent()?);
@@ -75,7 +74,7 @@ pub async fn run(command: ServerCommand, context: &Context) -> Result<u8, Failur
     Ok(ended.map_or_else(complain, |()| 0))
 }
 
-/// Runs `mintmark agent run`; the result is the exit code.
+/// Runs `mintmark agent run` and returns the exit code.
 pub async fn run_agent(args: RunArgs, context: &Context) -> Result<u8, Failure> {
     let (path, parent) = (args.config.clone(), args.parent()?);
     let ended = node_agent::run_with_config_file(context.host.clone(), path, parent).await;

@@ -1,4 +1,4 @@
-//! `mintmark delegation`: programs that may act for the person who is signed in.
+//! `mintmark delegation`: manages the workloads that may act on behalf of the signed-in user.
 
 use clap::Subcommand;
 use mintmark_identity::clock::Timestamp;
@@ -81,7 +81,6 @@ impl TableRow for DelegationDocument {
     }
 }
 
-/// Runs `mintmark delegation …`.
 pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Failure> {
     let mut client = ExchangeClient::new(context.args.connect_server(&context.host).await?);
     match command {
@@ -126,7 +125,7 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
     }
 }
 
-/// Whoever asks at a server's private socket is no person who has signed in.
+/// Suggests signing in, because a caller on the admin socket is not a signed-in user.
 fn name_sign_in(failure: Failure) -> Failure {
     match failure.reason().starts_with("MM-1102") {
         true => failure
@@ -140,7 +139,7 @@ fn print_created(made: wire::CreateDelegationResponse, context: &Context) -> Res
     struct Created {
         #[serde(flatten)]
         delegation: DelegationDocument,
-        /// Of the person.
+        /// SPIFFE ID of the delegating user.
         spiffe_id: String,
     }
     let delegation: DelegationDocument = made.delegation.unwrap_or_default().into();

@@ -1,9 +1,8 @@
-//! `mintmark exchange`: an SVID for a job that runs where no agent does, for the token that its platform gives it.
+//! `mintmark exchange`: exchanges a platform's token for an SVID, for jobs that run without an agent.
 //!
-//! Always: the server has shown that it belongs to the trust domain before it hears the token; the key is made here and
-//! goes with the files, and those of a command go when it ends.
-//!
-//! Not here: where tokens are from (`token_source`), and which count, which the servers decide.
+//! The server is authenticated before the token is sent. The private key is generated locally and stored with the other
+//! files, which are deleted on exit if they were created for a command. Tokens come from `token_source`, and the
+//! servers decide which are accepted.
 
 pub mod child;
 mod svid_folder;
@@ -36,7 +35,7 @@ use crate::remote::RemoteCluster;
 use crate::remote::session::SessionKey;
 use crate::remote::trust::BundleStatementRequest;
 
-/// Pauses before the same request is sent again: the servers remember for a minute whose it was.
+/// Delays before resending the same request. Servers remember for a minute which request used a token.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(4),
@@ -91,7 +90,6 @@ pub struct ExchangeArgs {
     command: Vec<String>,
 }
 
-/// Runs `mintmark exchange`.
 pub async fn run(args: ExchangeArgs, context: &Context) -> Result<u8, Failure> {
     let channel = args.connect(context).await?;
     let bundle = fetch_bundle(channel.clone()).await?;
@@ -133,11 +131,11 @@ pub async fn run(args: ExchangeArgs, context: &Context) -> Result<u8, Failure> {
 }
 
 impl ExchangeArgs {
-    /// A channel to a server that belongs to the trust domain.
+    /// Connects to a server that is authenticated as part of the trust domain.
     async fn connect(&self, context: &Context) -> Result<Channel, Failure> {
         let host = &context.host;
         let (Some(trust_domain), Some(pin)) = (&self.trust_domain, self.pin) else {
-            // A context, or a cluster on this machine.
+            // Use a context or a local cluster.
             return match RemoteCluster::from_args_or_context(&context.args, host)? {
                 Some(remote) if remote.cluster.is_some() => remote.connect_as(None, host).await,
                 Some(_) => {
@@ -171,7 +169,7 @@ impl ExchangeArgs {
     }
 }
 
-/// Turns tokens into SVIDs.
+/// Exchanges tokens for SVIDs.
 struct TokenExchange<'a> {
     args: &'a ExchangeArgs,
     source: &'a TokenSource,
@@ -208,7 +206,7 @@ impl TokenExchange<'_> {
         ExchangedSvid::new(&given, &key, &bundle)
     }
 
-    /// Replaces the files before they expire, if the platform gives further tokens. What fails is tried again.
+    /// Renews the files before they expire if the platform supplies fresh tokens, retrying on failure.
     async fn keep_renewed(&self, folder: &SvidFolder<'_>, first: &ExchangedSvid) -> Infallible {
         if !self.source.is_refreshable() {
             return std::future::pending().await;

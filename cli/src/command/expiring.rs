@@ -1,7 +1,7 @@
-//! `mintmark expiring`: what ends next, and what follows. `mintmark ui` shows the same.
+//! `mintmark expiring`: lists upcoming expirations and their impact. Also used by `mintmark ui`.
 //!
-//! Always: what renews itself is left out while it does, so that a list is about what somebody may have to see to;
-//! what the operator may not see is left out too, and the answer says so.
+//! Items that are renewing automatically are omitted, so that the list shows only what may need attention. Items that
+//! the operator may not see are omitted too, with a note.
 
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
-/// What ended so lately is still told: somebody may miss it.
+/// How long expired items stay in the list, in case they are still needed.
 const RECENTLY_EXPIRED_WINDOW: Duration = Duration::from_secs(86_400);
-/// An authority is replaced when a sixth of its life is left. One with less than an eighth is late.
+/// An authority is rotated with a sixth of its lifetime left, and is overdue with less than an eighth.
 const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
 #[derive(Debug, Args)]
@@ -45,16 +45,16 @@ pub struct ExpiringArgs {
     consistency: ConsistencyArgs,
 }
 
-/// Something that ends.
+/// An item with an expiry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiringItem {
     pub kind: &'static str,
-    /// What people call it.
+    /// Display name.
     pub name: String,
-    /// By which commands find it.
+    /// ID to use in commands.
     pub id: String,
     pub expires_at: String,
-    /// What happens then.
+    /// The impact of the expiry.
     pub then: &'static str,
     #[serde(skip)]
     pub end: Timestamp,
@@ -102,16 +102,15 @@ impl TableRow for ExpiringItem {
     }
 }
 
-/// What ends next, as far as somebody sees it.
+/// The upcoming expirations visible to an operator.
 #[derive(Debug, Default)]
 pub struct ExpiringItems {
-    /// The nearest end first.
+    /// Sorted by expiry, earliest first.
     pub items: Vec<ExpiringItem>,
-    /// Whether there are things that this operator may not see.
+    /// Whether some items are hidden from this operator.
     pub is_partial: bool,
 }
 
-/// Runs `mintmark expiring`.
 pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let consistency = args.consistency.consistency;
@@ -125,7 +124,7 @@ pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The next `limit` ends.
+/// Lists the next `limit` expirations.
 pub async fn list_expiring(
     channel: &Channel,
     limit: u32,
@@ -160,7 +159,7 @@ pub async fn list_expiring(
     Ok(found)
 }
 
-/// What lies in scopes.
+/// Lists the expiring items that belong to scopes.
 async fn scoped(
     channel: &Channel,
     limit: u32,
@@ -199,7 +198,7 @@ fn from_wire(item: wire::Expiring) -> ExpiringItem {
     ExpiringItem::new(kind, name, item.id, end, then)
 }
 
-/// Authorities that are late, and certificates above those that sign.
+/// Lists overdue authorities and the upstream certificates of active ones.
 async fn authorities(
     channel: &Channel,
     now: Timestamp,
@@ -229,7 +228,7 @@ async fn authorities(
         }
         let above = authority.upstream_chain.iter();
         let above = above.filter_map(|der| CaCertificate::parse(der).ok());
-        // The first that ends makes the others useless.
+        // The chain is valid only until its first certificate expires.
         if let Some(first) = above.min_by_key(|one| one.validity().not_after) {
             let then = "nobody believes SVIDs below it: replace it and its files before";
             let end = first.validity().not_after;
@@ -278,7 +277,7 @@ async fn api_keys(channel: &Channel) -> Result<Vec<ExpiringItem>, Failure> {
         SignInClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let listed = send_request("list the keys", client.list_keys(ListKeysRequest {})).await?;
     let ending = listed.keys.into_iter().filter_map(|key| {
-        // While one of its secrets is good, the tool can sign in.
+        // The key works as long as any of its secrets is valid.
         let last = key.until_ms.iter().max()?;
         let end = Timestamp::from_unix_millis(*last);
         let then = "the tool can no longer sign in: rotate the key before";

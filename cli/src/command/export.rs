@@ -1,9 +1,8 @@
-//! `mintmark export`: certificate files for programs that do not speak the Workload API.
+//! `mintmark export`: maintains certificate files for services that do not support the Workload API.
 //!
-//! One service keeps the files of many programs: each has a directory, and a way to be told. Flags describe one, a
-//! configuration file as many as there are, under the same names.
-//!
-//! Not here: how files are replaced and programs are told (`svid_files`).
+//! One process can serve many services, each with its own directory and reload method. Flags define one export, and a
+//! configuration file defines any number using the same names. `svid_files` replaces the files and notifies the
+//! services.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
@@ -109,14 +108,13 @@ pub struct SvidFileExportSpec {
     pid_file: Option<PathBuf>,
 }
 
-/// A configuration file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
     export: Vec<SvidFileExportSpec>,
 }
 
-/// A set of files that was written, as it is printed.
+/// The output for a written set of files.
 #[derive(Debug, Serialize)]
 struct ExportedFiles {
     spiffe_id: String,
@@ -125,13 +123,13 @@ struct ExportedFiles {
     files: Vec<String>,
 }
 
-/// Whether a text is a configuration of exports.
+/// Returns true if the text looks like an export configuration.
 pub fn is_export_config(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim);
     lines.any(|line| line.starts_with("[[export]]") || line.starts_with("export:"))
 }
 
-/// Refuses a configuration with which not every export can be made.
+/// Validates a configuration, failing if any export is invalid.
 pub fn check(content: &[u8], path: &Path, context: &Context) -> Result<(), Failure> {
     let file: File =
         config::parse_file_content(content, path).map_err(|e| wrong("the file").with_cause(&e))?;
@@ -139,7 +137,6 @@ pub fn check(content: &[u8], path: &Path, context: &Context) -> Result<(), Failu
     check_directories(&targets.collect::<Result<Vec<_>, _>>()?)
 }
 
-/// Runs `mintmark export`.
 pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     let wishes = match &args.config {
         None => vec![args.export_spec],
@@ -175,9 +172,9 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
         let limit = args.timeout;
         let late = || late(limit);
         let once = keepers.map(|keeper| keeper.write_once(source.watch(), limit.duration(), late));
-        // If one fails, the others still get their files.
+        // One failure must not block the other exports.
         let mut failed = join_all(once).await.into_iter().filter_map(Result::err);
-        // What was left out has been printed already.
+        // Errors for skipped exports have already been printed.
         let first = failures.pop().or_else(|| failed.next());
         failed.for_each(|failure| print_note(&failure.to_string()));
         return first.map_or(Ok(()), Err);
@@ -193,8 +190,8 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     try_join_all(kept).await.map(drop)
 }
 
-/// The exports that can be made, and what is wrong with the others: a user that is gone with its program, say, keeps nobody
-/// else from new certificates.
+/// Separates valid exports from invalid ones, so that one problem, such as an owner removed along with its service,
+/// does not block renewal for the others.
 fn usable(wishes: Vec<SvidFileExportSpec>, context: &Context) -> (Vec<ExportTarget>, Vec<Failure>) {
     let (mut targets, mut failures) = (Vec::new(), Vec::new());
     for wish in wishes {
@@ -242,13 +239,13 @@ fn report(
     Ok(())
 }
 
-/// What is wrong with an export.
+/// Builds the error for an invalid export.
 fn wrong(what: &str) -> Failure {
     Failure::new("MM-3435", Exit::Usage, format!("{what} cannot be used"))
         .with_next_step("see `mintmark export --help`")
 }
 
-/// Two exports in one directory would remove each other's files.
+/// Rejects two exports to one directory, which would delete each other's files.
 fn check_directories(targets: &[ExportTarget]) -> Result<(), Failure> {
     for (position, target) in targets.iter().enumerate() {
         let others = targets.iter().take(position);
@@ -299,13 +296,13 @@ impl SvidFileExportSpec {
         })
     }
 
-    /// The password of PKCS#12 stores, if they are wanted.
+    /// Returns the password for the PKCS#12 stores, if they are enabled.
     fn password(&self, context: &Context) -> Result<Option<String>, Failure> {
         let Some(path) = &self.pkcs12_password_file else {
             return Ok(self.pkcs12.then(|| JAVA_DEFAULT_PASSWORD.to_owned()));
         };
         let unusable = |why: &str| wrong(&path.display().to_string()).with_reason(why);
-        // A shell hands a password over in a pipe (`<(…)`), which it has open already. Any other pipe may never end.
+        // A pipe from process substitution (`<(…)`) is already open. Any other pipe could block forever.
         let is_handed_over = path.starts_with("/dev/fd") || path.starts_with("/proc/self/fd");
         let disk = &context.host.disk;
         if disk.exists(path).unwrap_or(false) && !disk.is_file(path) && !is_handed_over {
@@ -349,7 +346,7 @@ impl SvidFileExportSpec {
     }
 }
 
-/// `HUP`, `SIGHUP` or `hup`.
+/// Parses `HUP`, `SIGHUP` or `hup`.
 fn signal(text: &str) -> Result<Signal, Failure> {
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
@@ -357,7 +354,7 @@ fn signal(text: &str) -> Result<Signal, Failure> {
         .map_err(|_| wrong("`signal`").with_reason(format!("there is no signal {text}")))
 }
 
-/// A mode for files that hold a key, as `chmod` takes it.
+/// Parses an octal mode for private key files.
 fn key_mode(text: &str) -> Result<u32, Failure> {
     let mode = u32::from_str_radix(text, 8).ok();
     let mode = mode.filter(|mode| mode & !0o660 == 0 && mode & 0o400 != 0);
@@ -368,7 +365,7 @@ fn key_mode(text: &str) -> Result<u32, Failure> {
     })
 }
 
-/// `postgres`, `postgres:ssl-cert` or `26:26`.
+/// Parses `postgres`, `postgres:ssl-cert` or `26:26`.
 fn owner(text: &str) -> Result<FileOwner, Failure> {
     let unknown = |what: &str| wrong("`owner`").with_reason(format!("this machine has no {what}"));
     let (user, group) = text
@@ -379,7 +376,7 @@ fn owner(text: &str) -> Result<FileOwner, Failure> {
         Err(_) => accounts::user_by_name(user),
     };
     let found = found.ok().flatten();
-    // A number needs no name.
+    // A numeric ID does not need a matching account.
     let number = found
         .as_ref()
         .map(|user| user.uid)

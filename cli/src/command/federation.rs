@@ -1,8 +1,7 @@
-//! `mintmark federation`: other trust domains, whose identities workloads here can verify.
+//! `mintmark federation`: manages the foreign trust domains whose identities local workloads can verify.
 //!
-//! Always: what one side needs from the other is in one line, which `invite` prints there and people run here.
-//!
-//! Not here: which workloads get a bundle (`mintmark entry`).
+//! Everything that one side needs from the other is in the single command printed by `invite`. Entries
+//! (`mintmark entry`) determine which workloads receive a bundle.
 
 pub mod accept;
 mod document;
@@ -27,7 +26,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Pages followed before giving up.
+/// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 1_000;
 
 /// Subcommands of `mintmark federation`.
@@ -90,7 +89,6 @@ Example:
     },
 }
 
-/// Runs `mintmark federation …`.
 pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     match command {
@@ -127,7 +125,7 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
     }
 }
 
-/// An invitation, as it is printed for programs.
+/// The machine-readable form of an invitation.
 #[derive(Debug, Serialize)]
 struct InvitationDocument {
     trust_domain: String,
@@ -160,7 +158,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Everything that the servers know of other trust domains.
+/// Lists all federated trust domains.
 pub async fn list_domains(
     channel: Channel,
     consistency: Consistency,

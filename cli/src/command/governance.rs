@@ -1,4 +1,4 @@
-//! `mintmark governance`: whether operators have roles of their own.
+//! `mintmark governance`: enables operator roles and configures approvals.
 
 use ca_server::request::action_description::describe_rule;
 use clap::{Args, Subcommand};
@@ -19,7 +19,7 @@ use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 use crate::time_format::format_optional_unix_millis;
 
-/// The command that changes the rule.
+/// The command that changes the approval rule.
 const CHANGE_RULE: &str = "mintmark governance approvals";
 
 /// Subcommands of `mintmark governance`.
@@ -110,7 +110,6 @@ struct StatusDocument {
     admin_entries: Vec<String>,
 }
 
-/// Runs `mintmark governance …`.
 pub async fn run(command: GovernanceCommand, context: &Context) -> Result<(), Failure> {
     match command {
         GovernanceCommand::Enable(args) => enable(args, context).await,
@@ -158,7 +157,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     if is_changed || args.page.is_some() {
         let rule = match is_changed {
             true => (!args.off).then_some(rule),
-            // Whoever only names the page keeps the rule.
+            // Setting only the page keeps the current rule.
             false => {
                 let asked = client.get_rule(GetRuleRequest {});
                 send_request("read the rule", asked).await?.rule
@@ -205,7 +204,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     context.output.print_item(&document, &fields)
 }
 
-/// What to do if too few people can approve anything. Whoever asks does not count.
+/// Returns advice if there are too few possible approvers. The requester does not count as one.
 fn missing_approvers(
     rule: &ApprovalRule,
     possible_approvers: u32,
@@ -223,7 +222,7 @@ fn missing_approvers(
                     `mintmark login`, then `mintmark authenticator add --name NAME`";
         return Some(("next", next.to_owned()));
     }
-    // To add an authenticator needs an approval too, so nobody gets out of this from afar.
+    // Adding an authenticator also needs approval, so this state cannot be fixed remotely.
     let emergencies = match rule.forbids_emergencies {
         true => " --no-emergencies",
         false => "",

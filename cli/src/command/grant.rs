@@ -1,4 +1,4 @@
-//! `mintmark grant`: who has which role, where, and until when.
+//! `mintmark grant`: manages role grants, with their scopes and expiry.
 
 mod create_args;
 mod end_time;
@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::TableRow;
 
-/// Pages followed before giving up.
+/// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 100_000;
 
 /// Subcommands of `mintmark grant`.
@@ -71,7 +71,7 @@ A file has one table for each grant:
     },
 }
 
-/// A grant, as it is printed.
+/// The output form of a grant.
 #[derive(Debug, Serialize)]
 pub struct GrantDocument {
     id: String,
@@ -110,7 +110,7 @@ impl GrantDocument {
         }
     }
 
-    /// Names and values for people.
+    /// Returns the labelled fields for human-readable output.
     pub fn fields(&self) -> Vec<(&'static str, String)> {
         let or_dash = |end: &Option<String>| end.clone().unwrap_or_else(|| "-".to_owned());
         vec![
@@ -157,7 +157,7 @@ impl TableRow for GrantDocument {
     }
 }
 
-/// The service, at the server that the flags name.
+/// Connects to the governance service of the server selected by the flags.
 pub(super) async fn connect_governance(
     context: &Context,
 ) -> Result<GovernanceClient<Channel>, Failure> {
@@ -165,7 +165,6 @@ pub(super) async fn connect_governance(
     Ok(GovernanceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-/// Runs `mintmark grant …`.
 pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure> {
     match command {
         GrantCommand::Create(args) => create(args, context).await,
@@ -215,7 +214,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     print_grants(&documents, context)
 }
 
-/// Prints one grant with all of its fields, and several as a list.
+/// Prints a single grant in full, or several as a list.
 pub(super) fn print_grants(grants: &[GrantDocument], context: &Context) -> Result<(), Failure> {
     match grants {
         [only] => context.output.print_item(only, &only.fields()),
@@ -223,7 +222,7 @@ pub(super) fn print_grants(grants: &[GrantDocument], context: &Context) -> Resul
     }
 }
 
-/// The grant of an answer, to be printed.
+/// Converts the grant in a response to its output form.
 pub(super) fn to_document(
     grant: Option<&state::Grant>,
     context: &Context,
@@ -253,7 +252,7 @@ async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
     context.output.print_item(&Deleted { deleted }, &fields)
 }
 
-/// All grants, page by page.
+/// Lists all grants, following pagination.
 pub(super) async fn list_grants(
     client: &mut GovernanceClient<Channel>,
     consistency: Consistency,

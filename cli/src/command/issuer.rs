@@ -1,4 +1,4 @@
-//! `mintmark issuer`: whose tokens `mintmark exchange` can exchange.
+//! `mintmark issuer`: manages the issuers whose tokens `mintmark exchange` accepts.
 
 use std::path::PathBuf;
 
@@ -14,10 +14,10 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note};
 
-/// GitHub's issuer. Enterprises can have one of their own.
+/// The default GitHub issuer. An enterprise can have its own.
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
 const GITLAB: &str = "https://gitlab.com";
-/// The claim that every token has about its holder.
+/// The claim that identifies the holder in every token.
 const SUBJECT: &str = "sub";
 
 /// Subcommands of `mintmark issuer`.
@@ -138,10 +138,10 @@ struct IssuerDocument {
     platform: &'static str,
     url: String,
     audience: String,
-    /// Where its keys are from.
+    /// The source of the issuer's keys.
     keys: &'static str,
     parent_id: String,
-    /// An entry needs one of these.
+    /// Entries must have one of these selectors.
     owner_selectors: String,
 }
 
@@ -197,7 +197,6 @@ impl TableRow for IssuerDocument {
     }
 }
 
-/// Runs `mintmark issuer …`.
 pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failure> {
     let mut client = ExchangeClient::new(context.args.connect_server(&context.host).await?);
     match command {

@@ -83,7 +83,6 @@ struct TokenDocument {
     expires_at: Option<i64>,
 }
 
-/// Runs `mintmark jwt …`.
 pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> {
     match command {
         JwtCommand::Fetch {
@@ -214,7 +213,7 @@ async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), 
     context.output.print_item(&document, &fields)
 }
 
-/// A claim as people read it.
+/// Formats a claim for display.
 fn claim(name: &str, value: &serde_json::Value) -> String {
     match value
         .as_i64()

@@ -1,4 +1,4 @@
-//! `mintmark key`: API keys, with which tools sign in.
+//! `mintmark key`: manages API keys for automation.
 
 use std::path::PathBuf;
 
@@ -86,7 +86,7 @@ struct MadeDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<String>,
     until: String,
-    /// What a grant names to give the tool a role.
+    /// The selector with which a grant refers to this key.
     selector: String,
 }
 
@@ -115,7 +115,6 @@ impl TableRow for KeyDocument {
     }
 }
 
-/// Runs `mintmark key …`.
 pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client = SignInClient::new(channel);

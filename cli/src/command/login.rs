@@ -1,9 +1,7 @@
-//! `mintmark login`, `logout` and `whoami`: an SVID of one's own for administering a cluster from elsewhere.
+//! `mintmark login`, `logout` and `whoami`: manage the operator SVID used for remote administration.
 //!
-//! Always: the key is made here and never leaves this machine; the ID token is bound to it, so a copy of the token is worth
-//! nothing.
-//!
-//! Not here: renewing the SVID (`remote/session.rs`), and who may do what, which grants say.
+//! The private key is generated locally and never leaves this machine. The ID token is bound to it, so a stolen token
+//! is useless. `remote/session.rs` renews the SVID.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,14 +31,14 @@ use crate::remote::session::{
 };
 use crate::remote::{NamedContext, RemoteCluster, no_context_error};
 
-/// Has the provider ask who sits here, instead of remembering it.
+/// Makes the provider reauthenticate the user instead of reusing its session.
 const PROMPT_LOGIN: &str = "login";
-/// Names the file with the client's secret.
+/// Environment variable with the path of the client secret file.
 const CLIENT_SECRET_FILE: &str = "MINTMARK_CLIENT_SECRET_FILE";
-/// How long somebody may take at the provider: as long as the servers wait.
+/// How long the user has to sign in at the provider. Matches the servers' timeout.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Scopes without which somebody may still sign in, in the order in which they are left out. With the first, many providers
-/// give refresh tokens.
+/// Sets of scopes to omit, in order, if the provider rejects the request. Many providers require `offline_access` to
+/// issue refresh tokens.
 const OPTIONAL_SCOPES: [&[&str]; 3] = [
     &["offline_access"],
     &["groups"],
@@ -76,21 +74,20 @@ pub struct LoginArgs {
     client_secret_file: Option<PathBuf>,
 }
 
-/// Runs `mintmark login`.
 pub async fn login(args: LoginArgs, context: &Context) -> Result<(), Failure> {
     let signed_in = sign_in(&args, None, context).await?;
     print_new_session(&signed_in, context)
 }
 
-/// What came of signing in.
+/// The result of signing in.
 struct NewSession {
     given: wire::Session,
-    /// What the provider calls whoever signed in.
+    /// The user's display name from the provider.
     name: Option<String>,
     cluster: NamedContext,
 }
 
-/// Signs in at the provider again, although somebody is signed in here.
+/// Reauthenticates at the provider even if a session exists.
 #[expect(
     clippy::disallowed_methods,
     reason = "the variable stands for a flag that this caller does not have"
@@ -105,7 +102,7 @@ pub async fn reauthenticate(context: &Context) -> Result<(), Failure> {
     sign_in(&args, Some(PROMPT_LOGIN), context).await.map(drop)
 }
 
-/// Signs in, and keeps the session.
+/// Signs in and saves the session.
 async fn sign_in(
     args: &LoginArgs,
     prompt: Option<&'static str>,
@@ -160,13 +157,13 @@ fn print_new_session(signed_in: &NewSession, context: &Context) -> Result<(), Fa
         ("signed in to", document.context.to_owned()),
         ("as", given.spiffe_id.clone()),
     ];
-    // A browser may remember somebody else.
+    // Show the name, since the browser may be signed in to a different account.
     fields.extend(document.name.map(|name| ("name", to_one_line(name))));
     fields.push(("until", until));
     context.output.print_item(&document, &fields)
 }
 
-/// Lets the provider say who sits here.
+/// Authenticates the user at the identity provider through a browser.
 async fn by_browser(
     args: &LoginArgs,
     prompt: Option<&'static str>,
@@ -217,18 +214,18 @@ async fn by_browser(
     Ok((session, renewal, name))
 }
 
-/// We, as the provider knows us.
+/// The CLI's OIDC client settings.
 struct OidcClient<'a> {
     start: &'a wire::GetNonceResponse,
     secret: Option<&'a str>,
     port: Option<u16>,
     opens_browser: bool,
-    /// What the provider has to do although it knows who sits here.
+    /// The OIDC `prompt` parameter, which applies even if the provider has a session.
     prompt: Option<&'static str>,
 }
 
 impl OidcClient<'_> {
-    /// Asks for all scopes, and for fewer while the provider does not allow them.
+    /// Requests all scopes, and retries with fewer if the provider rejects them.
     async fn sign_in(
         &self,
         key: &SessionKey,
@@ -253,8 +250,7 @@ impl OidcClient<'_> {
         Ok(given)
     }
 
-    /// Sends a browser to the provider, and gets tokens for the code that it comes back with (RFC 8252: a native app with a
-    /// loopback address; RFC 7636: PKCE).
+    /// Runs the authorization code flow in a browser, with a loopback redirect (RFC 8252) and PKCE (RFC 7636).
     async fn consent(
         &self,
         scopes: &[String],
@@ -269,7 +265,7 @@ impl OidcClient<'_> {
         let redirect = callback.redirect_uri();
         let mut url = question(start, scopes, key, &redirect, &state, &verifier);
         if let Some(prompt) = self.prompt {
-            // With `max_age`, providers say when they asked.
+            // `max_age` makes the provider report when it authenticated the user.
             url.push_str(&format!("&prompt={prompt}&max_age=0"));
         }
         let how = if self.opens_browser && browser::open(&url) {
@@ -303,7 +299,7 @@ impl OidcClient<'_> {
     }
 }
 
-/// Where the browser asks the provider.
+/// Builds the authorization URL.
 fn question(
     start: &wire::GetNonceResponse,
     scopes: &[String],
@@ -328,12 +324,11 @@ fn question(
     format!("{endpoint}{joint}{query}")
 }
 
-/// 256 random bits as text.
+/// Returns 256 random bits in base64url.
 fn secret(host: &Host) -> String {
     URL_SAFE_NO_PAD.encode(draw_bytes::<32>(&*host.entropy))
 }
 
-/// Runs `mintmark logout`.
 pub async fn logout(context: &Context) -> Result<(), Failure> {
     let host = &context.host;
     let remote =
@@ -343,7 +338,7 @@ pub async fn logout(context: &Context) -> Result<(), Failure> {
         print_note("nobody is signed in here");
         return Ok(());
     };
-    // Whatever the servers say, nothing stays here.
+    // Delete the local session regardless of the servers' response.
     let own = session.identity(named);
     SignInSession::delete(named, host);
     let ended = async {
@@ -368,7 +363,6 @@ pub async fn logout(context: &Context) -> Result<(), Failure> {
         .print_item(&SignedOut { signed_out }, &fields)
 }
 
-/// Runs `mintmark whoami`.
 pub async fn whoami(context: &Context) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct Me {
@@ -399,7 +393,7 @@ pub async fn whoami(context: &Context) -> Result<(), Failure> {
         fields.push(("name", me.name.clone()));
     }
     let roles = match me.roles.is_empty() {
-        // An operator has one session, and only that one has roles.
+        // An operator has a single session, and only that session has roles.
         true if !me.shows.is_empty() => {
             "none. If you signed in again elsewhere, that ended this session: run `mintmark login`. Otherwise an admin can \
              give you a role with `mintmark grant create`"

@@ -1,4 +1,4 @@
-//! `mintmark man`: the man pages, one for each command.
+//! `mintmark man`: generates a man page for each command.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,6 @@ pub struct ManArgs {
     directory: PathBuf,
 }
 
-/// Writes the man pages.
 pub fn run(args: &ManArgs, context: &Context) -> Result<(), Failure> {
     context.make_directory(&args.directory, MODE_PARENT_DIRECTORY)?;
     let mut command = args::command().disable_help_subcommand(true);

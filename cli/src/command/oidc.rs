@@ -1,8 +1,7 @@
-//! `mintmark oidc`: what services outside are told, so that they trust JWT-SVIDs.
+//! `mintmark oidc`: prints the configuration that makes external services trust JWT-SVIDs.
 //!
-//! Always: it changes nothing; what it prints is made from the running cluster, and can be pasted.
-//!
-//! Not here: the texts (`relying_parties`), and whether the services can read the keys, which `mintmark doctor` checks.
+//! The command is read-only, and its output is generated from the running cluster, ready to paste. The templates are in
+//! `relying_parties`. `mintmark doctor` checks whether services can fetch the keys.
 
 mod relying_parties;
 
@@ -57,7 +56,6 @@ struct SetupDocument {
     text: String,
 }
 
-/// Runs `mintmark oidc …`.
 pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure> {
     let OidcCommand::Setup(args) = command;
     let channel = context.args.connect_server(&context.host).await?;
@@ -103,7 +101,7 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     }
 }
 
-/// Why the service will refuse these tokens.
+/// Lists reasons why the service would reject these tokens.
 fn warnings(
     service: RelyingParty,
     facts: &OidcTrustParams<'_>,

@@ -1,4 +1,4 @@
-//! `mintmark operator`: who signed in, and how to shut somebody out.
+//! `mintmark operator`: lists, suspends and resumes operators.
 
 use std::str::FromStr;
 
@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::failure::{Failure, invalid_response_error};
 use crate::output::TableRow;
 
-/// Pages followed before giving up.
+/// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 100_000;
 
 /// Subcommands of `mintmark operator`.
@@ -58,7 +58,7 @@ Example:
     },
 }
 
-/// An operator, named as the list or as the audit log does it.
+/// An operator, given as an ID from the list or a SPIFFE ID from the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OperatorArg(OperatorId);
 
@@ -73,7 +73,7 @@ impl FromStr for OperatorArg {
     }
 }
 
-/// An operator, as it is printed.
+/// The output form of an operator.
 #[derive(Debug, Serialize)]
 struct OperatorDocument {
     id: String,
@@ -140,7 +140,6 @@ impl TableRow for OperatorDocument {
     }
 }
 
-/// Runs `mintmark operator …`.
 pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Failure> {
     match command {
         OperatorCommand::List(freshness) => list(freshness, context).await,

@@ -1,8 +1,7 @@
-//! `mintmark policy`: rules of the site that deny what people want from afar, or have others approve it.
+//! `mintmark policy`: manages the site policy that denies remote actions or requires approval for them.
 //!
-//! Always: a policy is tried on what happened before it is used; trying it changes nothing.
-//!
-//! Not here: Rego (`rego`), and when servers ask the policy (`ca_server::request`).
+//! A policy can be tested against past events before it is set, and testing changes nothing. `rego` evaluates policies,
+//! and `ca_server::request` decides when servers consult them.
 
 mod rego;
 
@@ -26,12 +25,12 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::{TableRow, print_note, to_one_line};
 
-/// Memory in bytes and time of a processor in seconds that a policy may need.
+/// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
 const MEMORY_MAX: u64 = 256 * 1024 * 1024;
 const SECONDS_MAX: u64 = 2;
-/// Events that are judged within these limits when a policy is tried.
+/// Number of events evaluated under one set of limits when a policy is tested.
 const BATCH: usize = 200;
-/// The longest question that the evaluating process reads.
+/// Maximum size of a query to the evaluator process.
 const QUESTION_MAX: u64 = 8 * 1024 * 1024;
 
 /// Subcommands of `mintmark policy`.
@@ -78,7 +77,6 @@ pub struct TryArgs {
     since: DateOrAge,
 }
 
-/// Runs `mintmark policy …`.
 pub async fn run(command: PolicyCommand, context: &Context) -> Result<(), Failure> {
     match command {
         PolicyCommand::Show => show(context).await,
@@ -158,7 +156,7 @@ async fn change(text: String, context: &Context) -> Result<(), Failure> {
     context.output.print_item(&document, &fields)
 }
 
-/// An action of the past that a policy objects to.
+/// A past action that the policy would deny or require approval for.
 #[derive(Debug, Serialize)]
 struct PolicyObjection {
     leaf: u64,
@@ -226,7 +224,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let mut events = Vec::new();
     read_leaves_between(args.since.resolve(now)..now, context, |leaf| {
         let event = PolicyEvent::from(&leaf);
-        // What was refused for another reason stays refused.
+        // Actions denied for another reason would still be denied.
         if event.is_subject_to_policy() && leaf.decision != ca_server::state::DECISION_DENIED {
             events.push((leaf.index, event));
         }
@@ -258,7 +256,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     context.output.print_list(&objections, "objections")
 }
 
-/// Judges what standard input says, within limits that end this process.
+/// Evaluates a query from standard input. Exceeding the resource limits terminates this process.
 fn evaluate() -> Result<(), Failure> {
     let failed = |cause: &dyn std::error::Error| {
         let what = "the policy cannot be evaluated";

@@ -1,6 +1,7 @@
-//! `mintmark relay`: connects standard input and output to a private socket, for `kubectl mintmark` (`kubectl/tunnel.rs`).
+//! `mintmark relay`: connects standard input and output to an admin socket, for `kubectl mintmark`
+//! (`kubectl/tunnel.rs`).
 //!
-//! Always: nothing is written before the connection stands, and then [`CONNECTED_MARKER`] comes first.
+//! Nothing is written until the connection is established, and the output then starts with [`CONNECTED_MARKER`].
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use tokio::net::unix::pipe::{Receiver, Sender};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// Tells the other end that everything from now on comes from the daemon.
+/// Signals that all following output comes from the daemon.
 pub const CONNECTED_MARKER: &[u8; 9] = b"connected";
 
 #[derive(Debug, Args)]
@@ -21,14 +22,14 @@ pub struct RelayArgs {
     socket: PathBuf,
 }
 
-/// Runs until the daemon ends the connection: it does so once there is no more to come from here.
+/// Relays until the daemon closes the connection, which it does after the input ends.
 pub async fn run(args: RelayArgs, context: &Context) -> Result<(), Failure> {
     let RelayArgs { socket } = args;
     let failed = |error: &std::io::Error| {
         let what = format!("cannot connect to {}", socket.display());
         Failure::new("MM-3021", Exit::Unavailable, what).with_cause(error)
     };
-    // Not tokio's own standard input, which would keep this process alive until there is more of it.
+    // Avoid tokio's stdin, which would keep the process alive until more input arrives.
     let ends = || -> std::io::Result<_> {
         let input = std::io::stdin().as_fd().try_clone_to_owned()?;
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
@@ -44,7 +45,7 @@ pub async fn run(args: RelayArgs, context: &Context) -> Result<(), Failure> {
     greeted.map_err(|error| failed(&error))?;
     let (mut from_daemon, mut to_daemon) = split(daemon);
     let asking = async {
-        // How a connection ends is for those to judge who speak on it.
+        // Leave connection errors to the protocol endpoints.
         let _ = copy(&mut input, &mut to_daemon).await;
         let _ = to_daemon.shutdown().await;
         std::future::pending().await

@@ -1,9 +1,7 @@
-//! `mintmark request`: critical actions that others ask for, and approving them.
+//! `mintmark request`: reviews and approves requests for critical actions.
 //!
-//! Always: what people read is made from the bytes that they sign, on their own machine; so a server cannot show one action
-//! and have another one approved.
-//!
-//! Not here: the commands that ask (`approvals`).
+//! The description shown to an approver is derived locally from the bytes that they sign, so a server cannot show one
+//! action and obtain approval for another. The requester's side is in `approvals`.
 
 mod evidence;
 mod requester;
@@ -36,7 +34,7 @@ use crate::output::{TableRow, print_note, to_one_line};
 use crate::remote::session::signed_in_identity;
 use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
-/// Pages followed before giving up.
+/// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 1_000;
 
 /// Subcommands of `mintmark request`.
@@ -130,7 +128,7 @@ pub struct VerifyArgs {
     vkey: Option<String>,
 }
 
-/// A request, as it is printed.
+/// The output form of a request.
 #[derive(Debug, Serialize)]
 struct RequestDocument {
     id: String,
@@ -228,7 +226,7 @@ impl TableRow for RequestDocument {
             self.state.to_owned(),
             headline(&self.action),
             format!("{}/{}", self.approvals.len(), self.approvals_needed),
-            // After an emergency, this is the time that people have left.
+            // For an emergency action, show the confirmation deadline.
             self.confirm_by.as_ref().unwrap_or(&self.expires_at).clone(),
         ];
         if wide {
@@ -238,7 +236,8 @@ impl TableRow for RequestDocument {
     }
 }
 
-/// An action in one cell. Of entries, the first line says nothing without the next one; settings and policies are too long.
+/// Summarizes an action for a table cell. Entry changes need their second line to be meaningful, and settings and
+/// policies are too long to show in full.
 fn headline(action: &[String]) -> String {
     match action {
         [first, entry, more @ ..] if entry.starts_with("spiffe://") => match more.len() {
@@ -266,7 +265,8 @@ fn state_name(request: &ActionRequest) -> &'static str {
     }
 }
 
-/// What a request is for, by the bytes that its approvers sign. Nothing that somebody named can pass for another line.
+/// Describes a request from the bytes that approvers sign. User-supplied text is escaped so that it cannot forge a
+/// line.
 fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     let lines = describe_action(&request.action);
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
@@ -278,7 +278,6 @@ fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     })
 }
 
-/// Runs `mintmark request …`.
 pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failure> {
     match command {
         RequestCommand::List { all } => list(all, context).await,
@@ -359,7 +358,7 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
     show(&answer?, context)
 }
 
-/// Waits until an authenticator has signed on the cluster's page.
+/// Waits for approval with an authenticator on the cluster's page.
 async fn approve_in_browser(
     page: &str,
     request: &ActionRequest,
@@ -395,7 +394,7 @@ async fn approve_in_browser(
     })
 }
 
-/// Everything that an approval of this request is for.
+/// Builds the statement that an approval of this request signs.
 fn statement<'a>(
     request: &'a ActionRequest,
     cluster: &'a wire::ActionContext,
@@ -431,7 +430,7 @@ fn question(requester: &str, request: &ActionRequest, action: &[String]) -> Stri
     )
 }
 
-/// Nobody approves by mistake, and no script without having been told to.
+/// Requires interactive confirmation, to prevent accidental approval. Scripts must pass `--yes`.
 fn check_consent() -> Result<(), Failure> {
     let not_approved = |why: &str| {
         Failure::new("MM-3702", Exit::Usage, "nothing was approved")
@@ -450,7 +449,7 @@ fn check_consent() -> Result<(), Failure> {
     }
 }
 
-/// Signs with the key of the session.
+/// Signs the action with the session key and submits the approval.
 async fn send_approval(
     id: &str,
     action: &[u8; 32],

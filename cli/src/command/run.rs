@@ -1,9 +1,8 @@
-//! `mintmark run`: a command that finds its secrets in its environment, or in files.
+//! `mintmark run`: runs a command with secrets in its environment or in files.
 //!
-//! Always: a value is in no argument, in no message, and on no disk; the command starts only when every secret is there; what was
-//! made for it ends with it. If nothing can change any more, the command takes the place of this process.
-//!
-//! Not here: which secrets a process may have, which the servers decide.
+//! Secret values never appear in arguments, in messages or on disk. The command starts only once all secrets are
+//! available, and everything created for it is cleaned up when it exits. If nothing needs updating, the command
+//! replaces this process. The servers decide which secrets a process may read.
 
 mod openbao;
 mod secret_binding;
@@ -55,7 +54,6 @@ pub struct RunArgs {
     command: Vec<String>,
 }
 
-/// Runs `mintmark run`.
 pub async fn run(args: RunArgs, context: &Context) -> Result<u8, Failure> {
     let mut bindings = args.secrets.iter().chain(&args.files);
     if !bindings.any(|one| matches!(one.source, SecretSource::OpenBao { .. })) {
@@ -73,7 +71,7 @@ async fn run_with_secrets(
     context: &Context,
 ) -> Result<u8, Failure> {
     let Some((program, arguments)) = args.command.split_first() else {
-        // The parser of the command line is asked first.
+        // Clap already rejects a missing command.
         return Err(Failure::new("MM-3130", Exit::Usage, "no command to run"));
     };
     let mut command = Command::new(program);
@@ -114,7 +112,7 @@ async fn run_with_secrets(
     ended
 }
 
-/// The value of a secret, and where its next ones come from.
+/// Fetches a secret's value, and a stream of updates if its source provides one.
 async fn fetch(
     source: &SecretSource,
     openbao: Option<&mut OpenBaoSession>,
@@ -136,7 +134,7 @@ async fn fetch(
     }
 }
 
-/// The system ends a variable at the first zero byte.
+/// Rejects a value with a NUL byte, which would truncate the environment variable.
 fn environment_value<'a>(
     binding: &SecretBinding,
     value: &'a SecretBytes,

@@ -1,8 +1,7 @@
-//! `mintmark secret`: secrets that workloads get from the cluster.
+//! `mintmark secret`: manages the secrets that workloads receive from the cluster.
 //!
-//! Always: a value comes from a file or from standard input, never from the command line, where others can read it.
-//!
-//! Not here: handing a secret to a program (`run`).
+//! Values are read from a file or standard input, never from the command line, where other users could see them. `run`
+//! passes secrets to a command.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -117,7 +116,7 @@ pub struct SecretValueArgs {
     file: PathBuf,
 }
 
-/// Editors and `echo` end a file with a line break that nobody means.
+/// Strips the unintended trailing newline that editors and `echo` add to a value.
 impl SecretValueArgs {
     fn read(&self, context: &Context) -> Result<Vec<u8>, Failure> {
         if self.file != Path::new("-") || !std::io::stdin().is_terminal() {
@@ -239,7 +238,6 @@ fn print(secret: Option<wire::Secret>, context: &Context) -> Result<(), Failure>
     context.output.print_item(&document, &fields)
 }
 
-/// Runs `mintmark secret …`.
 pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failure> {
     let new = match &command {
         SecretCommand::Put { value, .. } | SecretCommand::Rotate { value, .. } => {
@@ -359,7 +357,7 @@ async fn read_value(
     struct ValueDocument {
         name: String,
         version: u64,
-        /// Because a value need not be text.
+        /// Values may be binary.
         base64: String,
     }
     let name = name.to_string();

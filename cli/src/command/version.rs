@@ -1,4 +1,4 @@
-//! `mintmark version`: what this binary is.
+//! `mintmark version`: prints version and build information.
 
 use serde::Serialize;
 
@@ -10,18 +10,17 @@ struct Version {
     version: &'static str,
     profile: &'static str,
     target: String,
-    /// Always false, as in every release: kept for who reads it.
+    /// Always false, as in every release. Kept for compatibility.
     failpoints: bool,
     /// Always false, like `failpoints`.
     mutations: bool,
     agent_protocol: &'static str,
     peer_protocol: &'static str,
     cryptography: String,
-    /// Whether the cryptography is that of a FIPS module.
+    /// Whether the cryptographic module is in FIPS mode.
     fips: bool,
 }
 
-/// Prints the version.
 pub fn run(context: &Context) -> Result<(), Failure> {
     let fips = aws_lc_rs::try_fips_mode().is_ok();
     let version = Version {
@@ -50,7 +49,7 @@ pub fn run(context: &Context) -> Result<(), Failure> {
     context.output.print_item(&version, &fields)
 }
 
-/// The module that computes signatures and encrypts, with its version.
+/// Returns the name and version of the cryptographic module.
 fn cryptographic_module(fips: bool) -> String {
     let version = aws_lc_rs::awslc_version();
     if fips {

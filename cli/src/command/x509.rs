@@ -73,7 +73,6 @@ The exit code is 8 if the SVID does not verify.")]
     },
 }
 
-/// Runs `mintmark x509 …`.
 pub async fn run(command: X509Command, context: &Context) -> Result<(), Failure> {
     match command {
         X509Command::Fetch(args) => fetch::run(args, context).await,
@@ -92,7 +91,7 @@ pub async fn run(command: X509Command, context: &Context) -> Result<(), Failure>
     }
 }
 
-/// Prints certificates one below the other, for people with these fields.
+/// Prints certificates one after another, using `fields` for human-readable output.
 fn print_certificates<T: Serialize>(
     documents: &[T],
     fields: impl Fn(&T) -> Vec<(&'static str, String)>,
@@ -110,7 +109,6 @@ fn print_certificates<T: Serialize>(
     Ok(())
 }
 
-/// A client of the Workload API.
 pub async fn workload_client(context: &Context) -> Result<Client, Failure> {
     workload_api::client(&context.args, &context.host).await
 }

@@ -1,7 +1,7 @@
-//! `mintmark agent init`: an agent that goes on running, from the line that a server printed.
+//! `mintmark agent init`: installs and starts an agent, using the join command printed by a server.
 //!
-//! Always: a configuration that exists is used as it is, but for the pin of a trust-domain key that was replaced; so is the
-//! token in its file, for an agent that has yet to join, or to join again.
+//! An existing configuration is left unchanged, except for the pin of a rotated trust domain key. The token file is
+//! updated for an agent that still has to join or rejoin.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +26,7 @@ use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start
 #[derive(Debug, Args)]
 pub struct InitArgs {
     /// Comma-separated server addresses. The agent discovers the remaining servers.
-    // It takes the place of the flag of the same name that other commands have.
+    // Shadows the global flag of the same name.
     #[arg(
         id = "server",
         long = "server",
@@ -85,10 +85,10 @@ struct Cluster<'a> {
 #[derive(Serialize)]
 struct AgentDocument {
     id: String,
-    /// Permanent names of the machine.
+    /// Stable names of the node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     names: Vec<String>,
-    /// Agents of other machines with such a name.
+    /// Agents on other nodes that share one of these names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     namesakes: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -97,7 +97,7 @@ struct AgentDocument {
     workload_socket: String,
 }
 
-/// Runs `mintmark agent init`; the result is the exit code.
+/// Runs `mintmark agent init` and returns the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     args.setup.check_root_privileges()?;
     let manner = args.setup.run_mode();
@@ -146,7 +146,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     }
 }
 
-/// An agent of another trust domain is not taken for this one.
+/// Reuses an existing configuration, rejecting one for a different trust domain.
 async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Result<(), Failure> {
     let file = places.config.as_path();
     let config = node_agent::config::load(&*context.host.disk, file).map_err(|error| {
@@ -211,7 +211,7 @@ fn write(
         admin_socket_path: &paths.admin_socket,
         join_token_file: args.k8s_cluster.is_none().then(|| paths.join_token_file()),
         trust_domain_key: &args.pin,
-        // Only root may write where it is otherwise.
+        // The default location is writable only by root.
         cache_key_dir: installation.directory().map(|_| paths.keys_dir()),
         attestation: args.k8s_cluster.as_deref().map(|cluster| Attestation {
             k8s_psat: Cluster { cluster },
@@ -220,7 +220,7 @@ fn write(
     write_config(&file, paths, context)
 }
 
-/// Starts it and says what it is.
+/// Starts the agent and prints its identity.
 async fn start(
     args: &InitArgs,
     run_mode: RunMode,
@@ -240,7 +240,7 @@ async fn start(
         configuration: paths.config.display().to_string(),
         workload_socket: format!("unix://{}", installation.workload_socket().display()),
     };
-    // The agent gets another ID when the machine attests again, and keeps this name.
+    // Prefer the node name: the agent ID changes on re-attestation.
     let name = document.names.first();
     let next = format!(
         "mintmark entry create --parent-id {} --spiffe-id spiffe://{}/web --selector unix:user:www-data",
@@ -263,7 +263,7 @@ async fn start(
     Ok(())
 }
 
-/// Says that another machine has the same name, and how either gets rid of it.
+/// Warns that another node has the same name, and explains how to resolve it.
 fn tell_namesakes(document: &AgentDocument, trust_domain: &str) {
     let (Some(name), Some(other)) = (document.names.first(), document.namesakes.first()) else {
         return;

@@ -1,6 +1,6 @@
-//! Which agent is meant: by its SPIFFE ID, by a part of that, or by the name that entries call its node.
+//! Resolves an agent from its SPIFFE ID, a part of the ID, or its node name.
 //!
-//! Always: a name means the agent that has it now. One that was banned has it only while no other does.
+//! A name resolves to the agent that currently holds it. A banned agent matches only if no other agent does.
 
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types;
@@ -15,10 +15,9 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 
-/// Paths of agents begin so.
 const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 
-/// The SPIFFE ID of the agent that somebody names.
+/// Resolves user input to the SPIFFE ID of an agent.
 pub async fn find_agent(
     channel: &Channel,
     id_or_name: &str,
@@ -46,7 +45,7 @@ pub async fn find_agent(
     }
 }
 
-/// Those whose node is called so: `spiffe://example.org/node/web-1`, `node/web-1` or `web-1`.
+/// Returns the agents with this node name, given as `spiffe://example.org/node/web-1`, `node/web-1` or `web-1`.
 fn with_name<'a>(agents: &'a [AgentDocument], given: &str) -> Vec<&'a str> {
     let wanted = given.trim_start_matches('/');
     let is_wanted = |name: &String| {

@@ -1,7 +1,7 @@
-//! `mintmark agent prune`: removes the records of agents that are gone.
+//! `mintmark agent prune`: removes the records of long-expired agents.
 //!
-//! Always: an agent is looked at again right before it is removed; one that is banned, or has come back, stays. Repeating
-//! the command is harmless. Times are those of a server whose clock is right.
+//! Each agent is rechecked immediately before removal, and kept if it has been banned or has returned. The command is
+//! safe to repeat, and runs only if the server reports a healthy clock.
 
 use clap::Args;
 use mintmark_identity::clock::Timestamp;
@@ -21,7 +21,7 @@ use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// What a server calls its clock when it agrees with those of the others.
+/// Clock state of a server that is in sync with its peers.
 const CLOCK_STATE_GOOD: &str = "good";
 
 /// Arguments of `mintmark agent prune`.
@@ -35,7 +35,6 @@ pub struct PruneArgs {
     dry_run: bool,
 }
 
-/// Runs `mintmark agent prune`.
 pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Result<(), Failure> {
     let client =
         &mut AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -65,7 +64,7 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
             }
         }
     }
-    // Also when it ended early: those are gone.
+    // Report the removals even if an error ended the loop early.
     if outcome.is_ok() || !removed.is_empty() {
         show(&removed, "removed", context)?;
     }
@@ -80,7 +79,8 @@ fn show(agents: &[AgentDocument], what: &str, context: &Context) -> Result<(), F
     Ok(())
 }
 
-/// The time, if it is the cluster's: by a clock that is ahead, agents that are well would be gone.
+/// Returns the current time if the server's clock is in sync. A clock that runs ahead would make healthy agents look
+/// expired.
 async fn now(context: &Context) -> Result<Timestamp, Failure> {
     let mut cluster = ClusterClient::new(context.args.connect_server(&context.host).await?);
     let asked = cluster.get_status(GetStatusRequest {});
@@ -93,7 +93,7 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
     Err(Failure::new("MM-1314", Exit::Unavailable, what).with_reason(why))
 }
 
-/// Removes an agent, unless it was banned, came back or was removed since it was listed.
+/// Removes an agent, unless it was banned, returned or was removed since it was listed.
 async fn remove(
     client: &mut AgentClient<Channel>,
     agent: &AgentDocument,

@@ -1,6 +1,6 @@
-//! `mintmark authority rotate`: replacing authorities with everything that they signed.
+//! `mintmark authority rotate`: rotates authorities and reissues the SVIDs they signed.
 //!
-//! Always: the cluster does the work, so the command may end at any moment and be repeated.
+//! The cluster performs the rotation, so the command can be interrupted and repeated at any time.
 
 use std::time::Duration;
 
@@ -21,16 +21,15 @@ use crate::failure::{Exit, Failure, invalid_response_error};
 use crate::output::print_note;
 use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
-/// No server answers, although the replacement continues.
+/// No server is reachable, although the rotation continues.
 const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";
-/// Somebody aborted the replacement that was waited for.
+/// The rotation was aborted while the command was waiting for it.
 const ABORTED_CODE: &str = "MM-3541";
 
-/// Between two looks at the progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How many status requests may fail in a row: a cluster that has lost its leader recovers sooner.
+/// Maximum consecutive polling failures. A cluster that loses its leader recovers in less time.
 const FAILURES_MAX: u32 = 60;
-/// Parties that a line names.
+/// Maximum number of parties named in a progress line.
 const NAMED_MAX: usize = 3;
 
 /// Arguments of `mintmark authority rotate`.
@@ -90,7 +89,6 @@ struct PartDocument {
     expected_by: String,
 }
 
-/// Runs `mintmark authority rotate`.
 pub async fn run(
     client: &mut ClusterClient<Channel>,
     args: RotateArgs,
@@ -113,7 +111,7 @@ pub async fn run(
     } else {
         start(client, &args, context).await?
     };
-    // Somebody may have aborted it before the answer came: then waiting fails, too.
+    // The rotation may have been aborted before the response arrived. `--wait` must fail in that case too.
     let is_cut_off = replacement.aborted && !args.status;
     if args.wait && (replacement.ended_at_ms == 0 || is_cut_off) {
         return wait(replacement, context).await;
@@ -149,7 +147,7 @@ async fn status(client: &mut ClusterClient<Channel>) -> Result<Option<wire::Repl
     Ok(send_request("get the status", asked).await?.replacement)
 }
 
-/// Follows the replacement to its end, with whichever server answers.
+/// Polls any reachable server until the rotation ends.
 async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure> {
     print_note(
         "Ctrl-C ends only this command. The rotation goes on: see it with `mintmark authority rotate --status`, end it\n\
@@ -172,7 +170,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
                     "the rotation has ended, and another one was started",
                 ));
             }
-            // A server that has yet to hear of the rotation.
+            // This server has not yet learned of the rotation.
             Ok(_) => {}
             Err(_) if failures < FAILURES_MAX => failures += 1,
             Err(failure) => {
@@ -252,7 +250,7 @@ fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failur
     context.output.print_item(&document, &fields)
 }
 
-/// The progress, one line for each kind.
+/// Formats the progress, one line per kind of authority.
 fn progress(replacement: &wire::Replacement) -> Vec<String> {
     let paused = if replacement.paused { " (paused)" } else { "" };
     let line = |part: &Part| {
@@ -262,7 +260,7 @@ fn progress(replacement: &wire::Replacement) -> Vec<String> {
     replacement.parts.iter().map(line).collect()
 }
 
-/// What is being done for a kind, and who is waited for.
+/// Describes the current phase for one kind of authority, and what it is waiting for.
 fn doing(part: &Part, replacement: &wire::Replacement) -> String {
     if replacement.aborted && part.phase() != Phase::Done {
         return format!("stopped in phase {}", phase_name(part.phase()));

@@ -1,4 +1,4 @@
-//! `mintmark backup create`: a copy of the cluster that runs, in a file.
+//! `mintmark backup create`: writes a backup of the running cluster to a file.
 
 use std::io;
 use std::path::Path;
@@ -22,7 +22,7 @@ struct CreatedDocument {
     trust_domain_key_pin: String,
 }
 
-/// Tells a mistyped key before the server is asked.
+/// Catches a mistyped key before contacting the server.
 fn check_recipient(text: &str) -> Result<(), Failure> {
     let key: Result<AgeRecipient, _> = text.parse();
     key.map(drop).map_err(|error| {
@@ -35,7 +35,6 @@ fn check_recipient(text: &str) -> Result<(), Failure> {
     })
 }
 
-/// Runs `mintmark backup create`.
 pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Result<(), Failure> {
     recipients
         .iter()
@@ -92,7 +91,7 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
     context.output.print_item(&document, &fields)
 }
 
-/// On a terminal only.
+/// Creates a progress bar, which is drawn only on a terminal.
 fn progress() -> ProgressBar {
     let bar = ProgressBar::no_length();
     let style = ProgressStyle::with_template("{wide_bar} {percent}% {eta}");

@@ -1,4 +1,4 @@
-//! `mintmark backup entries`: the registration entries of a backup, to undo a deletion while the cluster runs.
+//! `mintmark backup entries`: prints the entries in a backup, to undo a deletion without stopping the cluster.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,7 +22,6 @@ pub struct EntriesArgs {
     except: Option<PathBuf>,
 }
 
-/// Runs `mintmark backup entries`.
 pub async fn run(args: EntriesArgs, context: &Context) -> Result<(), Failure> {
     let present = match &args.except {
         Some(file) => {
@@ -41,7 +40,7 @@ pub async fn run(args: EntriesArgs, context: &Context) -> Result<(), Failure> {
     export::print_entries(missing.collect(), context.output)
 }
 
-/// What no two entries have in common.
+/// Returns the key that uniquely identifies an entry.
 fn meaning(entry: &EntryDocument) -> (String, String, BTreeSet<String>) {
     let selectors = entry.selectors.iter().map(ToString::to_string);
     (

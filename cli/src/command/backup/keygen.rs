@@ -1,4 +1,4 @@
-//! `mintmark backup keygen`: a key that decrypts backups.
+//! `mintmark backup keygen`: generates a backup encryption key.
 
 use std::path::Path;
 
@@ -17,7 +17,6 @@ struct KeyDocument {
     recipient: String,
 }
 
-/// Runs `mintmark backup keygen`.
 pub fn keygen(
     file: &Path,
     passphrase: &NewPassphraseArgs,

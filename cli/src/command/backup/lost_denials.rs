@@ -1,4 +1,4 @@
-//! The time after the copy that a cluster goes on from: what was denied in it, and what of that is denied again.
+//! Reports and reapplies the denials made after the state from which a cluster is restored.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -50,12 +50,12 @@ fn kinds() -> impl clap::builder::TypedValueParser<Value = DenialKind> {
     names.try_map(|name| name.parse::<DenialKind>())
 }
 
-/// Denials of one kind that are treated alike.
+/// Denials of one kind that are handled the same way.
 #[derive(Serialize)]
 struct DenialGroup {
     kind: &'static str,
     count: usize,
-    /// `None` without a copy of the audit log, like `last`.
+    /// Like `last`, `None` without a copy of the audit log.
     first: Option<String>,
     last: Option<String>,
     /// `yes`, `no` or `by hand`.
@@ -97,16 +97,15 @@ fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<DenialGroup> {
     DenialKind::ALL.into_iter().filter_map(of).collect()
 }
 
-/// Denials that are applied again.
+/// Marks denials that are reapplied.
 const YES: &str = "yes";
 
 impl LostDenialsArgs {
-    /// Whether everything is to stay as it is.
     pub fn is_dry_run(&self) -> bool {
         self.dry_run
     }
 
-    /// A dry run only warns of this refusal, so that its numbers can be seen while the cluster runs.
+    /// Returns the error, or only warns in a dry run so that the counts can be previewed while the cluster is running.
     pub fn refuse_unless_dry_run(&self, error: Failure) -> Result<(), Failure> {
         if !self.dry_run {
             return Err(error);
@@ -119,7 +118,8 @@ impl LostDenialsArgs {
         Ok(())
     }
 
-    /// Reads the copy of the log, if there is one. The first `known_leaf_count` leaves are there without it; `last_known_leaves` are some of them.
+    /// Reads the copy of the log, if given. The first `known_leaf_count` leaves are already known, and
+    /// `last_known_leaves` contains some of them.
     pub fn read_log_copy(
         &self,
         known_leaf_count: u64,
@@ -137,7 +137,7 @@ impl LostDenialsArgs {
         )?))
     }
 
-    /// The same beside a server that runs, whose log has `log_size` leaves.
+    /// Reads the copy of the log, comparing it with a running server whose log has `log_size` leaves.
     pub async fn read_log_copy_with_server(
         &self,
         channel: Channel,
@@ -158,7 +158,7 @@ impl LostDenialsArgs {
         move |kind, at| !self.skip.contains(&kind) || since.is_some_and(|since| at < since)
     }
 
-    /// Shows what a copy tells, by kind. Without a copy, shows what happens to the cluster's `api_key_count` API keys.
+    /// Summarizes the denials in the copy by kind. Without a copy, shows what will happen to the cluster's API keys.
     pub fn print_summary(
         &self,
         lost_period: Option<&LostPeriod>,
@@ -170,7 +170,7 @@ impl LostDenialsArgs {
         };
         let wants = self.wants(context.now());
         let mut rows = groups(&told.denials(&wants)?, YES);
-        // A denial that cannot be read no longer matters, now that its kind is left out.
+        // An unreadable denial does not matter if its kind is skipped.
         let skipped = told.denials(|kind, at| !wants(kind, at));
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
         context.output.print_list(&rows, "denials after that")
@@ -203,7 +203,7 @@ impl LostDenialsArgs {
         context.output.print_list(&rows, "API keys to revoke")
     }
 
-    /// The denials to repeat; prints what is lost. Without a copy these are all API keys of `api_key_ids`.
+    /// Returns the denials to reapply and prints what is lost. Without a copy of the log, revokes all of `api_key_ids`.
     pub fn denials_to_repeat(
         &self,
         lost_period: Option<&LostPeriod>,
@@ -271,7 +271,7 @@ impl From<LogCopyError> for Failure {
     }
 }
 
-/// What a person has to do about denials that the log says too little of, one line for each sort.
+/// Lists the manual steps for denials that the log records in too little detail, one line per action.
 pub fn manual_steps(denials: &[LostDenial]) -> Vec<String> {
     let mut by_action = BTreeMap::<&str, Vec<&str>>::new();
     for denial in denials {

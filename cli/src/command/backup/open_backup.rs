@@ -1,4 +1,4 @@
-//! Opening a backup, and showing what it contains.
+//! Opens a backup and prints its contents.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub struct BackupFileArgs {
     pin: Option<TrustDomainKeyPin>,
 }
 
-/// Reads a pin as people paste it.
+/// Parses a pin from 64 hexadecimal digits.
 pub fn parse_pin(text: &str) -> Result<TrustDomainKeyPin, String> {
     let mut pin = [0; 32];
     let decoded = hex::decode_to_slice(text, &mut pin);
@@ -41,17 +41,16 @@ pub fn parse_pin(text: &str) -> Result<TrustDomainKeyPin, String> {
         .map_err(|_| "it is not 64 hexadecimal digits".to_owned())
 }
 
-/// A backup with the keys that may open it. Their file is read once: it may be a pipe.
+/// A backup and its candidate decryption keys. The key file may be a pipe, so it is read only once.
 pub struct EncryptedBackup<'a> {
     file: PathBuf,
     keys: Vec<AgeIdentity>,
-    /// What has to have sealed it, if somebody said so.
+    /// Pin of the key that must have sealed the backup, if given.
     pub pin: Option<TrustDomainKeyPin>,
     context: &'a Context,
 }
 
 impl BackupFileArgs {
-    /// Reads the keys.
     pub fn load_keys(self, context: &Context) -> Result<EncryptedBackup<'_>, Failure> {
         let keys = self.keys(context)?;
         Ok(EncryptedBackup {
@@ -78,13 +77,13 @@ impl BackupFileArgs {
 }
 
 impl EncryptedBackup<'_> {
-    /// The decrypted content, from its beginning.
+    /// Returns a reader of the decrypted content, from the start.
     pub fn open(&self) -> Result<Decryptor<Box<dyn Read + Send>>, BackupContentError> {
         let input = self.context.host.disk.open_read(&self.file)?;
         Ok(Decryptor::new(input, &self.keys)?)
     }
 
-    /// Refuses a pipe, which can be read only once.
+    /// Rejects a pipe, which can be read only once.
     pub fn check_rereadable(&self) -> Result<(), Failure> {
         let disk = &self.context.host.disk;
         if disk.is_file(&self.file) || !disk.exists(&self.file).unwrap_or(false) {
@@ -98,7 +97,7 @@ impl EncryptedBackup<'_> {
             .with_next_step("save the backup as a file, and name that"))
     }
 
-    /// Reads all of it.
+    /// Reads and verifies the entire backup.
     pub async fn verify(&self) -> Result<ExaminedBackup, Failure> {
         let failed = |error: &BackupContentError| {
             let what = format!("{} cannot be used as a backup", self.file.display());
@@ -106,7 +105,7 @@ impl EncryptedBackup<'_> {
                 .with_cause(error)
                 .with_next_step("use another copy of the file, or the key that belongs to it")
         };
-        // Says which file is missing or cannot be read.
+        // Open through the context so that errors name the file.
         let input = self.context.open(&self.file)?;
         let input = Decryptor::new(input, &self.keys);
         let mut input = input.map_err(|error| failed(&error.into()))?;
@@ -127,7 +126,6 @@ struct VerifiedDocument {
     trust_domain_key_pin: String,
 }
 
-/// Prints what a backup contains.
 pub fn print_verified(verified: &VerifiedBackup, context: &Context) -> Result<(), Failure> {
     let (head, state) = (&verified.head, &verified.state);
     let document = VerifiedDocument {

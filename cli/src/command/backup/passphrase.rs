@@ -1,4 +1,4 @@
-//! The passphrase of a key for backups: out of a file, or typed at a terminal that does not show it.
+//! Reads the passphrase of a backup key from a file, or from the terminal with echo disabled.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::hidden_input::prompt_hidden;
 
-/// Longest passphrase in bytes.
+/// Maximum passphrase length in bytes.
 const LENGTH_MAX: usize = 1024;
 
 /// The source of a key's passphrase.
@@ -34,7 +34,7 @@ pub struct NewPassphraseArgs {
 }
 
 impl PassphraseFileArgs {
-    /// The content of a key's file that has a passphrase.
+    /// Decrypts a passphrase-protected key file.
     pub fn decrypt_key_file(
         &self,
         key_path: &Path,
@@ -57,7 +57,7 @@ impl PassphraseFileArgs {
 }
 
 impl NewPassphraseArgs {
-    /// The passphrase, if one is wanted.
+    /// Reads the new passphrase, if one was requested.
     pub fn read(&self, context: &Context) -> Result<Option<Zeroizing<String>>, Failure> {
         if let Some(file) = &self.passphrase_file {
             return read(file, context).map(Some);
@@ -73,7 +73,7 @@ impl NewPassphraseArgs {
     }
 }
 
-/// The first line of a file.
+/// Reads the first line of a file.
 fn read(file: &Path, context: &Context) -> Result<Zeroizing<String>, Failure> {
     let text = Zeroizing::new(context.read_text(file)?);
     let line = text.lines().next().unwrap_or_default();
@@ -92,7 +92,7 @@ fn unusable(why: &str) -> Failure {
         .with_next_step("type it at a terminal, or name a file that has it in the first line with --passphrase-file")
 }
 
-/// Asks at the terminal.
+/// Prompts on the terminal.
 fn ask(what: &str) -> Result<Zeroizing<String>, Failure> {
     if !io::stdin().is_terminal() {
         return Err(unusable(

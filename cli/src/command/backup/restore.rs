@@ -1,4 +1,4 @@
-//! `mintmark backup restore`: the cluster goes on from a backup.
+//! `mintmark backup restore`: restores the cluster from a backup.
 
 use std::path::{Path, PathBuf};
 
@@ -35,7 +35,6 @@ pub struct RestoreArgs {
     force: bool,
 }
 
-/// Runs `mintmark backup restore`.
 pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let (path, lost) = (args.config, args.lost);
     let config = load_stopped_server_config(&path, context)?;
@@ -57,7 +56,8 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
     warn_of_later_authority(state, told.as_ref());
-    // Operators delete their data after a dry run, so every check that needs no empty directory comes before this.
+    // Operators delete their data after a dry run, so run every check that does not need an empty directory before this
+    // point.
     if lost.is_dry_run() {
         return lost.print_summary(told.as_ref(), api_key_ids(state).len(), context);
     }
@@ -75,13 +75,12 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     print_report(&report, &path, context)
 }
 
-/// The API keys that a state has.
 pub fn api_key_ids(state: &State) -> Vec<String> {
     state.api_keys().map(|key| key.id.to_string()).collect()
 }
 
-/// Refuses a backup unless something that did not come with it shows whose it is: whoever knows the public key of the
-/// backups can make one of a cluster of their own.
+/// Rejects a backup unless independent evidence shows which cluster it is from. Anyone who knows the backup public key
+/// can encrypt a backup of their own cluster.
 fn check_origin(
     verified: &VerifiedBackup,
     config: &Config,
@@ -115,7 +114,7 @@ fn check_origin(
         )))
 }
 
-/// Says if agents may have SVIDs that the restored cluster cannot verify.
+/// Warns if agents may hold SVIDs that the restored cluster cannot verify.
 fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) {
     let later = lost_period.and_then(|told| told.last_activated_authority.as_ref());
     if let Some(later) = later.filter(|later| state.authority(&later.id).is_none()) {
@@ -127,7 +126,6 @@ fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) {
     }
 }
 
-/// Reads the configuration of a server that does not run.
 pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Config, Failure> {
     let loaded = ca_server::app::load_file(&context.host, path);
     let config = loaded.map_err(|error| {
@@ -136,7 +134,7 @@ pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Conf
     add_systemd_credential(config, context)
 }
 
-/// Refuses while another server of the cluster runs and knows as much.
+/// Fails if another server of the cluster is running and is at least as up to date.
 pub async fn check_no_server_runs(
     context: &Context,
     state: &State,
@@ -164,7 +162,6 @@ pub async fn check_no_server_runs(
         .with_next_step("let a new server join instead: `mintmark token server`. To give up that server, stop it first"))
 }
 
-/// A restore that did not happen.
 pub fn restore_failure(error: &RestoreError) -> Failure {
     Failure::new("MM-3555", Exit::Failure, "the cluster is not restored").with_cause(error)
 }

@@ -1,4 +1,4 @@
-//! The audit log of a server, leaf by leaf, to be compared with a copy.
+//! Reads a server's audit log leaf by leaf, for comparison with a copy.
 
 use std::collections::VecDeque;
 
@@ -11,10 +11,10 @@ use tonic::transport::Channel;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::failure::Failure;
 
-/// Leaves of one question.
+/// Number of leaves per request.
 const READ_AHEAD_LEAVES: u64 = 1_000;
 
-/// Leaves of a server, read ahead.
+/// A buffered reader of a server's leaves.
 pub struct ServerLeafReader {
     client: AuditClient<Channel>,
     log_size: u64,
@@ -22,7 +22,6 @@ pub struct ServerLeafReader {
 }
 
 impl ServerLeafReader {
-    /// The leaves of a log of this size.
     pub fn new(channel: Channel, log_size: u64) -> Self {
         Self {
             client: AuditClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
@@ -31,7 +30,7 @@ impl ServerLeafReader {
         }
     }
 
-    /// The leaf at an index; `None` beyond the end.
+    /// Returns the leaf at `index`, or `None` past the end of the log.
     pub async fn get(&mut self, index: u64) -> Result<Option<KnownLeaf>, Failure> {
         if index >= self.log_size {
             return Ok(None);

@@ -1,7 +1,7 @@
-//! Running a command and passing signals on.
+//! Runs a child command and forwards signals to it.
 //!
-//! Always: the command gets each signal once, whether it is from the terminal or from whoever runs the job; its exit code is
-//! ours.
+//! The child receives each signal exactly once, whether it comes from the terminal or a job runner. Its exit code
+//! becomes the exit code of this process.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -16,7 +16,7 @@ use crate::command::dev::exec::{exit_code, spawn_error};
 use crate::command::dev::interrupts::is_in_terminal_foreground;
 use crate::failure::Failure;
 
-/// Signals that people and job runners send to programs, and whether a terminal sends them to all of its foreground.
+/// Signals to forward, and whether a terminal already sends each to the whole foreground process group.
 const FORWARDED_SIGNALS: [(Signal, SignalKind, bool); 7] = [
     (Signal::SIGINT, SignalKind::interrupt(), true),
     (Signal::SIGQUIT, SignalKind::quit(), true),
@@ -27,13 +27,13 @@ const FORWARDED_SIGNALS: [(Signal, SignalKind, bool); 7] = [
     (Signal::SIGUSR2, SignalKind::user_defined2(), false),
 ];
 
-/// Runs the command to its end and returns its exit code; 128 + signal when a signal ended it.
+/// Runs the command and returns its exit code, or 128 + the signal number if it was killed.
 pub async fn run_child(
     mut command: Command,
     program: &str,
     disk: &dyn Disk,
 ) -> Result<u8, Failure> {
-    // Heard from here on, so that none is lost between the start and the first wait.
+    // Listen before spawning, so that no signal is lost before the first wait.
     let heard = FORWARDED_SIGNALS.iter();
     let mut heard: Vec<_> = heard
         .filter_map(|(name, kind, is_of_terminal)| {
@@ -58,7 +58,7 @@ pub async fn run_child(
             (name, is_of_terminal) = next => {
                 let is_told = is_of_terminal && is_in_terminal_foreground(disk);
                 if let Some(pid) = pid.filter(|_| !is_told) {
-                    // It may have ended by itself meanwhile.
+                    // The command may already have exited.
                     let _ = kill(Pid::from_raw(pid), name);
                 }
             }

@@ -1,9 +1,7 @@
-//! The files of an SVID that was got for a token.
+//! Writes the files of an SVID obtained by token exchange.
 //!
-//! Always: only this user can read the key and the tokens; certificate and key change together; what was made for one
-//! command goes when it ends.
-//!
-//! Not here: how files are replaced (`svid_files::file_set`).
+//! Only the current user can read the key and tokens. The certificate and key are replaced atomically
+//! (`svid_files::file_set`), and files created for a command are removed when it exits.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,15 +22,15 @@ use crate::svid_files::file_layout::{FileLayout, FileOptions};
 use crate::svid_files::file_set;
 use crate::workload_api::IdentityChoice;
 
-/// The file with the first token. Others have numbers from 2 on.
+/// File name of the first token. Further tokens are numbered from 2.
 const TOKEN_FILE: &str = "token";
 
-/// What the servers gave.
+/// The result of a token exchange.
 pub struct ExchangedSvid {
     pub spiffe_id: String,
-    /// When the certificate ends.
+    /// Expiry of the certificate.
     pub not_after: Timestamp,
-    /// When the first of certificate and tokens ends.
+    /// The earliest expiry of the certificate and the tokens.
     pub svid_or_token_expiry: Timestamp,
     identities: X509Update,
     tokens: Vec<String>,
@@ -74,7 +72,7 @@ impl ExchangedSvid {
     }
 }
 
-/// A folder with such files.
+/// A directory of SVID files.
 pub struct SvidFolder<'a> {
     path: PathBuf,
     is_temporary: bool,
@@ -82,7 +80,7 @@ pub struct SvidFolder<'a> {
 }
 
 impl<'a> SvidFolder<'a> {
-    /// A folder that stays.
+    /// Uses a directory that is kept after exit.
     pub fn at(path: PathBuf, context: &'a Context) -> Self {
         Self {
             path,
@@ -91,7 +89,7 @@ impl<'a> SvidFolder<'a> {
         }
     }
 
-    /// A new folder of this user's, in memory where the machine has a place for that.
+    /// Creates a private temporary directory, in memory if the system provides a runtime directory.
     pub fn temporary(context: &'a Context) -> Result<Self, Failure> {
         #[expect(
             clippy::disallowed_methods,
@@ -141,7 +139,7 @@ impl<'a> SvidFolder<'a> {
         Ok(paths)
     }
 
-    /// A command that finds the files.
+    /// Builds a command whose environment points to the files.
     pub fn command(&self, program: &str, arguments: &[String], svid: &ExchangedSvid) -> Command {
         let mut command = Command::new(program);
         let folder = std::path::absolute(&self.path).unwrap_or_else(|_| self.path.clone());
@@ -155,7 +153,7 @@ impl<'a> SvidFolder<'a> {
         command
     }
 
-    /// Removes everything that was made for one command.
+    /// Removes the files and the directory if they are temporary.
     pub fn remove_if_temporary(&self) -> Result<(), Failure> {
         if !self.is_temporary {
             return Ok(());
@@ -168,7 +166,7 @@ impl<'a> SvidFolder<'a> {
                 self.context.remove(&self.path.join(name))?;
             }
         }
-        // The command may have left something there, which is not ours to remove.
+        // The command may have left its own files here, which must not be removed.
         let _ = disk.remove_folder(&self.path);
         removed.map(drop)
     }

@@ -1,8 +1,6 @@
-//! Where a job has its token from.
+//! Obtains a job's platform token.
 //!
-//! Always: only what a platform set up for the job is asked; a token is in no error.
-//!
-//! Not here: what a token is good for.
+//! Only sources that the platform set up for the job are used, and tokens never appear in errors.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,33 +16,33 @@ use serde::Deserialize;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// Where GitHub Actions gives tokens, and the word that it wants for one.
+/// Variables with the GitHub Actions token endpoint and its credential.
 const GITHUB_URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const GITHUB_TOKEN_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
-/// What our guide calls the token in GitLab.
+/// Variable that the guide uses for the token in GitLab.
 const ID_TOKEN_VARIABLE: &str = "MINTMARK_ID_TOKEN";
-/// Where our guide mounts the token in Kubernetes.
+/// Path at which the guide mounts the token in Kubernetes.
 const MOUNTED_TOKEN_PATH: &str = "/var/run/secrets/mintmark/token";
-/// For GitHub's answer.
+/// Timeout for requests to GitHub.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const ANSWER_MAX: usize = 64 * 1024;
 
-/// Gives the value of a variable, if it has one.
+/// Looks up an environment variable.
 type ReadVariable<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Where the token is.
+/// A source of platform tokens.
 #[derive(Clone, PartialEq, Eq)]
 pub enum TokenSource {
-    /// A token that was given once.
+    /// A fixed token.
     Text(String),
-    /// A file that the platform keeps current.
+    /// A file that the platform keeps up to date.
     File(PathBuf),
-    /// GitHub Actions, which makes one for each request.
+    /// GitHub Actions, which issues a token per request.
     GitHub { url: String, request_token: String },
 }
 
 impl TokenSource {
-    /// The first place that has one.
+    /// Returns the first available source.
     pub fn find(file: Option<&Path>, audience: &str, context: &Context) -> Result<Self, Failure> {
         if let Some(path) = file {
             return match path.as_os_str() == "-" {
@@ -101,12 +99,12 @@ impl TokenSource {
         Err(Failure::new("MM-3671", Exit::NotFound, what).with_next_step(next))
     }
 
-    /// Whether it gives another token when this one is spent.
+    /// Returns true if the source can supply another token after this one is used.
     pub fn is_refreshable(&self) -> bool {
         !matches!(self, Self::Text(_))
     }
 
-    /// The token, a new one if there is any.
+    /// Returns a token, fetching a fresh one if the source supports it.
     pub async fn token(&self, context: &Context) -> Result<String, Failure> {
         match self {
             Self::Text(token) => Ok(token.clone()),
@@ -145,7 +143,7 @@ async fn request_github_token(
         return Err(failed(format!("it answers {}", answer.status())));
     }
     let answer = serde_json::from_slice::<Answer>(answer.body());
-    // What serde says may repeat a part of the token.
+    // The serde error could contain part of the token.
     let answer = answer.map_err(|_| failed("its answer has no token".to_owned()))?;
     Ok(answer.value)
 }

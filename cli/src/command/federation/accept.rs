@@ -1,7 +1,6 @@
-//! `mintmark federation accept`, and the line with which another trust domain asks for it.
+//! `mintmark federation accept`, and the formatting of invitations as such a command.
 //!
-//! Always: running the same line again does no harm; a bundle that is known already is given up only if the endpoint cannot be
-//! recognised by it.
+//! The command is safe to repeat. An existing bundle is replaced only if it fails to authenticate the endpoint.
 
 use std::path::PathBuf;
 
@@ -71,7 +70,7 @@ pub struct AcceptArgs {
     bundle: Option<PathBuf>,
 }
 
-/// The line for the other side.
+/// Formats the command for the other trust domain to run.
 pub fn format_accept_command(invitation: &Invitation) -> String {
     let endpoint = invitation.endpoint.clone().unwrap_or_default();
     let mut line = format!(
@@ -110,7 +109,7 @@ impl AcceptArgs {
         Ok(Some(BundleEndpoint { url, profile }))
     }
 
-    /// The bundle that the command line has, if any.
+    /// Returns the bundle given on the command line, if any.
     fn bundle(&self, context: &Context) -> Result<Option<Bundle>, Failure> {
         if let Some(path) = &self.bundle {
             let text = context.read_text(path)?;
@@ -140,7 +139,7 @@ fn parse_authority(text: &str) -> Result<BundleCertificate, String> {
     BundleCertificate::parse(&der).map_err(|error| error.to_string())
 }
 
-/// Federates, and fetches the bundle for the first time.
+/// Creates the federation and fetches its initial bundle.
 pub async fn run(args: &AcceptArgs, channel: Channel, context: &Context) -> Result<(), Failure> {
     let bundle = args.bundle(context)?;
     let Some(endpoint) = args.endpoint()? else {
@@ -158,7 +157,7 @@ pub async fn run(args: &AcceptArgs, channel: Channel, context: &Context) -> Resu
         }
     }
     if args.bundle.is_none() {
-        // The known bundle has more than the authorities of an invitation, such as the keys of JWT-SVIDs.
+        // Prefer the existing bundle, which has more than an invitation's authorities, such as JWT keys.
         update(&mut client, wanted.clone(), false, context).await?;
         let refreshed = refresh(&mut client, domain).await;
         if refreshed.is_ok() || bundle.is_none() {
@@ -182,7 +181,7 @@ async fn refresh(
     send_request(&operation, client.refresh_bundle(asked)).await
 }
 
-/// The status of the only item of a batch.
+/// Converts the status of a single-item batch to a result.
 fn only(status: Option<types::Status>) -> Result<(), Status> {
     match status {
         Some(status) if status.code == 0 => Ok(()),
@@ -191,7 +190,7 @@ fn only(status: Option<types::Status>) -> Result<(), Status> {
     }
 }
 
-/// Federates with a trust domain. The server's refusal is the inner result.
+/// Creates a federation relationship. A rejection by the server is returned as the inner error.
 pub async fn create(
     client: &mut TrustDomainClient<Channel>,
     relationship: types::FederationRelationship,
@@ -231,7 +230,7 @@ async fn update(
     updated.map_err(|refused| Failure::from_status(&operation, &refused))
 }
 
-/// Without an endpoint there is only the bundle, until an operator changes it.
+/// Sets a static bundle for a trust domain with no endpoint. It changes only when an operator replaces it.
 async fn set_bundle(
     args: &AcceptArgs,
     bundle: Option<Bundle>,
@@ -242,7 +241,7 @@ async fn set_bundle(
     put_bundle(bundle_to_spire(&bundle, None), channel, context).await
 }
 
-/// Sets the bundle of another trust domain.
+/// Sets the bundle of a federated trust domain.
 pub async fn put_bundle(
     bundle: types::Bundle,
     channel: Channel,

@@ -1,4 +1,4 @@
-//! Another trust domain, as it is printed.
+//! The output form of a federated trust domain.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::federation::v1 as wire;
@@ -6,11 +6,11 @@ use serde::Serialize;
 
 use crate::output::TableRow;
 
-/// What the servers know of another trust domain.
+/// The configuration and status of a federated trust domain.
 #[derive(Debug, Serialize)]
 pub struct FederatedDomainDocument {
     trust_domain: String,
-    /// `ok`, `failing` (the last bundle still counts), or `no bundle`.
+    /// `ok`, `failing` (the last bundle is still trusted) or `no bundle`.
     state: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
@@ -29,7 +29,7 @@ pub struct FederatedDomainDocument {
     failing_since: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     problem: String,
-    /// How many entries name it.
+    /// Number of entries that federate with it.
     entries: u64,
 }
 
@@ -64,7 +64,7 @@ impl FederatedDomainDocument {
         }
     }
 
-    /// Names and values for people.
+    /// Returns the labelled fields for human-readable output.
     pub fn fields(&self) -> Vec<(&'static str, String)> {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         let authorities = format!(

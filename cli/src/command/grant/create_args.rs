@@ -1,7 +1,7 @@
-//! What grants there are to be: from flags, or from a file.
+//! Builds the grants to create from flags or a file.
 //!
-//! Always: everything is read and checked before anything is sent; a grant for the same selectors, role and scope is
-//! changed and not made twice, so a file can be applied again, for instance to confirm a review.
+//! All input is parsed and validated before anything is sent. A grant with the same selectors, role and scope is
+//! updated rather than duplicated, so a file can be reapplied, for example to confirm a review.
 
 use std::path::PathBuf;
 
@@ -48,7 +48,7 @@ pub struct CreateArgs {
     file: Option<PathBuf>,
 }
 
-/// A grant as a file has it.
+/// A grant as written in a file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct GrantFileEntry {
@@ -68,7 +68,7 @@ struct File {
 }
 
 impl CreateArgs {
-    /// The grants that are asked for, each with an id of its own.
+    /// Returns the requested grants, each with a new ID.
     pub fn into_grants(self, context: &Context) -> Result<Vec<Grant>, Failure> {
         let (now, entropy) = (context.now(), &*context.host.entropy);
         let Some(path) = &self.file else {

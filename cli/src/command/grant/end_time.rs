@@ -1,4 +1,4 @@
-//! When something ends: `8h` or `90d` from now, or a date.
+//! Expiry times, written as a duration from now (`8h`, `90d`) or a date.
 
 use std::str::FromStr;
 
@@ -7,12 +7,11 @@ use serde::{Deserialize, Deserializer};
 
 use crate::command::entry::field_formats::{ExpiryArg, ExpiryTime};
 
-/// An end, as people write it. Unlike an entry's, it cannot be never.
+/// An expiry from user input. Unlike an entry's expiry, it cannot be "never".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndTime(ExpiryArg);
 
 impl EndTime {
-    /// The time that is meant.
     pub fn resolve(self, now: Timestamp) -> Timestamp {
         Timestamp::from_unix_secs(self.0.resolve(now).0)
     }

@@ -1,9 +1,7 @@
-//! A JWT-SVID in a file, for SDKs that read one.
+//! Writes a JWT-SVID to a file, for SDKs that read tokens from one.
 //!
-//! Always: the file is replaced in one step, and only its user can read it; it goes when the agent takes the identity back.
-//! While the agent is away, the last token stays.
-//!
-//! Not here: talking to the agent (`mintmark_workload_api`).
+//! The file is replaced atomically and is readable only by its owner. It is removed when the agent withdraws the
+//! identity, but kept while the agent is unavailable.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,17 +20,17 @@ use crate::failure::{Exit, Failure};
 use crate::output::RetryWarnings;
 use crate::workload_api::{self, workload_api_failure};
 
-/// What fails when the agent does.
+/// Operation name for errors from the agent.
 const FETCH_OPERATION: &str = "fetch a JWT-SVID";
-/// Pauses between attempts.
+/// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// For whom a token is, and whose.
+/// The audience and subject of a requested token.
 #[derive(Debug, Clone, Copy)]
 pub struct TokenRequest<'a> {
     pub audience: &'a [String],
-    /// The agent's first identity, if nothing else is said.
+    /// Defaults to the first identity returned by the agent.
     pub spiffe_id: Option<&'a SpiffeId>,
 }
 
@@ -46,7 +44,7 @@ impl TokenRequest<'_> {
         first.ok_or_else(|| Ok(ClientError::NoIdentity("the agent gave none".to_owned())))
     }
 
-    /// Writes a token once, and returns it with its end.
+    /// Writes a token once, and returns it with its expiry.
     pub async fn write(
         self,
         path: &Path,
@@ -58,7 +56,7 @@ impl TokenRequest<'_> {
         Ok((token, until))
     }
 
-    /// Keeps the file current until this process ends.
+    /// Keeps the file up to date until this process exits.
     pub async fn keep_file_updated(self, path: &Path, context: &Context) -> Result<(), Failure> {
         let (mut complaints, mut pauses) = (
             RetryWarnings::default(),
@@ -73,7 +71,7 @@ impl TokenRequest<'_> {
                         is_written = true;
                         complaints.reset();
                         pauses.reset();
-                        // The agent hands out tokens with at least half of their life ahead.
+                        // The agent returns tokens with at least half of their TTL remaining.
                         until
                             .since(context.now())
                             .checked_div(2)
@@ -91,7 +89,7 @@ impl TokenRequest<'_> {
                     let is_final = matches!(&error, Ok(error) if !error.is_retryable());
                     let failure = self.into_failure(error);
                     if is_withdrawn && is_written {
-                        // Nobody is to show what was taken back.
+                        // A withdrawn token must not be used.
                         context.remove(path)?;
                     } else if is_final && !is_withdrawn {
                         return Err(failure);
@@ -112,7 +110,7 @@ impl TokenRequest<'_> {
     }
 }
 
-/// Why there is no token. Who wants to act for a person needs that person, not another entry.
+/// Converts a fetch error. Acting for a user requires a delegation from that user, so a new entry would not help.
 pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) -> Failure {
     let is_person = spiffe_id.is_some_and(|id| id.operator().is_some());
     match error {
@@ -129,6 +127,6 @@ pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) ->
 fn write_token(token: &JwtToken, path: &Path, context: &Context) -> Result<Timestamp, Failure> {
     context.write(path, &token.token, MODE_SECRET)?;
     let until = UnverifiedJwtSvid::parse(&token.token).map(|content| content.expires_at);
-    // The agent's own client has read it before.
+    // The Workload API client has already parsed the token.
     Ok(until.unwrap_or_else(|_| context.now()))
 }

@@ -1,11 +1,11 @@
-//! Services outside, and what each is told.
+//! Setup instructions for each supported relying party.
 //!
-//! Always: the texts hold no secret; they trust one identity, and one audience.
+//! The instructions contain no secrets, and trust exactly one identity and one audience.
 
 use clap::ValueEnum;
 use mintmark_identity::spiffe_id::SpiffeId;
 
-/// Bytes of a subject that Google accepts.
+/// Maximum subject length in bytes that Google accepts.
 pub const GOOGLE_SUBJECT_BYTES_MAX: usize = 127;
 
 /// A service that can trust JWT-SVIDs.
@@ -29,7 +29,7 @@ pub enum RelyingParty {
     Anthropic,
 }
 
-/// What a service has to know.
+/// The token claims that a service must trust.
 #[derive(Debug, Clone, Copy)]
 pub struct OidcTrustParams<'a> {
     pub issuer: &'a str,
@@ -50,7 +50,7 @@ impl RelyingParty {
         Self::Anthropic,
     ];
 
-    /// As the command line calls it.
+    /// Returns the name used on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Aws => "aws",
@@ -64,7 +64,6 @@ impl RelyingParty {
         }
     }
 
-    /// The audience that its tokens have unless somebody says otherwise.
     pub const fn default_audience(self) -> Option<&'static str> {
         match self {
             Self::Aws => Some("sts.amazonaws.com"),
@@ -74,7 +73,7 @@ impl RelyingParty {
         }
     }
 
-    /// Whether it reads the keys at the issuer, over the internet.
+    /// Returns true if the service fetches keys from the issuer over the internet.
     pub const fn fetches_jwks(self) -> bool {
         matches!(
             self,
@@ -82,12 +81,12 @@ impl RelyingParty {
         )
     }
 
-    /// Whether it accepts no other signatures.
+    /// Returns true if the service accepts only RS256.
     pub const fn needs_rs256(self) -> bool {
         matches!(self, Self::Azure)
     }
 
-    /// What to paste there.
+    /// Renders the setup instructions.
     pub fn instructions(self, params: &OidcTrustParams<'_>) -> String {
         let template = match self {
             Self::Aws => AWS,
@@ -114,8 +113,8 @@ impl RelyingParty {
     }
 }
 
-/// What a service calls the role or client of a SPIFFE ID: `a-web` for the path `/a/web`. With only the last part of the
-/// path, setting up `/b/web` would replace the role of `/a/web`.
+/// Derives a role or client name from a SPIFFE ID: `a-web` for the path `/a/web`. Using only the last segment would let
+/// `/b/web` overwrite the role of `/a/web`.
 pub fn role_name(spiffe_id: &SpiffeId) -> String {
     let path = spiffe_id.path().trim_start_matches('/');
     path.replace('/', "-")

@@ -1,21 +1,20 @@
-//! Rules in Rego: what they deny, and what they have others approve.
+//! Evaluates Rego policies, which can deny an action or require approvals.
 //!
-//! Always: an error is an error, also in a part that would not have denied anything; nothing here can allow what is forbidden.
-//!
-//! Not here: bounds on time and memory, which the process has that runs this.
+//! Any evaluation error is reported, even in a rule that would not have denied anything, and a policy can never allow
+//! an otherwise forbidden action. The calling process enforces time and memory limits.
 
 use ca_server::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
 use regorus::{Engine, Value};
 use serde::de::DeserializeOwned;
 
-/// The package that a policy has.
+/// The package that a policy must declare.
 const PACKAGE: &str = "data.mintmark";
-/// A set of texts: why an action is refused.
+/// The rule that yields a set of denial reasons.
 const DENY: &str = "deny";
-/// A set of numbers: so many people have to approve it.
+/// The rule that yields a set of required approval counts.
 const APPROVALS: &str = "approvals";
 
-/// Judges each event.
+/// Evaluates the policy for each event.
 pub fn evaluate_policy(question: PolicyQuery) -> Vec<PolicyVerdict> {
     let PolicyQuery { policy, events } = question;
     let mut engine = load_policy(policy);
@@ -53,7 +52,7 @@ fn judge_event(engine: &mut Engine, event: &PolicyEvent) -> Result<PolicyVerdict
     let deny = read_rule::<Vec<String>>(engine, DENY)?;
     let approvals = read_rule::<Vec<u32>>(engine, APPROVALS)?;
     if deny.is_none() && approvals.is_none() {
-        // Otherwise a misspelt rule would look like a policy that has nothing against it.
+        // Otherwise a misspelled rule would silently allow everything.
         return Err(format!(
             "it has neither a rule `{DENY} contains …` nor `{APPROVALS} contains …`"
         ));
@@ -65,7 +64,7 @@ fn judge_event(engine: &mut Engine, event: &PolicyEvent) -> Result<PolicyVerdict
     })
 }
 
-/// The value of a rule, if the policy has it.
+/// Returns the value of a rule, if the policy defines it.
 fn read_rule<T: DeserializeOwned>(engine: &mut Engine, rule: &str) -> Result<Option<T>, String> {
     let found = engine.eval_query(format!("{PACKAGE}.{rule}"), false);
     let found = found.map_err(|error| error.to_string())?;

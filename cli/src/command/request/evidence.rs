@@ -1,7 +1,7 @@
-//! Approvals in one file, for somebody who never saw the cluster.
+//! Exports a request's approvals to a file that can be verified without the cluster.
 //!
-//! Always: the signatures are verified over the hash that the file's own bytes give, and the audit log says whose keys they
-//! are; so one changed byte fails, and whoever has the log's public key needs to believe nobody.
+//! Signatures are verified over a hash computed from the file's own contents, and the audit log binds each key to its
+//! operator. Changing any byte fails verification, and only the log's public key has to be trusted.
 
 use std::path::Path;
 
@@ -41,7 +41,7 @@ struct ExportedRequest {
     /// The encoded command.
     action: String,
     approvals: Vec<ExportedApproval>,
-    /// Public key of the log, to be compared with the one that the cluster's operators tell.
+    /// Public key of the log, to be compared with the one obtained from the cluster's operators.
     log_key: String,
 }
 
@@ -51,16 +51,15 @@ struct ExportedApproval {
     operator: String,
     public_key: String,
     signature: String,
-    /// Of an authenticator: what its signature is over.
+    /// The data that an authenticator signed, if one was used.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     authenticator_data: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     client_data: String,
-    /// That the log has the approval: C2SP tlog-proof.
+    /// A C2SP tlog-proof that the approval is in the log.
     proof: String,
 }
 
-/// Runs `request export`.
 pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
     let found = get_request(id, context).await?;
     let (request, cluster) = (
@@ -104,7 +103,6 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
     context.output.print_raw(&(text + "\n"))
 }
 
-/// Runs `request verify`.
 pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), Failure> {
     let text = context.read_text(file)?;
     let altered = |why: String| {
@@ -113,7 +111,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     };
     let exported: ExportedRequest =
         serde_json::from_str(&text).map_err(|error| altered(error.to_string()))?;
-    // Another spelling of the same data is a change too. Mail may have changed the ends of lines.
+    // Reject non-canonical encodings, but ignore line endings, which email may change.
     let written = serde_json::to_string_pretty(&exported);
     if !written.is_ok_and(|written| written.lines().eq(text.lines())) {
         return Err(altered("its text was formatted or edited".to_owned()));
@@ -204,7 +202,7 @@ impl ExportedRequest {
     }
 }
 
-/// Accepts only lower case, so that bytes have one spelling.
+/// Decodes lowercase hexadecimal only, so that the encoding is canonical.
 fn decode_hex(text: &str) -> Result<Vec<u8>, String> {
     if text.bytes().any(|digit| digit.is_ascii_uppercase()) {
         return Err("hexadecimal digits must be in lower case".to_owned());
@@ -213,7 +211,8 @@ fn decode_hex(text: &str) -> Result<Vec<u8>, String> {
 }
 
 impl ExportedApproval {
-    /// Whether the key signed the action: itself, or as an authenticator does, which signs what the browser says as well.
+    /// Verifies the signature over the action, made either directly or as a WebAuthn assertion that also covers the
+    /// client data.
     fn verify_signature(
         &self,
         key: &[u8],
@@ -233,7 +232,7 @@ impl ExportedApproval {
         verified.map(drop).map_err(|e| wrong(&e))
     }
 
-    /// The leaf by which the log shows whose key it is.
+    /// Verifies the proof and returns the leaf that binds the key to its operator.
     fn leaf(&self, verifier: &NoteVerifier) -> Result<Leaf, String> {
         let proof = self.proof.replace("\r\n", "\n").parse::<OfflineProof>();
         let proof = proof.map_err(|error| format!("the proof cannot be read: {error}"))?;

@@ -1,8 +1,7 @@
-//! Who asked for a critical action: what approvers read about them, and what they are told themselves.
+//! Identifies the requester to approvers, and advises requesters who try to approve their own request.
 //!
-//! Always: a name stands beside the SPIFFE ID, never instead of it. Approvers sign the ID; the name is only what the servers say.
-//!
-//! Not here: what was asked for.
+//! A name is shown next to the SPIFFE ID, never instead of it. Approvers sign the ID, whereas the name is only reported
+//! by the servers.
 
 use ca_server::code;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -15,7 +14,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::to_one_line;
 
-/// The SPIFFE ID of whoever asked, with the name that the identity provider gave, if the servers tell it.
+/// Formats the requester's SPIFFE ID, with their name from the identity provider if available.
 pub async fn describe_requester(request: &ActionRequest, context: &Context) -> String {
     let id = &request.requester;
     match find_name(id, context).await {
@@ -24,7 +23,7 @@ pub async fn describe_requester(request: &ActionRequest, context: &Context) -> S
     }
 }
 
-/// Without a name, people can still approve, so no error matters here.
+/// Looks up the name, ignoring errors because approval does not depend on it.
 async fn find_name(requester: &str, context: &Context) -> Option<String> {
     let id = SpiffeId::parse(requester).ok()?.operator()?.to_string();
     let channel = context.args.connect_server(&context.host).await.ok()?;
@@ -35,7 +34,7 @@ async fn find_name(requester: &str, context: &Context) -> Option<String> {
     (!name.is_empty()).then(|| to_one_line(&name))
 }
 
-/// Tells people who cannot approve their own request what to do. Another role would not help them.
+/// Explains what to do after a denied self-approval, where a different role would not help.
 pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Failure {
     if !failure.reason().contains(&code::OUT_OF_ROLE.to_string()) {
         return failure;

@@ -1,9 +1,7 @@
-//! Secrets of OpenBao or Vault, which trusts the identity of this process.
+//! Reads secrets from an OpenBao or Vault server that trusts this process's identity (`mintmark oidc setup openbao`).
 //!
-//! Always: this process logs in with a JWT-SVID and needs no other secret; what it was given is renewed while the command runs,
-//! and revoked when it ends. What the server answers is never repeated, except its errors.
-//!
-//! Not here: telling the server whom to trust (`mintmark oidc setup openbao`).
+//! The process logs in with a JWT-SVID and needs no other credential. Its leases are renewed while the command runs and
+//! revoked when it exits. Responses are never printed, apart from their error messages.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,12 +28,11 @@ use crate::failure::{Exit, Failure};
 use crate::output::{RetryWarnings, print_note};
 use crate::workload_api::{self, workload_api_failure};
 
-/// For one request, from connecting to the last byte.
+/// Timeout per request, from connecting to the last byte.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 const ANSWER_MAX: usize = 1024 * 1024;
-/// The header for the token of a session, in OpenBao and in Vault.
+/// The session token header in both OpenBao and Vault.
 const TOKEN_HEADER: &str = "x-vault-token";
-/// The shortest pause between renewals.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags for connecting to OpenBao or Vault.
@@ -59,7 +56,7 @@ pub struct OpenBaoArgs {
     bao_audience: String,
 }
 
-/// The answer to a login, or to the renewal of one.
+/// The response to a login or token renewal.
 #[derive(Deserialize)]
 struct LoginAnswer {
     auth: Login,
@@ -74,7 +71,7 @@ struct Login {
     renewable: bool,
 }
 
-/// What lies at a path.
+/// The response to reading a path.
 #[derive(Deserialize)]
 struct SecretResponse {
     #[serde(default)]
@@ -87,7 +84,7 @@ struct SecretResponse {
 }
 
 impl SecretResponse {
-    /// A field, also of the engine that keeps versions: that one puts what was stored into `data`, beside `metadata`.
+    /// Returns a field. The versioned KV engine nests the stored fields under `data`, next to `metadata`.
     fn field(&self, name: &str) -> Option<SecretBytes> {
         let stored = match (self.data.get("data"), self.data.get("metadata")) {
             (Some(Value::Object(stored)), Some(_)) => stored,
@@ -102,22 +99,22 @@ impl SecretResponse {
     }
 }
 
-/// Something that ends unless it is renewed.
+/// A lease that expires unless renewed.
 #[derive(Debug, Clone)]
 struct Lease {
-    /// Empty: the session itself.
+    /// Empty for the session token itself.
     id: String,
-    /// For messages.
+    /// Description for messages.
     what: String,
     left: Duration,
 }
 
-/// A session with a server.
+/// An authenticated session with a server.
 pub struct OpenBaoSession {
     server: OpenBaoServer,
     token: HeaderValue,
     leases: Vec<Lease>,
-    /// By path. Credentials that are made for each request belong together.
+    /// Responses by path, cached so that all fields of a dynamic credential come from the same request.
     read: BTreeMap<String, SecretResponse>,
 }
 
@@ -164,7 +161,7 @@ impl OpenBaoSession {
         })
     }
 
-    /// A field of what lies at a path.
+    /// Reads a field of the secret at `path`.
     pub async fn read(&mut self, path: &str, field: &str) -> Result<SecretBytes, Failure> {
         let operation = format!("read {path}");
         if !self.read.contains_key(path) {
@@ -191,7 +188,7 @@ impl OpenBaoSession {
         })
     }
 
-    /// Renews the login and what was read, before they end.
+    /// Renews the session token and all leases before they expire.
     pub async fn renew_leases(&self) -> Infallible {
         join_all(self.leases.iter().map(|lease| self.keep_lease(lease))).await;
         std::future::pending().await
@@ -248,7 +245,7 @@ impl OpenBaoSession {
         Ok(Duration::from_secs(seconds))
     }
 
-    /// Ends the session, and with it all credentials that were made in it.
+    /// Revokes the session token, and with it all credentials created in the session.
     pub async fn log_out(self) {
         let (path, nothing) = ("auth/token/revoke-self", json!({}));
         let answer = self
@@ -261,7 +258,7 @@ impl OpenBaoSession {
     }
 }
 
-/// A request that did not do what it should: whether the server said no, and why.
+/// A failed request, with its exit code and reason.
 struct RequestFailure {
     exit: Exit,
     reason: String,
@@ -350,7 +347,7 @@ impl OpenBaoServer {
     }
 }
 
-/// What the server says is wrong.
+/// Extracts the error messages from a response.
 fn errors(answer: &Response<Bytes>) -> String {
     #[derive(Deserialize)]
     struct ErrorAnswer {
@@ -359,7 +356,7 @@ fn errors(answer: &Response<Bytes>) -> String {
     }
     let said = serde_json::from_slice::<ErrorAnswer>(answer.body());
     let said = said.map(|said| said.errors).unwrap_or_default();
-    // Several errors make a list below a heading that counts them.
+    // Multiple errors are formatted as a list under a heading with their count.
     let lines = said.iter().flat_map(|error| error.lines());
     let lines = lines.map(|line| line.trim().trim_start_matches("* "));
     let reasons = lines.filter(|line| !line.is_empty() && !line.ends_with("occurred:"));
@@ -370,7 +367,7 @@ fn errors(answer: &Response<Bytes>) -> String {
     }
 }
 
-/// Reads an answer. What serde says of a wrong one may repeat a part of a secret.
+/// Parses a response, discarding serde's error because it could contain part of a secret.
 fn parse<T: for<'de> Deserialize<'de>>(
     answer: &Response<Bytes>,
     operation: &str,

@@ -1,7 +1,7 @@
-//! Secrets in files that lie in memory.
+//! Stores secrets in files on an in-memory file system.
 //!
-//! Always: only this user can read them; each is replaced in one step; one whose secret was taken back goes at once, and all go
-//! with the command.
+//! The files are readable only by the current user and are replaced atomically. A file is removed as soon as its secret
+//! is withdrawn, and all are removed when the command exits.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -19,13 +19,13 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, write_error};
 use crate::output::RetryWarnings;
 
-/// Where Linux has a file system in memory for everybody.
+/// Linux's in-memory file system shared by all users.
 const SHARED_MEMORY: &str = "/dev/shm";
-/// Pauses between attempts.
+/// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// The files of one command.
+/// The secret files of one command.
 pub struct SecretFiles<'a> {
     context: &'a Context,
     folder: Option<PathBuf>,
@@ -34,7 +34,7 @@ pub struct SecretFiles<'a> {
 
 struct SecretFile {
     path: PathBuf,
-    /// `None`: it stays as it is.
+    /// `None` if the value is never updated.
     stream: Option<WorkloadSecretStream>,
 }
 
@@ -47,7 +47,7 @@ impl<'a> SecretFiles<'a> {
         }
     }
 
-    /// Writes a value to a new file with this name, and returns its path.
+    /// Writes a value to a new file with this name and returns its path.
     pub fn add(
         &mut self,
         name: &str,
@@ -67,7 +67,7 @@ impl<'a> SecretFiles<'a> {
         Ok(path)
     }
 
-    /// Replaces files when their secrets get other values.
+    /// Updates the files when their secrets change.
     pub async fn keep_updated(&mut self) -> Infallible {
         let context = self.context;
         let files = self.files.iter_mut();
@@ -75,13 +75,13 @@ impl<'a> SecretFiles<'a> {
         std::future::pending().await
     }
 
-    /// Removes everything.
+    /// Removes the files and their directory.
     pub fn remove(&self) -> Result<(), Failure> {
         for file in &self.files {
             self.context.remove(&file.path)?;
         }
         if let Some(folder) = &self.folder {
-            // The command may have left something there, which is not ours to remove.
+            // The command may have left its own files here, which must not be removed.
             let _ = self.context.host.disk.remove_folder(folder);
         }
         Ok(())
@@ -106,7 +106,7 @@ impl SecretFile {
             };
             let mut then = "trying again; the file stays as it is";
             if failure.exit() == Exit::Denied {
-                // Nobody is to use what was taken back. If it cannot be removed, the next attempt says so.
+                // A withdrawn secret must not be used. If removal fails, the next attempt reports it.
                 let _ = context.remove(&self.path);
                 then = "the file is gone; trying again";
             }
@@ -129,7 +129,7 @@ fn write(path: &Path, value: &SecretBytes, context: &Context) -> Result<(), Fail
     context.write_with_owner(None, path, value.expose(), MODE_SECRET)
 }
 
-/// A new folder of this user's in memory.
+/// Creates a private directory on an in-memory file system.
 fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
     #[expect(
         clippy::disallowed_methods,

@@ -1,4 +1,4 @@
-//! Secrets that the cluster keeps, from the agent of this machine.
+//! Fetches cluster secrets from the local agent.
 
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::workload_secret::SecretName;
@@ -17,7 +17,7 @@ use crate::error_index::find_error_code;
 use crate::failure::{Exit, Failure};
 use crate::workload_api::{endpoint, workload_api_failure};
 
-/// The values of one secret, the present one first.
+/// The values of one secret, starting with the current one.
 pub struct WorkloadSecretStream {
     pub name: SecretName,
     values: Streaming<WatchSecretResponse>,
@@ -49,7 +49,7 @@ impl WorkloadSecretStream {
         Ok(Self { name, values })
     }
 
-    /// The next value, as soon as there is one.
+    /// Waits for the next value.
     pub async fn next(&mut self) -> Result<SecretBytes, Failure> {
         let next = self.values.message().await;
         match next.map_err(|status| refused(&self.name, status))? {
@@ -65,7 +65,7 @@ impl WorkloadSecretStream {
 fn refused(name: &SecretName, status: Status) -> Failure {
     if status.code() == Code::PermissionDenied {
         let what = format!("this process may not have the secret {name}");
-        // What the agent advises is for Envoy, which names secrets in another way.
+        // The agent's advice is meant for Envoy, which names secrets differently.
         let why = match find_error_code(status.message()) {
             Some("MM-2010") => "none of its entries has a secret of this name",
             _ => status.message(),

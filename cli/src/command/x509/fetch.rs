@@ -1,4 +1,4 @@
-//! `x509 fetch`: the SVIDs of this process, verified before they are shown or written.
+//! `x509 fetch`: fetches this process's SVIDs, and verifies them before printing or writing them.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ use crate::svid_files::reload::ReloadAction;
 use crate::svid_files::svid_file_updater::{ExportTarget, FETCH_OPERATION_NAME, SvidFileUpdater};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
-/// A fetched SVID, as it is printed.
+/// The output form of a fetched SVID.
 #[derive(Debug, Serialize)]
 struct FetchedSvidDocument {
     #[serde(flatten)]
@@ -73,7 +73,6 @@ impl FetchArgs {
     }
 }
 
-/// Runs `x509 fetch`.
 pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
     let layout = args.layout();
     if args.watch {
@@ -100,12 +99,12 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
         };
     }
     let mut client = workload_client(context).await?;
-    // An agent that has an identity to issue first, and cannot, says nothing.
+    // The agent does not respond while it is unable to issue a pending identity.
     let update = tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(client.fetch_x509()))
         .await
         .unwrap_or(Err(ClientError::Timeout(REQUEST_TIMEOUT)))
         .map_err(|e| workload_api_failure(FETCH_OPERATION_NAME, &e))?;
-    // Verified before anything is written.
+    // Verify before writing anything.
     let mut documents = documents(&update, &layout, &[], context)?;
     if let Some(directory) = &args.write {
         let files = layout.files(&update, context)?;
@@ -115,7 +114,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
     print_certificates(&documents, FetchedSvidDocument::fields, context)
 }
 
-/// The identities of this process, kept current.
+/// Starts a source that keeps this process's identities up to date.
 pub fn x509_source(context: &Context) -> Result<X509Source, Failure> {
     Ok(X509Source::spawn(Settings {
         clock: context.host.clock.clone(),
@@ -124,7 +123,7 @@ pub fn x509_source(context: &Context) -> Result<X509Source, Failure> {
     }))
 }
 
-/// Shows each update until the agent refuses for good. Reconnecting is the source's affair.
+/// Prints each update until the agent returns a permanent error. The source handles reconnection.
 async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
     let source = x509_source(context)?;
     let mut events = source.watch();
@@ -133,7 +132,7 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
         match event {
             Event::Value(update) => {
                 let update = update.to_update();
-                // The identity that was asked for may still come. One that fails its checks ends the command.
+                // The requested identity may still arrive. One that fails verification ends the command.
                 if let Err(missing) = layout.selected_identities(&update) {
                     complaints.warn_once(&missing, "waiting for it");
                 } else {
@@ -157,14 +156,13 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// An SVID that was printed.
 struct PrintedSvid {
     spiffe_id: String,
     line: String,
 }
 
-/// Prints the SVIDs that are not among those printed last, since with one of them the agent sends them all again, and says
-/// which identities are gone: others may take their files.
+/// Prints only new SVIDs, since the agent resends all of them with each update. Also reports removed identities, whose
+/// files may be reused by others.
 fn stream(
     documents: Vec<FetchedSvidDocument>,
     printed: &mut Vec<PrintedSvid>,
@@ -190,7 +188,7 @@ fn stream(
     Ok(())
 }
 
-/// Verifies the identities that were asked for, and says where their files are.
+/// Verifies the selected identities and adds their file paths.
 fn documents(
     update: &X509Update,
     layout: &FileLayout,
@@ -207,14 +205,14 @@ fn documents(
     Ok(documents)
 }
 
-/// Key, certificate and bundle of one identity follow each other.
+/// Assigns paths to identities. Each has three consecutive paths: key, certificate and bundle.
 fn name_files(documents: &mut [FetchedSvidDocument], paths: &[String]) {
     for (document, files) in documents.iter_mut().zip(paths.chunks(3)) {
         document.files = files.to_vec();
     }
 }
 
-/// The checks of a relying party, and that the agent's words, the certificate and the key agree.
+/// Verifies the SVID as a relying party would, and checks that the agent's metadata, the certificate and the key agree.
 fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvidDocument, Failure> {
     let chain: Vec<CertificateDer<'_>> = identity
         .chain

@@ -1,4 +1,4 @@
-//! `x509 inspect`: what is in certificates.
+//! `x509 inspect`: prints the contents of certificates.
 
 use std::path::Path;
 
@@ -16,10 +16,10 @@ use super::print_certificates;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// What a certificate in DER begins with, and no PEM text does.
+/// First byte of a DER certificate, which distinguishes it from PEM.
 const DER_SEQUENCE: u8 = 0x30;
 
-/// A certificate, as it is printed.
+/// The output form of a certificate.
 #[derive(Debug, Serialize)]
 struct CertificateDocument {
     position: usize,
@@ -44,7 +44,6 @@ struct HybridDocument {
     alternative_signature_bytes: usize,
 }
 
-/// Runs `x509 inspect`.
 pub fn run(file: &Path, context: &Context) -> Result<(), Failure> {
     let chain = read_certificates(file, context)?;
     let mut documents = Vec::with_capacity(chain.len());
@@ -123,7 +122,6 @@ impl CertificateDocument {
     }
 }
 
-/// Reads certificates from a file.
 pub fn read_certificates(
     file: &Path,
     context: &Context,
@@ -131,7 +129,7 @@ pub fn read_certificates(
     parse_certificates(file, context.read(file)?)
 }
 
-/// The certificates in the content of a file.
+/// Parses PEM certificates or a single DER certificate.
 pub fn parse_certificates(
     file: &Path,
     bytes: Vec<u8>,
@@ -156,7 +154,7 @@ pub fn parse_certificates(
     }
 }
 
-/// The trust domain that the leaf of a chain names; which bundle has to verify it.
+/// Returns the trust domain in the leaf certificate, which selects the bundle for verification.
 pub fn trust_domain_of_chain(chain: &[CertificateDer<'_>]) -> Result<TrustDomain, Failure> {
     let unknown = |why: String| {
         Failure::new(

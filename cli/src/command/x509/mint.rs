@@ -1,4 +1,4 @@
-//! `x509 mint`: an administrator's SVID. The key is made here and never leaves this process.
+//! `x509 mint`: mints an SVID as an administrator. The private key is generated locally and never sent to the server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::duration::Seconds;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// How much less a lifetime may be than was asked for, because the request took a moment.
+/// How much shorter than requested a TTL may be without a warning, to allow for request latency.
 const TTL_TOLERANCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize)]
@@ -32,7 +32,6 @@ struct MintedDocument {
     bundle_pem: String,
 }
 
-/// Runs `x509 mint`.
 pub async fn run(
     id: &str,
     dns_names: Vec<String>,
@@ -40,7 +39,7 @@ pub async fn run(
     output_dir: Option<&Path>,
     context: &Context,
 ) -> Result<(), Failure> {
-    // Parsed for its error message; the request carries the name in the CSR, as SPIRE's does.
+    // Parse only to report errors early. As in SPIRE, the request carries the ID in the CSR.
     spiffe_id_to_wire("--spiffe-id", id)?;
     let unusable = |e: &dyn std::error::Error| {
         Failure::new("MM-3425", Exit::Usage, "cannot make the signing request").with_cause(e)
@@ -66,7 +65,7 @@ pub async fn run(
     if let Some(ttl) = ttl {
         let wish = ttl.duration();
         let given = Timestamp::from_unix_secs(svid.expires_at).since(context.now());
-        // The request took a moment.
+        // Allow for request latency.
         if given + TTL_TOLERANCE < wish
             && let Some(policy) = lifetimes::fetch_ttl_policy(context).await
             && let Some(text) = lifetimes::shortened_ttl_warning(
@@ -92,7 +91,7 @@ pub async fn run(
             if context.output.is_machine_readable() {
                 return context.output.print_structured(&minted);
             }
-            // Blocks that begin their lines, as other programs want them; they pass over the rest.
+            // Start each PEM block on its own line, so that other tools find it and skip the rest.
             context.output.print_raw(&format!(
                 "spiffe id  {}\nuntil      {}\n\nsvid\n{}\nkey\n{}\nbundle\n{}",
                 minted.spiffe_id,

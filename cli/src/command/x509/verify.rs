@@ -1,4 +1,4 @@
-//! `x509 verify`, and the checks that `x509 fetch` makes of what it got.
+//! `x509 verify`, and the verification shared with `x509 fetch`.
 
 use std::path::Path;
 
@@ -14,29 +14,28 @@ use super::inspect;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// A verified SVID, as it is printed.
+/// The output form of a verified SVID.
 #[derive(Debug, Serialize)]
 pub struct VerifiedSvidDocument {
-    /// Always true: what does not verify is an error.
+    /// Always true, since a verification failure is an error.
     pub verified: bool,
     pub spiffe_id: String,
-    /// Serial number, hexadecimal.
+    /// Serial number in hexadecimal.
     pub serial: String,
-    /// Start of its life, RFC 3339.
+    /// Start of the validity period, in RFC 3339 format.
     pub not_before: String,
-    /// End of its life, RFC 3339.
+    /// End of the validity period, in RFC 3339 format.
     pub not_after: String,
-    /// Authority that signed it.
+    /// ID of the signing authority.
     pub authority_id: String,
-    /// Which signatures were checked.
+    /// The signatures that were verified.
     pub signatures: Vec<&'static str>,
-    /// Operator's label.
+    /// The entry's hint.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hint: String,
 }
 
 impl VerifiedSvidDocument {
-    /// From the verifier's own words.
     pub fn new(svid: &VerifiedX509Svid, hint: &str) -> Self {
         let mut signatures = vec!["native"];
         if svid.hybrid {
@@ -54,7 +53,7 @@ impl VerifiedSvidDocument {
         }
     }
 
-    /// Names and values for people.
+    /// Returns the labelled fields for human-readable output.
     pub fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = vec![
             ("spiffe id", self.spiffe_id.clone()),
@@ -79,7 +78,6 @@ impl VerifiedSvidDocument {
     }
 }
 
-/// Runs `x509 verify`.
 pub fn run(
     file: &Path,
     bundle: &Path,
@@ -104,7 +102,7 @@ pub fn run(
     context.output.print_item(&document, &document.fields())
 }
 
-/// A bundle of one trust domain.
+/// Builds a bundle set that contains a single trust domain.
 pub fn single_bundle_set(
     trust_domain: &TrustDomain,
     anchors: &[CertificateDer<'_>],
