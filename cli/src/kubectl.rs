@@ -1,8 +1,6 @@
-//! `kubectl mintmark`: this program under the name `kubectl-mintmark`, for an installation in Kubernetes.
+//! `kubectl mintmark`: this binary invoked as `kubectl-mintmark`, for Kubernetes installations.
 //!
-//! Always: the commands do the same as those of `mintmark`, at the private sockets of the installation's own daemons.
-//!
-//! Not here: the commands.
+//! The commands behave like their `mintmark` counterparts, using the admin sockets of the installation's daemons.
 
 mod explain_pod;
 mod installation;
@@ -30,7 +28,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Output, OutputFormat};
 
-/// What the program is called when kubectl runs it.
+/// The binary's name when kubectl runs it.
 const PLUGIN: &str = "kubectl-mintmark";
 
 /// Manage pod identities and check the health of Mintmark in a Kubernetes cluster.
@@ -122,13 +120,13 @@ struct DoctorArgs {
     fail_on: Severity,
 }
 
-/// Whether kubectl has started this process.
+/// Returns true if the binary was invoked as the kubectl plugin.
 pub fn is_plugin(program: Option<&OsStr>) -> bool {
     let name = program.and_then(|program| Path::new(program).file_name());
     name.is_some_and(|name| name == PLUGIN)
 }
 
-/// Runs a command in the cluster.
+/// Runs a command against the installation in the cluster.
 pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
     let PluginCli { options, command } = cli;
     let namespace = options.installed_in.as_deref();
@@ -151,7 +149,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
 }
 
 impl PluginOptions {
-    /// What commands get: the private sockets of a server, and of an agent if there is one to ask.
+    /// Builds a context that connects to the admin sockets of a server and, optionally, an agent.
     fn context(&self, server: &DaemonPod, agent: Option<&DaemonPod>) -> Context {
         let network = KubectlNetwork {
             kubectl: self.kubectl.clone(),
@@ -174,7 +172,7 @@ impl PluginOptions {
     }
 }
 
-/// `kubectl mintmark doctor`.
+/// Runs `kubectl mintmark doctor`.
 async fn check(
     args: &DoctorArgs,
     installation: &ClusterInstallation,
@@ -211,8 +209,8 @@ fn not_ready(pod: &DaemonPod) -> Finding {
     }
 }
 
-/// Advice for an installation by Helm. What helps on a server becomes a command for this machine: servers are called as
-/// their pods.
+/// Adapts a finding's advice to a Helm installation. A command meant for a server is rewritten to run from this
+/// machine, relying on servers being named after their pods.
 fn advise_for_chart(finding: Finding, server: &DaemonPod) -> Finding {
     let value = match finding.id {
         "servers" if finding.fix.starts_with("mintmark token server") => Some("servers.count=3"),

@@ -1,4 +1,4 @@
-//! `kubectl mintmark explain pod`: which identities a pod gets, or why it gets none.
+//! `kubectl mintmark explain pod`: explains which identities a pod receives, or why it receives none.
 
 use clap::Args;
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
@@ -11,11 +11,11 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::to_one_line;
 
-/// Names the container that kubectl takes if none is given.
+/// Annotation that names kubectl's default container.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
-/// Below this folder of a node lies the socket that pods share.
+/// Host directory that contains the socket shared by pods.
 const SHARED_SOCKET_DIR: &str = "/run/mintmark/agent";
-/// What pods call the volume with their socket, unless the agent says otherwise.
+/// Default CSI driver name for socket volumes.
 const DEFAULT_CSI_DRIVER: &str = "csi.spiffe.io";
 
 /// Arguments of `kubectl mintmark explain pod`.
@@ -36,7 +36,7 @@ pub struct ExplainPodArgs {
 }
 
 impl ExplainPodArgs {
-    /// The pod, as the API server knows it.
+    /// Fetches the pod from the API server.
     pub async fn fetch_pod(&self, kubectl: &Kubectl) -> Result<Pod, Failure> {
         let mut arguments = vec!["pod", self.name.as_str()];
         if let Some(namespace) = &self.namespace {
@@ -45,7 +45,7 @@ impl ExplainPodArgs {
         kubectl.get(&arguments).await
     }
 
-    /// The container that is meant.
+    /// Selects the named container, the annotated default, or the first.
     fn container<'a>(&self, pod: &'a Pod) -> Result<&'a Container, Failure> {
         let default = pod.metadata.annotations.get(DEFAULT_CONTAINER);
         let (named, mut containers) = (self.container.as_ref(), pod.spec.containers.iter());
@@ -62,7 +62,7 @@ impl ExplainPodArgs {
     }
 }
 
-/// Asks the agent of the pod's node, and a server.
+/// Queries the agent on the pod's node and a server.
 pub async fn run(
     args: &ExplainPodArgs,
     pod: &Pod,
@@ -86,7 +86,7 @@ pub async fn run(
             )),
             _ => failure,
         })?,
-        // Without an agent there is nothing more to say.
+        // Without an agent, the obstacle is the whole explanation.
         (explained, Some(obstacle)) => {
             let mut explanation = explained.unwrap_or_default();
             explanation.verdict = obstacle;
@@ -96,7 +96,8 @@ pub async fn run(
     explain::print(&explanation, context)
 }
 
-/// What the servers last told a pod that waits for its certificate. `None` also if the caller may not read events.
+/// Returns the servers' latest event for a pod that is waiting for its certificate. Returns `None` if there is none or
+/// the caller may not read events.
 async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<String> {
     let mut signers = pod
         .spec
@@ -106,7 +107,7 @@ async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<Str
     if !pod.is_being_set_up() || signers.next().is_none() {
         return None;
     }
-    // Events outlive their pod, and the next pod may have the same name.
+    // Select by UID: events outlive their pod, and a later pod may reuse the name.
     let selector = format!("involvedObject.uid={},source=mintmark", pod.metadata.uid);
     let namespace = &pod.metadata.namespace;
     let arguments = [
@@ -127,7 +128,7 @@ async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<Str
     ))
 }
 
-/// Whether a volume contains a socket of the agent with this CSI driver.
+/// Returns true if the volume provides the agent's socket, through this CSI driver or a host path.
 fn gives_socket(volume: &Volume, csi_driver: Option<&str>) -> bool {
     let csi = volume.csi.as_ref().map(|csi| csi.driver.as_str());
     let shared = volume.host_path.as_ref();
@@ -135,7 +136,7 @@ fn gives_socket(volume: &Volume, csi_driver: Option<&str>) -> bool {
         || shared.is_some_and(|shared| shared.path.starts_with(SHARED_SOCKET_DIR))
 }
 
-/// Where the certificate comes from, if the kubelet writes it and the container has no socket.
+/// Explains the certificate's source if the kubelet writes it and the container has no agent socket.
 fn explain_certificate_file(
     pod: &Pod,
     container: &Container,
@@ -153,7 +154,7 @@ fn explain_certificate_file(
     let (volume, signer) = volumes
         .iter()
         .filter_map(|volume| volume.certificate_signer().map(|signer| (volume, signer)))
-        // Of several, one that the container mounts.
+        // Prefer a volume that the container mounts.
         .min_by_key(|(volume, _)| !container.mounts(volume))?;
     let written = format!(
         "the kubelet writes the pod's certificate from {signer} into the volume {}",
@@ -171,7 +172,7 @@ fn explain_certificate_file(
     ))
 }
 
-/// What keeps a container from asking an agent for its identity, whatever it is entitled to.
+/// Finds what prevents a container from reaching an agent, regardless of its entries.
 fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) -> Option<String> {
     let (name, namespace) = (&pod.metadata.name, &pod.metadata.namespace);
     if pod.spec.node_name.is_empty() {
@@ -208,7 +209,7 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
             container.name, volume.name
         ));
     }
-    // Such as a volume that the driver refuses.
+    // For example, the CSI driver may have rejected a volume.
     (pod.status.phase == "Pending").then(|| {
         format!("the pod has not started: `kubectl -n {namespace} describe pod {name}` says why")
     })

@@ -1,16 +1,16 @@
-//! The pods that the Helm chart made.
+//! Discovers the pods created by the Helm chart.
 
 use super::objects::{Pod, PodList};
 use super::program::Kubectl;
 use crate::failure::{Exit, Failure};
 
-/// What the chart calls all of its pods.
+/// Label selector for all of the chart's pods.
 const SELECTOR: &str = "app.kubernetes.io/name=mintmark,app.kubernetes.io/component";
 const COMPONENT: &str = "app.kubernetes.io/component";
-/// Where the chart says what pods call the volume with their socket.
+/// Annotation in which the chart records the agent's CSI driver name.
 const CSI_DRIVER: &str = "csi-driver";
 
-/// A daemon, and the container that it runs in.
+/// A kind of daemon, which also determines its container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonKind {
     Server,
@@ -26,7 +26,7 @@ impl DaemonKind {
     }
 }
 
-/// A pod with a daemon of Mintmark.
+/// A pod that runs a Mintmark daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DaemonPod {
     pub kind: DaemonKind,
@@ -34,7 +34,7 @@ pub struct DaemonPod {
     pub name: String,
     pub node: String,
     pub is_ready: bool,
-    /// The driver that an agent is.
+    /// The CSI driver name, for an agent that provides one.
     pub csi_driver: Option<String>,
 }
 
@@ -60,12 +60,12 @@ impl DaemonPod {
 #[derive(Debug)]
 pub struct ClusterInstallation {
     pub pods: Vec<DaemonPod>,
-    /// The one that is asked.
+    /// The server to query.
     pub server: DaemonPod,
 }
 
 impl ClusterInstallation {
-    /// Finds the installation in this namespace, or else the only one.
+    /// Finds the installation in `namespace`, or the only one in the cluster.
     pub async fn find(kubectl: &Kubectl, namespace: Option<&str>) -> Result<Self, Failure> {
         let mut arguments = vec!["pods", "--selector", SELECTOR];
         match namespace {
@@ -111,7 +111,6 @@ impl ClusterInstallation {
         })
     }
 
-    /// The agent of a node.
     pub fn agent_on(&self, node: &str) -> Option<&DaemonPod> {
         let mut agents = self.pods.iter().filter(|pod| pod.kind == DaemonKind::Agent);
         agents.find(|pod| pod.node == node)

@@ -1,4 +1,4 @@
-//! What `kubectl get -o json` says of pods and their events, as far as it matters here.
+//! The relevant subset of `kubectl get -o json` output for pods and events.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub struct EventList {
 #[serde(default, rename_all = "camelCase")]
 pub struct Event {
     pub message: String,
-    /// RFC 3339 in UTC, so these sort as text.
+    /// RFC 3339 in UTC, so timestamps sort lexicographically.
     pub last_timestamp: Option<String>,
 }
 
@@ -45,7 +45,7 @@ pub struct Metadata {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
-    /// Empty until the pod is on a node.
+    /// Empty until the pod is scheduled.
     pub node_name: String,
     pub containers: Vec<Container>,
     pub volumes: Vec<Volume>,
@@ -119,7 +119,7 @@ pub struct Condition {
 }
 
 impl Volume {
-    /// The signer whose certificate the kubelet writes into this volume, if it writes one.
+    /// Returns the signer name if the kubelet projects a pod certificate into this volume.
     pub fn certificate_signer(&self) -> Option<&str> {
         let mut sources = self.projected.as_ref()?.sources.as_ref()?.iter();
         let source = sources.find_map(|source| source.pod_certificate.as_ref())?;
@@ -139,7 +139,7 @@ impl Pod {
         self.has_condition("Ready")
     }
 
-    /// Whether it still waits for its volumes or its network, and not for images or containers.
+    /// Returns true if the pod is still waiting for volumes or networking, rather than for images or containers.
     pub fn is_being_set_up(&self) -> bool {
         self.status.phase == "Pending" && !self.has_condition("PodReadyToStartContainers")
     }

@@ -1,4 +1,4 @@
-//! Running kubectl.
+//! Runs kubectl.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -21,7 +21,7 @@ pub struct Kubectl {
 }
 
 impl Kubectl {
-    /// kubectl, without anything that it should do yet. It ends with the command that needs it.
+    /// Builds a kubectl command with only the connection flags. The process is killed on drop.
     pub fn command(&self) -> Command {
         let mut command = Command::new("kubectl");
         if let Some(context) = &self.context {
@@ -34,7 +34,7 @@ impl Kubectl {
         command
     }
 
-    /// What `kubectl get` finds.
+    /// Runs `kubectl get` and parses its JSON output.
     pub async fn get<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T, Failure> {
         let failed = |why: String| {
             let what = "kubectl cannot ask the cluster";

@@ -1,6 +1,6 @@
-//! The private sockets of daemons in pods, through `kubectl exec`.
+//! Tunnels to the admin sockets of daemons in pods through `kubectl exec`.
 //!
-//! Always: the user's own kubectl makes every connection, so their rights in the cluster count, however they sign in there.
+//! Every connection uses the user's own kubectl, so their Kubernetes permissions apply however they authenticate.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::installation::DaemonPod;
 use super::program::Kubectl;
 use crate::command::relay::CONNECTED_MARKER;
 
-/// Where the chart's servers and agents have their private sockets.
+/// Admin socket paths in the chart's server and agent pods.
 pub const SERVER_SOCKET: &str = "/var/lib/mintmark/data/private/admin.sock";
 pub const AGENT_SOCKET: &str = "/run/mintmark/agent/admin.sock";
 
@@ -52,12 +52,12 @@ impl Kubectl {
     }
 }
 
-/// The network of an installation: its daemons' private sockets, and nothing else.
+/// A network that reaches only the admin sockets of an installation's daemons.
 #[derive(Debug)]
 pub struct KubectlNetwork {
     pub kubectl: Kubectl,
     pub server: DaemonPod,
-    /// The agent that the command is about, if there is one.
+    /// The agent that the command targets, if any.
     pub agent: Option<DaemonPod>,
 }
 
@@ -89,7 +89,7 @@ impl Network for KubectlNetwork {
     }
 }
 
-/// A connection to a daemon. It ends with the kubectl that carries it.
+/// A connection to a daemon, which lasts as long as its kubectl process.
 struct KubectlConnection {
     pipes: Join<ChildStdout, ChildStdin>,
     _kubectl: Child,
