@@ -1,9 +1,7 @@
-//! SVIDs as files, for programs that do not speak the Workload API.
+//! Writes SVIDs to files for services that do not support the Workload API.
 //!
-//! Always: files that belong together are replaced together, and the program that reads them is told afterwards; what
-//! fails is tried again while the files before stay in force.
-//!
-//! Not here: the flags (`command::export`, `command::x509`).
+//! Related files are replaced atomically, and the service is notified afterwards. Failed updates are retried while the
+//! previous files remain in use. The flags are in `command::export` and `command::x509`.
 
 pub mod file_layout;
 pub mod file_set;

@@ -1,8 +1,6 @@
-//! Which identities of a process become files, and under which names.
+//! Selects the identities to write and names their files. `file_set` writes them.
 //!
-//! Always: a name keeps its meaning as long as the layout does; a private key is never readable by everybody.
-//!
-//! Not here: how files are replaced (`file_set`).
+//! A file name keeps its meaning for as long as the layout is unchanged, and private keys are never world-readable.
 
 use std::path::Path;
 
@@ -19,12 +17,12 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
 
-/// Which files there are.
+/// The set of files to write.
 #[derive(Debug, Clone)]
 pub enum FileLayout {
     /// All identities, numbered in the agent's order, as SPIRE names them.
     Numbered,
-    /// One identity, whatever others come and go.
+    /// One identity, regardless of changes to the others.
     SingleIdentity {
         /// The identity to write.
         choice: IdentityChoice,
@@ -35,18 +33,17 @@ pub enum FileLayout {
 /// How the files of one identity are written.
 #[derive(Debug, Clone, Default)]
 pub struct FileOptions {
-    /// Mode of files that hold the key, if not 0600.
+    /// Mode of files that contain the key, if not 0600.
     pub key_mode: Option<u32>,
     /// The owner of the files, if not this process's user.
     pub owner: Option<FileOwner>,
-    /// Write certificate and key into one file as well.
+    /// Whether to also write the certificate and key to a single file.
     pub write_combined_pem: bool,
-    /// The password of PKCS#12 stores, if they are wanted.
+    /// The password of the PKCS#12 stores, if they are enabled.
     pub pkcs12_password: Option<String>,
 }
 
 impl FileLayout {
-    /// Where the files lie.
     pub fn location_in<'a>(&self, directory: &'a Path) -> FileSetLocation<'a> {
         match self {
             Self::Numbered => FileSetLocation {
@@ -68,10 +65,11 @@ impl FileLayout {
         }
     }
 
-    /// The identities that become files.
+    /// Returns the identities to write.
     ///
     /// # Errors
-    /// When the one that was chosen is not among them.
+    ///
+    /// Fails if the selected identity is not in the update.
     pub fn selected_identities<'a>(
         &self,
         update: &'a X509Update,
@@ -87,10 +85,11 @@ impl FileLayout {
         }
     }
 
-    /// What the files hold. Those of an identity begin with key, certificate and bundle, and follow each other.
+    /// Builds the files. Each identity's files are consecutive, starting with the key, certificate and bundle.
     ///
     /// # Errors
-    /// As [`Self::chosen`].
+    ///
+    /// Fails like [`Self::selected_identities`].
     pub fn files(
         &self,
         update: &X509Update,
@@ -110,10 +109,11 @@ impl FileLayout {
         Ok(files)
     }
 
-    /// A digest of all that the files follow from. The process may have other identities, whose renewals leave it as it is.
+    /// Hashes all inputs to the files. Renewals of the process's other identities do not change the digest.
     ///
     /// # Errors
-    /// As [`Self::chosen`].
+    ///
+    /// Fails like [`Self::selected_identities`].
     pub fn digest(&self, update: &X509Update) -> Result<[u8; 32], Failure> {
         let chosen = self.selected_identities(update)?.into_iter();
         let files = chosen.flat_map(|identity| basic(identity, "", MODE_SECRET));
@@ -189,7 +189,7 @@ fn key_pem(identity: &X509Identity) -> String {
     pem::encode(pem::PRIVATE_KEY_LABEL, identity.private_key.expose())
 }
 
-/// Key, certificate and bundle.
+/// Builds the key, certificate and bundle files.
 fn basic(identity: &X509Identity, number: &str, key_mode: u32) -> [FileSetEntry; 3] {
     let (chain, bundle) = (&identity.chain, &identity.bundle);
     [
@@ -207,7 +207,7 @@ fn basic(identity: &X509Identity, number: &str, key_mode: u32) -> [FileSetEntry;
     ]
 }
 
-/// `svid.0.pem` and its like.
+/// Returns true for names such as `svid.0.pem`.
 fn is_numbered(name: &str) -> bool {
     let starts = ["svid.", "bundle.", "federated_bundle."];
     let rest = starts.iter().find_map(|start| name.strip_prefix(start));

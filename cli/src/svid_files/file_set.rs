@@ -1,13 +1,11 @@
-//! Files that belong together, replaced together.
+//! Replaces a set of related files atomically.
 //!
-//! A key and its certificate are two files, and a program that loads them while they are replaced one after the other
-//! finds a pair that does not fit. So each set lies in a folder of its own. A link leads to the set that is in force, and
-//! the names that people use are links that lead through that one: it changes in one step.
+//! If a key and its certificate were replaced one after the other, a service could load a mismatched pair. Each set is
+//! therefore written to its own directory. One symlink points to the current set, and the public file names are
+//! symlinks through it, so switching sets is a single step.
 //!
-//! Always: who finds the same key before and after it read the certificate has a pair that fits; the names stay as they
-//! are; what is gone is removed, with its key, and nothing else is.
-//!
-//! Not here: what the files hold (`file_layout`).
+//! A reader that sees the same key before and after reading the certificate has a matching pair. File names are stable.
+//! Obsolete files, including keys, are removed, and no other files are touched.
 
 use std::path::{Path, PathBuf};
 
@@ -21,31 +19,30 @@ use crate::shell::quote_path;
 
 #[derive(Debug)]
 pub struct FileSetEntry {
-    /// Its name in the directory.
+    /// File name within the directory.
     pub name: String,
-    /// Content of the file.
     pub content: Vec<u8>,
-    /// Who may read it.
+    /// Unix permission bits.
     pub mode: u32,
 }
 
-/// Where a set lies.
+/// The location and ownership of a file set.
 #[derive(Clone, Copy)]
 pub struct FileSetLocation<'a> {
     pub directory: &'a Path,
-    /// The link that leads to the set in force. Its name also begins those of the sets' folders.
+    /// Name of the symlink to the current set, and prefix of the sets' directory names.
     pub current_link_name: &'static str,
-    /// Mode of the directory, if it is made.
+    /// Mode of the directory if it has to be created.
     pub directory_mode: u32,
     /// The owner of the files, if not this process's user.
     pub owner: Option<FileOwner>,
-    /// Tells the names that files of such a set have.
+    /// Recognizes the file names that belong to such a set.
     pub is_managed_name: fn(&str) -> bool,
-    /// Whether files with these names that are not links were written by the first release, and are removed like ours.
+    /// Whether to also remove regular files with managed names, which the first release wrote.
     pub removes_legacy_files: bool,
 }
 
-/// Puts a set in the place of the one before, and returns the paths of its files.
+/// Replaces the current set and returns the paths of the new files.
 pub fn replace_file_set(
     location: FileSetLocation<'_>,
     files: &[FileSetEntry],
@@ -54,19 +51,20 @@ pub fn replace_file_set(
     let directory = location.directory;
     location.check(context)?;
     context.make_directory(directory, location.directory_mode)?;
-    // Somebody else may have made it at the same moment.
+    // Check again: another user may have created the directory concurrently.
     let is_private = location.check(context)?;
     if is_private && location.in_force(context)?.is_none() {
         take_over(location, files, context)?;
     }
-    // First, so that nothing piles up while the rest fails. Who reads the set in force, or writes a newer one, goes on.
+    // Clean up first, so that old sets do not accumulate if later steps fail. Keep the current and newer sets, which
+    // others may be reading or writing.
     let in_force = location.in_force(context)?;
     let in_force = in_force.and_then(|folder| location.number(&folder));
     for folder in location.folders(context) {
         if location.number(&folder) < in_force
             && let Err(failure) = remove_folder(location, &folder, context)
         {
-            // The set in force is none the worse for it.
+            // This does not affect the current set.
             print_note(&format!(
                 "warning: an old key or certificate could not be removed: {failure}"
             ));
@@ -78,7 +76,7 @@ pub fn replace_file_set(
     for file in files {
         let path = directory.join(&file.name);
         let target = location.through(&file.name);
-        // Whatever else is there would stay as it is while the others change.
+        // Anything other than the symlink would go stale when the set changes.
         if context.link_target(&path)?.as_ref() != Some(&target) {
             context.replace_with_symlink(&path, &target)?;
         }
@@ -88,11 +86,11 @@ pub fn replace_file_set(
     Ok(paths)
 }
 
-/// Removes everything that was ever published here, keys above all. Tells whether there was something.
+/// Removes all files ever published here, most importantly keys. Returns true if there were any.
 pub fn remove_file_set(location: FileSetLocation<'_>, context: &Context) -> Result<bool, Failure> {
     let is_own = |folder: &String| folder.ends_with(&own_ending());
     let in_force = location.in_force(context)?;
-    // Another process keeps files here for another identity.
+    // Another process may maintain files here for a different identity.
     let is_shared = in_force.as_ref().is_some_and(|folder| !is_own(folder));
     let mut found = !is_shared && remove_names(location, &[], context)?;
     let mut failure = None;
@@ -113,7 +111,7 @@ pub fn remove_file_set(location: FileSetLocation<'_>, context: &Context) -> Resu
     Ok(found)
 }
 
-/// How the folders end that this process writes: another one may write here at the same moment.
+/// Returns this process's directory suffix, since another process may write here concurrently.
 fn own_ending() -> String {
     format!("-{}", std::process::id())
 }
@@ -129,7 +127,7 @@ fn put_in_force(
     let Err(failure) = replace_with_symlink() else {
         return Ok(());
     };
-    // `cp -rL` turns the link into a folder.
+    // `cp -rL` turns the symlink into a directory.
     if matches!(context.link_target(&current_link_name), Ok(None))
         && remove_folder(location, location.current_link_name, context).is_ok()
         && replace_with_symlink().is_ok()
@@ -143,11 +141,12 @@ fn put_in_force(
 }
 
 impl FileSetLocation<'_> {
-    /// Whether nobody but this user can change the directory. A process that is not root could only touch its own files
-    /// elsewhere. The volume of a container may be open to the others that share it.
+    /// Returns true if only this user can modify the directory. A non-root process needs no check, since it could only
+    /// be redirected to its own files. A container volume may be writable by the other containers that share it.
     ///
     /// # Errors
-    /// When somebody could make root touch files elsewhere.
+    ///
+    /// Fails if another user could trick root into modifying files elsewhere.
     fn check(&self, context: &Context) -> Result<bool, Failure> {
         if !Uid::effective().is_root() {
             return Ok(true);
@@ -189,7 +188,7 @@ impl FileSetLocation<'_> {
             .with_next_step(next))
     }
 
-    /// The folder of the set in force.
+    /// Returns the directory name of the current set.
     fn in_force(&self, context: &Context) -> Result<Option<String>, Failure> {
         let target = context.link_target(&self.directory.join(self.current_link_name))?;
         let name = target.and_then(|target| target.into_os_string().into_string().ok());
@@ -200,7 +199,7 @@ impl FileSetLocation<'_> {
         Path::new(self.current_link_name).join(name)
     }
 
-    /// The number of a set's folder, if it is one. Later sets have higher ones.
+    /// Parses the sequence number from a set's directory name. Later sets have higher numbers.
     fn number(&self, name: &str) -> Option<u64> {
         let name = name
             .strip_prefix(self.current_link_name)?
@@ -217,7 +216,7 @@ impl FileSetLocation<'_> {
     }
 }
 
-/// Files that lie under these names already become the first set, so that nobody finds half of them.
+/// Adopts existing files with these names as the first set, so that readers never see a partial set.
 fn take_over(
     location: FileSetLocation<'_>,
     files: &[FileSetEntry],
@@ -226,7 +225,7 @@ fn take_over(
     let mut old = Vec::new();
     for file in files {
         let path = location.directory.join(&file.name);
-        // A link may lead to what is not for whoever reads the files.
+        // Do not follow symlinks, which could expose other files to the set's readers.
         if let Ok(found) = context
             .host
             .disk
@@ -251,8 +250,8 @@ fn take_over(
     Ok(())
 }
 
-/// Writes a set into a folder that was never there, and returns its name: who looked the old one up must not find
-/// other files in it.
+/// Writes a set to a new directory and returns its name. Names are not reused, so that a reader who resolved an old one
+/// never finds different files in it.
 fn write(
     location: FileSetLocation<'_>,
     files: &[FileSetEntry],
@@ -267,7 +266,7 @@ fn write(
     let folder = format!("{}.{next}{}", location.current_link_name, own_ending());
     let path = location.directory.join(&folder);
     if context.link_target(&path)?.is_some() {
-        // It would lead the files elsewhere.
+        // A symlink here would redirect the files.
         context.remove(&path)?;
     }
     let written = context
@@ -279,13 +278,13 @@ fn write(
             })
         });
     if written.is_err() {
-        // A disk that is full needs the room.
+        // Free the space in case the disk is full.
         let _ = remove_folder(location, &folder, context);
     }
     written.map(|()| folder)
 }
 
-/// Removes the names that lead to files which this set does not have.
+/// Removes the symlinks for files that are not in this set.
 fn remove_names(
     location: FileSetLocation<'_>,
     files: &[FileSetEntry],
@@ -313,7 +312,7 @@ fn remove_names(
     Ok(found)
 }
 
-/// Removes the folder of a set. Only files with names of ours go, whatever became of the folder; all of them are tried.
+/// Removes a set's directory. Deletes only files with managed names, and tries all of them even if one fails.
 fn remove_folder(
     location: FileSetLocation<'_>,
     folder: &str,
@@ -321,7 +320,7 @@ fn remove_folder(
 ) -> Result<bool, Failure> {
     let path = location.directory.join(folder);
     if context.link_target(&path)?.is_some() {
-        // What it leads to is not ours.
+        // Remove only the symlink, not its target.
         return context.remove(&path);
     }
     let (mut found, mut failure) = (false, None);
@@ -335,12 +334,12 @@ fn remove_folder(
             }
         }
     }
-    // Somebody put another file into it: that is not ours to remove.
+    // This fails if the directory contains unrelated files, which must be kept.
     let _ = context.host.disk.remove_folder(&path);
     failure.map_or(Ok(found), Err)
 }
 
-/// The name of the file that a process was writing when it was killed: `svid.key` of `.svid.key.4711.0.tmp`.
+/// Returns the intended name of a temporary file left by a killed process: `svid.key` for `.svid.key.4711.0.tmp`.
 fn unfinished(name: &str) -> Option<&str> {
     let name = name.strip_prefix('.')?.strip_suffix(".tmp")?;
     let (name, _count) = name.rsplit_once('.')?;

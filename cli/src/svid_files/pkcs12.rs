@@ -1,9 +1,7 @@
-//! PKCS#12 (RFC 7292), the form in which Java keeps keys and certificates.
+//! Writes PKCS#12 (RFC 7292) key stores and trust stores for Java.
 //!
-//! Responsible for writing two kinds of stores: one with a key and its chain, and one with the authorities to trust.
-//! Always holds: the key is encrypted with AES-256 under PBKDF2 (PBES2), and a MAC of HMAC-SHA-256 covers the whole.
-//! Certificates are public and stay as they are.
-//! Not here: reading.
+//! The private key is encrypted with AES-256 under PBKDF2 (PBES2), and an HMAC-SHA-256 covers the whole store.
+//! Certificates are public and are not encrypted.
 
 use std::num::NonZeroU32;
 
@@ -14,12 +12,12 @@ use mintmark_identity::entropy::{Entropy, draw_bytes};
 use yasna::models::ObjectIdentifier;
 use yasna::{DERWriter, Tag, construct_der};
 
-/// What programs expect that are not told a password. The mode of the file is what protects it.
+/// The password that Java programs expect by default. The file's mode is the actual protection.
 pub const JAVA_DEFAULT_PASSWORD: &str = "changeit";
 
-/// As many as Java takes.
+/// The iteration count that Java uses.
 const ITERATIONS: u32 = 10_000;
-/// Bytes that SHA-256 takes in at once, on which the key of the MAC depends.
+/// SHA-256 block size in bytes, which the MAC key derivation depends on.
 const BLOCK: usize = 64;
 
 const DATA: [u64; 7] = [1, 2, 840, 113_549, 1, 7, 1];
@@ -28,7 +26,7 @@ const CERTIFICATE_BAG: [u64; 9] = [1, 2, 840, 113_549, 1, 12, 10, 1, 3];
 const X509_CERTIFICATE: [u64; 8] = [1, 2, 840, 113_549, 1, 9, 22, 1];
 const FRIENDLY_NAME: [u64; 7] = [1, 2, 840, 113_549, 1, 9, 20];
 const LOCAL_KEY_ID: [u64; 7] = [1, 2, 840, 113_549, 1, 9, 21];
-/// By this attribute Java tells an authority from a certificate that merely lies there.
+/// The attribute by which Java distinguishes a trusted CA from other certificates.
 const TRUSTED_KEY_USAGE: [u64; 8] = [2, 16, 840, 1, 113_894, 746_875, 1, 1];
 const ANY_EXTENDED_KEY_USAGE: [u64; 5] = [2, 5, 29, 37, 0];
 const PBES2: [u64; 7] = [1, 2, 840, 113_549, 1, 5, 13];
@@ -37,18 +35,18 @@ const HMAC_SHA256: [u64; 6] = [1, 2, 840, 113_549, 2, 9];
 const AES_256_CBC: [u64; 9] = [2, 16, 840, 1, 101, 3, 4, 1, 42];
 const SHA256: [u64; 9] = [2, 16, 840, 1, 101, 3, 4, 2, 1];
 
-/// A store cannot be written.
+/// An error encoding a store.
 #[derive(Debug, thiserror::Error)]
 pub enum Pkcs12Error {
-    /// Programs disagree about how other characters are encoded.
+    /// Implementations disagree on how to encode non-ASCII passwords.
     #[error("the password of a PKCS#12 store has to be ASCII")]
     NonAsciiPassword,
-    /// The cryptographic library refused.
+    /// The cryptographic library returned an error.
     #[error("the key cannot be encrypted")]
     Encryption,
 }
 
-/// A store with a private key (PKCS#8) and its certificates, leaf first.
+/// Encodes a store with a PKCS#8 private key and its certificate chain, leaf first.
 pub fn encode_key_store(
     pkcs8: &[u8],
     chain: &[Vec<u8>],
@@ -87,7 +85,7 @@ pub fn encode_key_store(
     sealed(&contents, password, entropy)
 }
 
-/// A store with authorities that are to be trusted.
+/// Encodes a store of trusted CA certificates.
 pub fn encode_trust_store(
     authorities: &[Vec<u8>],
     password: &str,
@@ -118,7 +116,7 @@ fn oid(parts: &[u64]) -> ObjectIdentifier {
     ObjectIdentifier::from_slice(parts)
 }
 
-/// An object identifier, and what it says how to read.
+/// Writes a sequence of an object identifier and a value of that type.
 fn identified(writer: DERWriter<'_>, kind: &[u64], value: impl FnOnce(DERWriter<'_>)) {
     writer.write_sequence(|it| {
         it.next().write_oid(&oid(kind));
@@ -126,7 +124,7 @@ fn identified(writer: DERWriter<'_>, kind: &[u64], value: impl FnOnce(DERWriter<
     });
 }
 
-/// The same around bytes with an explicit tag.
+/// Writes an object identifier and explicitly tagged bytes.
 fn tagged(writer: DERWriter<'_>, kind: &[u64], bytes: &[u8]) {
     identified(writer, kind, |it| {
         it.write_tagged(Tag::context(0), |it| it.write_bytes(bytes));
@@ -156,7 +154,7 @@ fn attribute(
     });
 }
 
-/// The key as an `EncryptedPrivateKeyInfo`.
+/// Encrypts the key as an `EncryptedPrivateKeyInfo`.
 fn encrypt(pkcs8: &[u8], password: &str, entropy: &dyn Entropy) -> Result<Vec<u8>, Pkcs12Error> {
     let refused = |_| Pkcs12Error::Encryption;
     let (salt, iv) = (draw_bytes::<16>(entropy), draw_bytes::<16>(entropy));
@@ -197,7 +195,7 @@ fn encrypt(pkcs8: &[u8], password: &str, entropy: &dyn Entropy) -> Result<Vec<u8
     }))
 }
 
-/// The whole store around its contents, with its MAC.
+/// Wraps the contents in a complete store with its MAC.
 fn sealed(contents: &[u8], password: &str, entropy: &dyn Entropy) -> Result<Vec<u8>, Pkcs12Error> {
     if !password.is_ascii() {
         return Err(Pkcs12Error::NonAsciiPassword);
@@ -223,7 +221,7 @@ fn sealed(contents: &[u8], password: &str, entropy: &dyn Entropy) -> Result<Vec<
     }))
 }
 
-/// The key of the MAC, as appendix B of RFC 7292 derives it. One hash is as long as the key, so there is one block.
+/// Derives the MAC key as in RFC 7292, appendix B. The key is as long as one hash, so one block is enough.
 fn mac_key(password: &str, salt: &[u8]) -> Vec<u8> {
     let wide: Vec<u8> = password
         .encode_utf16()
@@ -234,7 +232,7 @@ fn mac_key(password: &str, salt: &[u8]) -> Vec<u8> {
         let length = bytes.len().next_multiple_of(BLOCK);
         bytes.iter().copied().cycle().take(length).collect()
     };
-    // 3: the purpose is a MAC.
+    // ID 3 selects MAC key derivation.
     let first = [vec![3; BLOCK], whole(salt), whole(&wide)].concat();
     let mut hash = digest::digest(&digest::SHA256, &first);
     for _ in 1..ITERATIONS {

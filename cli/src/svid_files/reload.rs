@@ -1,7 +1,7 @@
-//! Notifies a program that its certificate was replaced.
+//! Notifies a service that its certificate was replaced.
 //!
-//! Always: who is told finds all files in place; a command that hangs is ended, and one that fails is an error with its
-//! exit code. Nothing of an identity becomes part of a command line.
+//! Notification happens only after all files are in place. A command that hangs is killed, and one that fails is
+//! reported with its exit code. Identity data is never interpolated into a command line.
 
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
@@ -17,33 +17,29 @@ use tokio::process::{Child, Command};
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 
-/// How long a command may take.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a file with a process ID. PostgreSQL's has about a hundred.
+/// Maximum size of a PID file in bytes. PostgreSQL's is about 100.
 const PID_FILE_MAX: u64 = 4 * 1024;
-/// Tells the command where the files are.
+/// Environment variable that gives the command the files' directory.
 const EXPORT_DIR_VARIABLE: &str = "MINTMARK_EXPORT_DIR";
 
 /// Which process to notify, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReloadAction {
-    /// Runs this in a shell.
+    /// Runs a shell command.
     Command(String),
-    /// Sends a signal to the process whose number stands in a file.
-    Signal {
-        signal: Signal,
-        /// File that contains the process ID.
-        pid_file: PathBuf,
-    },
-    /// Has systemd reload a unit, if it runs.
+    /// Sends a signal to the process in a PID file.
+    Signal { signal: Signal, pid_file: PathBuf },
+    /// Reloads a systemd unit if it is running.
     SystemdUnit(String),
 }
 
 impl ReloadAction {
-    /// Tells it.
+    /// Notifies the service.
     ///
     /// # Errors
-    /// When no process could be notified.
+    ///
+    /// Fails if no process could be notified.
     pub async fn run(&self, directory: &Path, context: &Context) -> Result<(), Failure> {
         match self {
             Self::Command(line) => {
@@ -53,7 +49,7 @@ impl ReloadAction {
             }
             Self::SystemdUnit(unit) => {
                 let mut command = Command::new("systemctl");
-                // Restarts a unit that cannot reload, and leaves one alone that does not run.
+                // This restarts a unit that cannot reload, and ignores one that is not running.
                 command.args(["try-reload-or-restart", "--", unit]);
                 let line = format!("systemctl reload {unit}");
                 run(command, &line, directory, COMMAND_TIMEOUT).await
@@ -67,7 +63,7 @@ impl ReloadAction {
                 };
                 let is_silent = |why: String| failed((why, CHECK_RUNNING_HINT));
                 let (disk, path) = (Arc::clone(&context.host.disk), pid_file.clone());
-                // Somebody else's file may lie on a file system that never answers.
+                // Another user's file may be on a file system that hangs.
                 let found = context.host.disk.run(move || process_of(&*disk, &path));
                 let found = tokio::time::timeout(COMMAND_TIMEOUT, found).await;
                 let found = found
@@ -81,15 +77,15 @@ impl ReloadAction {
     }
 }
 
-/// Why no process can be notified, and what to do.
+/// The reason that no process can be notified, and the next step.
 type ReloadObstacle = (String, &'static str);
 
 const CHECK_RUNNING_HINT: &str = "check that it runs and writes this file";
 const ALTERNATIVES_HINT: &str =
     "use --reload or --on-renew (`reload` or `on_renew` in a file) instead of a signal";
 
-/// The process that a file names. Root's signals reach everybody, so as root this takes a number only from those who may
-/// signal that process themselves.
+/// Reads the process ID from a file. Root can signal any process, so as root this accepts an ID only from users who
+/// could signal that process themselves.
 fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     let shown = pid_file.display();
     let folder = pid_file.parent().unwrap_or(Path::new("/"));
@@ -103,9 +99,9 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
         )
     })?;
     let text = String::from_utf8_lossy(&file.content);
-    // PostgreSQL's has more lines.
+    // PostgreSQL's PID file has additional lines.
     let first = text.trim_start().lines().next().unwrap_or_default();
-    // 0, 1 and negative numbers mean others.
+    // 0 and negative IDs address process groups, and 1 is init.
     let pid = first.trim().parse().ok().filter(|pid: &i32| *pid > 1);
     let pid = pid.ok_or_else(|| {
         (
@@ -125,7 +121,7 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
             return Err((why, ALTERNATIVES_HINT));
         }
     } else if folder.parent().is_some_and(is_foreign) {
-        // They could lead to a file of root's that has the same name.
+        // Another user could redirect the path to a root-owned file with the same name.
         return Err((
             format!("others can change the way to {shown}"),
             ALTERNATIVES_HINT,
@@ -134,7 +130,7 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     Ok(Pid::from_raw(pid))
 }
 
-/// The users who may signal a process: its real one, and the one that it may become again.
+/// Returns the users who may signal a process: its real and saved user IDs.
 fn users_of(disk: &dyn Disk, pid: i32) -> Option<[u32; 2]> {
     let status = disk.read(Path::new(&format!("/proc/{pid}/status"))).ok()?;
     let status = String::from_utf8_lossy(&status);
@@ -157,14 +153,14 @@ async fn run(
             .with_reason(why)
             .with_next_step("run it by hand to see what is wrong")
     };
-    // Our own output is data, which others read.
+    // Send the command's output to stderr, because stdout carries data.
     let output = std::io::stderr().as_fd().try_clone_to_owned();
     let output = output.map_or_else(|_| Stdio::null(), Stdio::from);
     command
         .env(EXPORT_DIR_VARIABLE, directory)
         .stdin(Stdio::null())
         .stdout(output)
-        // A group of its own, so that what it started ends with it.
+        // Use a new process group, so that the command's children are killed with it.
         .process_group(0);
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
     let group = ProcessGroupGuard::of(&child);
@@ -182,7 +178,7 @@ async fn run(
     }
 }
 
-/// A command and all that it started. They are killed when this is dropped before the command has ended.
+/// A guard that kills a command's process group if dropped before the command exits.
 struct ProcessGroupGuard(Option<Pid>);
 
 impl ProcessGroupGuard {
@@ -191,7 +187,7 @@ impl ProcessGroupGuard {
         Self(number.map(Pid::from_raw))
     }
 
-    /// What it left running in the background is meant to run.
+    /// Disarms the guard, leaving any background processes running.
     fn release(mut self) {
         self.0 = None;
     }
@@ -200,7 +196,7 @@ impl ProcessGroupGuard {
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It fails if they have ended by now.
+            // This fails if the processes have already exited.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }

@@ -1,11 +1,9 @@
-//! Keeps files up to date with what the agent says, as long as it runs.
+//! Keeps SVID files up to date from the agent's updates (`mintmark_workload_api::source`).
 //!
-//! Always: once there are files, neither a full disk nor a program that cannot be notified ends this. The failure is
-//! reported, and the earlier files stay in use until another try succeeds. When the agent withdraws an identity, its files
-//! are removed, with the key. But files that were there at the start stay until they can be replaced, because the identity
-//! may only be late. Nothing is written, and nobody is notified, because another identity of this process changed.
-//!
-//! Not here: talking to the agent (`mintmark_workload_api::source`).
+//! Once files have been written, neither a full disk nor a failed notification stops the updater. The failure is
+//! reported, and the previous files remain in use until a retry succeeds. When the agent withdraws an identity, its
+//! files and key are removed. Files that existed at startup are kept until they can be replaced, because the identity
+//! may only be delayed. Changes to the process's other identities cause no writes or notifications.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,41 +24,41 @@ use crate::failure::Failure;
 use crate::output::{RetryWarnings, print_note};
 use crate::workload_api::workload_api_failure;
 
-/// Pauses between attempts.
+/// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// What fails when the agent does.
+/// Operation name for errors from the agent.
 pub const FETCH_OPERATION_NAME: &str = "fetch X.509-SVIDs";
 
-/// Files in a directory, and who reads them.
+/// A directory of SVID files and the service that reads them.
 #[derive(Debug, Clone)]
 pub struct ExportTarget {
     pub directory: PathBuf,
     pub layout: FileLayout,
-    /// Who has to know of new ones.
+    /// How to notify the service of new files.
     pub reload_action: Option<ReloadAction>,
 }
 
-/// Hears of each set that was written: what the agent said, and the paths.
+/// A callback for each written set, given the agent's update and the file paths.
 pub type OnFilesWritten<'a> = dyn Fn(&X509Update, &[String]) -> Result<(), Failure> + 'a;
 
-/// What the files have to become.
+/// The desired state of the files.
 enum WantedFiles {
     Nothing,
-    /// These identities.
+    /// Files for these identities.
     Identities(Arc<X509Context>),
-    /// None: the agent took them back.
+    /// No files, because the agent withdrew the identities.
     Removed,
 }
 
-/// One target, and what is left to do for it.
+/// The update state of one target.
 pub struct SvidFileUpdater<'a> {
     target: &'a ExportTarget,
     on_files_written: &'a OnFilesWritten<'a>,
     context: &'a Context,
     wanted_files: WantedFiles,
-    /// What the files were written from, as long as they are there.
+    /// Digest of the inputs to the current files, while they exist.
     in_force: Option<[u8; 32]>,
     untold: bool,
     written: bool,
@@ -70,7 +68,6 @@ pub struct SvidFileUpdater<'a> {
 }
 
 impl<'a> SvidFileUpdater<'a> {
-    /// A keeper that has done nothing yet.
     pub fn new(
         target: &'a ExportTarget,
         on_files_written: &'a OnFilesWritten<'a>,
@@ -90,21 +87,22 @@ impl<'a> SvidFileUpdater<'a> {
         }
     }
 
-    /// Also tries again when the very first set cannot be written, because others are kept beside it.
+    /// Retries even if the first write fails, for use when other targets share the process.
     #[must_use]
     pub fn retry_first_write(mut self) -> Self {
         self.retry_first_write = true;
         self
     }
 
-    /// Goes on until the agent refuses for good.
+    /// Runs until the agent returns a permanent error.
     ///
     /// # Errors
-    /// Then, and when the very first set cannot be written, unless it is [patient](Self::patient).
+    ///
+    /// Returns that error. Also fails if the first write does, unless [`Self::retry_first_write`] is set.
     pub async fn run(mut self, mut events: Watch<X509Context>) -> Result<(), Failure> {
         let mut again: Option<Instant> = None;
         loop {
-            // What the agent says meanwhile does not put the next attempt off.
+            // Updates from the agent do not postpone the next retry.
             let next = match again {
                 None => Some(events.next().await),
                 Some(time) => timeout_at(time, events.next()).await.ok(),
@@ -120,11 +118,11 @@ impl<'a> SvidFileUpdater<'a> {
         }
     }
 
-    /// Writes the files once, and notifies the programs that use them. Waits this long for an identity that is not
-    /// there yet.
+    /// Writes the files once and notifies the service, waiting up to `time_limit` for the identity.
     ///
     /// # Errors
-    /// When it does not come, or anything fails that waiting does not mend.
+    ///
+    /// Fails if the identity does not arrive in time, or on any error that waiting cannot fix.
     pub async fn write_once(
         mut self,
         mut events: Watch<X509Context>,
@@ -147,7 +145,7 @@ impl<'a> SvidFileUpdater<'a> {
         self.run_reload_action().await
     }
 
-    /// Takes in what happened; says whether there may be something to do.
+    /// Records an event, and returns true if there may be work to do.
     fn hear(&mut self, event: Event<X509Context>) -> Result<bool, Failure> {
         match event {
             Event::Value(identities) => self.wanted_files = WantedFiles::Identities(identities),
@@ -173,7 +171,7 @@ impl<'a> SvidFileUpdater<'a> {
         Ok(true)
     }
 
-    /// Does what is left; says when to try again if something failed.
+    /// Performs the pending work, and returns the retry delay if it failed.
     async fn work(&mut self) -> Result<Option<Duration>, Failure> {
         let done = match self.write() {
             Err(failure) if !self.written && !self.retry_first_write => return Err(failure),
@@ -212,7 +210,7 @@ impl<'a> SvidFileUpdater<'a> {
                     self.written = true;
                     self.untold = true;
                     self.complaints.reset();
-                    // The files are what was asked for, whoever has stopped reading along.
+                    // The files matter more than the output, so ignore a reader that has gone away.
                     let _ = (self.on_files_written)(&update, &paths);
                 }
             }
@@ -224,7 +222,7 @@ impl<'a> SvidFileUpdater<'a> {
     }
 
     fn withdraw(&mut self) -> Result<(), Failure> {
-        // Nobody is to load files that are gone.
+        // Do not tell the service to load files that have been removed.
         self.untold = false;
         self.in_force = None;
         let place = self.target.layout.location_in(&self.target.directory);
