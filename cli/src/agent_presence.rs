@@ -1,6 +1,6 @@
-//! Looks up node names of agents, and when a server last saw them.
+//! Looks up the node names of agents and when a server last saw them.
 //!
-//! Always: whoever lists agents gets them also from servers that do not tell this, because they are of an older release.
+//! The lookup is best effort, so listing agents still works against older servers that do not support it.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, LocateAgentsRequest};
 use tonic::transport::Channel;
 
-/// Agents with one name that are listed.
+/// Maximum number of agents listed for a duplicate name.
 const NAMED_MAX: usize = 5;
 
-/// Asks for these agents, at most 500; the answer is by SPIFFE ID.
+/// Fetches the presence of at most 500 agents, keyed by SPIFFE ID.
 pub async fn fetch_agent_presence(
     channel: &Channel,
     agents: Vec<String>,
@@ -29,7 +29,7 @@ pub async fn fetch_agent_presence(
     by_id.map(|sight| (sight.agent_id.clone(), sight)).collect()
 }
 
-/// When it was last seen, for people.
+/// Formats the time at which the agent was last seen.
 pub fn format_last_seen(presence: &AgentSight) -> String {
     match (presence.connected, presence.last_seen_ms) {
         (true, _) => "now".to_owned(),
@@ -41,7 +41,7 @@ pub fn format_last_seen(presence: &AgentSight) -> String {
     }
 }
 
-/// The permanent names without the trust domain, which is the same for all.
+/// Formats the stable node names without the trust domain, which they all share.
 pub fn format_node_names(presence: &AgentSight) -> String {
     let names: Vec<&str> = presence
         .names
@@ -51,23 +51,23 @@ pub fn format_node_names(presence: &AgentSight) -> String {
     names.join(",")
 }
 
-/// A SPIFFE ID without its trust domain, as tables show it.
+/// Strips the trust domain from a SPIFFE ID for display in tables.
 pub fn strip_trust_domain(name: &str) -> &str {
     let rest = name.trim_start_matches("spiffe://");
     rest.split_once('/').map_or(name, |(_, path)| path)
 }
 
-/// Machines that joined with one name, which was meant for one of them.
+/// A node name that several nodes joined with, although it should be unique.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DuplicateNodeName {
     /// The name, without the trust domain.
     pub name: String,
-    /// Their agents, and what these say that their machines are called.
+    /// The self-reported host name of each agent.
     pub hostnames_by_agent: BTreeMap<String, String>,
 }
 
 impl DuplicateNodeName {
-    /// Those among these agents.
+    /// Finds the duplicate names among these agents.
     pub fn find_among<'a>(presences: impl IntoIterator<Item = &'a AgentSight>) -> Vec<Self> {
         let mut shared: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
         for sight in presences {
@@ -88,7 +88,6 @@ impl DuplicateNodeName {
             .collect()
     }
 
-    /// What happened.
     pub fn problem_description(&self) -> String {
         format!(
             "{} machines joined as {}",
@@ -97,7 +96,7 @@ impl DuplicateNodeName {
         )
     }
 
-    /// How one of them gets rid of it.
+    /// Describes how to remove the duplicates.
     pub fn fix(&self) -> String {
         let evict = |(agent, host): (&String, &String)| match host.as_str() {
             "" => format!("`mintmark agent evict {agent}`"),

@@ -1,6 +1,4 @@
-//! The flags `--reason` and `--emergency`, which every command has.
-//!
-//! Not here: waiting for an approval (`approvals`).
+//! The global flags `--reason` and `--emergency`.
 
 use ca_server::request::approval::{EMERGENCY_HEADER, REASON_HEADER};
 use clap::Args;
@@ -26,7 +24,7 @@ pub struct ApprovalArgs {
 }
 
 impl ApprovalArgs {
-    /// Puts the flags into the headers of a request.
+    /// Adds the flags to the request metadata.
     pub fn add_to<Q>(&self, request: &mut Request<Q>) {
         let metadata = request.metadata_mut();
         if let Some(reason) = self.emergency.as_ref().or(self.reason.as_ref()) {

@@ -1,9 +1,7 @@
-//! Calls that somebody else may have to approve.
+//! RPCs that may require another operator's approval.
 //!
-//! Always: the command waits for the approval, then repeats its call and goes on as if nothing had happened. The request
-//! stays when the command ends, and whoever waits is told how to approve and how to withdraw it.
-//!
-//! Not here: approving (`command/request.rs`).
+//! The command waits for the approval, repeats its call and then continues normally. The request outlives the command,
+//! so the user is shown how to have it approved and how to withdraw it. Approving is in `command/request.rs`.
 
 use std::time::Duration;
 
@@ -24,12 +22,11 @@ use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 use crate::time_format::format_unix_millis;
 
-/// Between two looks at a request.
 pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How many of them may fail in a row: a cluster that has lost its leader recovers sooner.
+/// Maximum consecutive polling failures. A cluster that loses its leader recovers in less time.
 const FAILURES_MAX: u32 = 60;
 
-/// Sends a request that may need an approval, and waits for that.
+/// Sends a request, and waits for approval if it needs one.
 pub async fn send_with_approval<Q: Clone, A>(
     context: &Context,
     operation: &str,
@@ -40,7 +37,8 @@ pub async fn send_with_approval<Q: Clone, A>(
     sent.map(|(answer, _)| answer)
 }
 
-/// The same. Tells whether it was approved: then everything was done before the answer was made.
+/// Like `send_with_approval`, but also returns whether it was approved. If so, the action completed before the response
+/// was built.
 pub async fn send_with_approval_status<Q: Clone, A>(
     context: &Context,
     operation: &str,
@@ -71,7 +69,7 @@ pub async fn send_with_approval_status<Q: Clone, A>(
     }
 }
 
-/// The request that others have to approve before the call is answered.
+/// Returns the ID of the approval request that blocks the call, if any.
 fn needed_approval(status: &Status) -> Option<String> {
     let packed = rpc::Status::decode(status.details()).ok()?;
     let code = code::APPROVAL_NEEDED.to_string();
@@ -83,13 +81,13 @@ fn needed_approval(status: &Status) -> Option<String> {
     })
 }
 
-/// The service, at the server that the flags name.
+/// Connects to the approvals service of the server selected by the flags.
 pub async fn connect_approvals(context: &Context) -> Result<ApprovalsClient<Channel>, Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     Ok(ApprovalsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-/// A request, with what its hash is made of besides.
+/// Fetches a request together with the other inputs to its hash.
 pub async fn get_request(id: &str, context: &Context) -> Result<wire::GetRequestResponse, Failure> {
     let mut client = connect_approvals(context).await?;
     let asked = client.get_request(wire::GetRequestRequest { id: id.to_owned() });
@@ -102,7 +100,7 @@ pub async fn get_request(id: &str, context: &Context) -> Result<wire::GetRequest
     })
 }
 
-/// Waits until a request is decided, whatever came of it.
+/// Waits until a request is no longer open, whatever the outcome.
 pub async fn wait_for_approval(id: &str, context: &Context) -> Result<ActionRequest, Failure> {
     let (mut failures, mut told) = (0, None);
     loop {
@@ -136,7 +134,7 @@ pub async fn wait_for_approval(id: &str, context: &Context) -> Result<ActionRequ
     }
 }
 
-/// What whoever waits has to tell the others.
+/// Builds the instructions that the requester passes on to approvers.
 fn invitation(request: &ActionRequest) -> String {
     let id = &request.id;
     let who = match (request.by_admins_only, request.approvals_needed) {

@@ -1,4 +1,4 @@
-//! The command line: every command, its flags and its examples. Nothing is done here.
+//! Defines the command line: commands, flags and examples.
 
 use clap::{Arg, Args, CommandFactory as _, Parser, Subcommand};
 
@@ -42,11 +42,11 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Where the help of a command says that it takes more flags than it lists.
+/// Footer that points from a command's help to the global flags.
 const GLOBAL_FLAGS: &str = "Every command also takes -o and the other flags of `mintmark --help`.";
 
-/// The command line. Every command takes the global flags, but only `mintmark --help` lists them: elsewhere they would
-/// bury the command's own.
+/// Builds the command tree. Every command accepts the global flags, but only `mintmark --help` lists them, because
+/// elsewhere they would bury the command's own flags.
 pub fn command() -> clap::Command {
     let command = Cli::command();
     let global = command.get_arguments().filter(|one| one.is_global_set());
@@ -62,13 +62,13 @@ fn with_hidden(command: clap::Command, global: &[Arg]) -> clap::Command {
         .get_arguments()
         .map(|own| own.get_id().clone())
         .collect();
-    // A command may have a flag of its own in the place of a global one.
+    // A command may shadow a global flag with its own.
     let others = global.iter().filter(|one| !ids.contains(one.get_id()));
     let command = command.args(others.cloned()).after_help(help);
     command.mut_subcommands(|inner| with_hidden(inner, global))
 }
 
-/// Help with each paragraph in one line: clap breaks it for the terminal, where the breaks of the source would be in the way.
+/// Joins each paragraph into one line, so that source line breaks do not interfere with clap's wrapping.
 fn with_whole_paragraphs(help: &str) -> String {
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let mut text = String::new();

@@ -1,8 +1,7 @@
-//! How fresh an answer has to be: the flag `--consistency` of commands that read.
+//! The `--consistency` flag of read commands.
 //!
-//! Always: a command that reads sees what was acknowledged before it began, whichever server it asks, or
-//! fails and names the flag that accepts what this server has. Nobody gets an answer that may be outdated
-//! without having asked for it.
+//! By default a read sees every write acknowledged before it started, on any server, or fails and suggests
+//! `--consistency local`. Possibly stale results are returned only on request.
 
 use ca_server::api::consistency::CONSISTENCY_HEADER;
 use ca_server::code;
@@ -41,10 +40,11 @@ impl Consistency {
         }
     }
 
-    /// Runs one request that has to be answered so freshly.
+    /// Sends a request at this consistency level.
     ///
     /// # Errors
-    /// As [`crate::connect::send_request`]; where no quorum confirms the answer, with what to do.
+    ///
+    /// Fails like [`crate::connect::send_request`], adding advice if no quorum confirms the read.
     pub async fn send_request<Q, A, F>(
         self,
         operation: &str,
@@ -58,7 +58,7 @@ impl Consistency {
         answer.map_err(|failure| self.add_no_quorum_hint(failure))
     }
 
-    /// The message as a request that has to be answered so freshly.
+    /// Wraps a message in a request at this consistency level.
     pub fn to_request<Q>(self, message: Q) -> Request<Q> {
         let mut asked = Request::new(message);
         let value = MetadataValue::from_static(self.as_str());
@@ -66,7 +66,7 @@ impl Consistency {
         asked
     }
 
-    /// Adds what to do where no quorum confirms the answer.
+    /// Adds advice if the failure is due to a missing quorum.
     pub fn add_no_quorum_hint(self, failure: Failure) -> Failure {
         let stale = failure.exit() == Exit::Unavailable
             && failure.to_string().contains(&code::STALE.to_string())

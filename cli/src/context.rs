@@ -1,4 +1,4 @@
-//! What every command gets: the machine, the printer, and where the daemons are.
+//! The context shared by all commands: the host, the output and the connection settings.
 
 use std::borrow::Cow;
 use std::io::{BufReader, Read};
@@ -14,22 +14,22 @@ use crate::connect::ConnectArgs;
 use crate::failure::{Exit, Failure, write_error};
 use crate::output::Output;
 
-/// Handed to every command.
+/// The environment in which a command runs.
 #[derive(Clone)]
 pub struct Context {
     pub host: Host,
     pub output: Output,
-    /// Where the daemons are.
+    /// Flags for connecting to the server and the agent.
     pub args: ConnectArgs,
 }
 
 impl Context {
-    /// The time, for ages and expiries that are shown.
+    /// Returns the current time, for displaying ages and expiries.
     pub fn now(&self) -> Timestamp {
         self.host.clock.now()
     }
 
-    /// What this machine is called, if it has a name of its own.
+    /// Returns the host name, unless it is empty or `localhost`.
     pub fn machine_name(&self) -> Option<String> {
         self.host.machine_name()
     }
@@ -45,7 +45,7 @@ impl Context {
         Ok(bytes)
     }
 
-    /// Opens a file, or standard input for `-`, that may be too long to be read at once.
+    /// Opens a file, or standard input for `-`, for streaming.
     pub fn open(&self, path: &Path) -> Result<BufReader<Box<dyn Read + Send>>, Failure> {
         let input: Box<dyn Read + Send> = match path.as_os_str() == "-" {
             true => Box::new(std::io::stdin()),
@@ -62,7 +62,7 @@ impl Context {
         Ok(decode_text(path, &self.read(path)?)?.into_owned())
     }
 
-    /// Makes a directory with this mode, if it is not there.
+    /// Creates a directory with this mode unless it exists.
     pub fn make_directory(&self, path: &Path, mode: u32) -> Result<(), Failure> {
         let disk = &*self.host.disk;
         if disk.exists(path).unwrap_or(false) {
@@ -72,7 +72,7 @@ impl Context {
         made.map_err(|e| write_error(path, &e))
     }
 
-    /// Removes a file; tells whether there was one.
+    /// Removes a file, returning true if it existed.
     pub fn remove(&self, path: &Path) -> Result<bool, Failure> {
         match self.host.disk.remove_file(path) {
             Ok(()) => Ok(true),
@@ -81,7 +81,7 @@ impl Context {
         }
     }
 
-    /// Where a link leads; None for anything else, or nothing.
+    /// Returns the target of a symlink, or `None` if the path is missing or not a symlink.
     pub fn link_target(&self, path: &Path) -> Result<Option<PathBuf>, Failure> {
         match self.host.disk.link_target(path) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -89,18 +89,18 @@ impl Context {
         }
     }
 
-    /// Makes a path a link, in one step also where something lies there.
+    /// Atomically creates a symlink, replacing any existing file.
     pub fn replace_with_symlink(&self, path: &Path, target: &Path) -> Result<(), Failure> {
         let made = self.host.disk.replace_with_link(path, target);
         made.map_err(|e| write_error(path, &e))
     }
 
-    /// Writes one file as a whole.
+    /// Writes a file atomically.
     pub fn write(&self, path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
         self.write_with_owner(None, path, text.as_bytes(), mode)
     }
 
-    /// The same for a file that may belong to another user.
+    /// Writes a file atomically, optionally with a different owner.
     pub fn write_with_owner(
         &self,
         owner: Option<FileOwner>,
@@ -116,7 +116,7 @@ impl Context {
         written.map_err(|e| write_error(path, &e))
     }
 
-    /// Writes a secret for the daemon that keeps its files in this folder, whichever user it runs as.
+    /// Writes a secret owned by the owner of `folder`, so that the daemon can read it whichever user it runs as.
     pub fn write_secret(&self, folder: &Path, path: &Path, secret: &str) -> Result<(), Failure> {
         let found = std::fs::metadata(folder).map_err(|e| unreadable(folder, &e))?;
         let owner = FileOwner {
@@ -127,7 +127,7 @@ impl Context {
     }
 }
 
-/// The content of a file as text.
+/// Decodes the content of a file as text.
 pub fn decode_text<'a>(path: &Path, content: &'a [u8]) -> Result<Cow<'a, str>, Failure> {
     text::decode_text(content).map_err(|e| {
         let what = format!("{} is not a text", path.display());

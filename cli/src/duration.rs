@@ -18,7 +18,6 @@ impl fmt::Display for Seconds {
 }
 
 impl Seconds {
-    /// The same as a duration.
     pub fn duration(self) -> Duration {
         Duration::from_secs(u64::from(self.0))
     }

@@ -1,18 +1,18 @@
-//! The error index, `docs/errors.md`, as this binary carries it.
+//! The embedded error index, `docs/errors.md`.
 //!
-//! Always: unless the code that reports an error has better advice, the next step comes from this
-//! index. So every error has one, and the page and the program cannot disagree.
+//! An error's next step comes from this index unless the reporting code has more specific advice. Every error therefore
+//! has one, and the documentation cannot disagree with the binary.
 
 pub use mintmark_runtime::error_text::find_error_code;
 
 const INDEX: &str = include_str!("../../docs/errors.md");
 
-/// What to do about an error with this code.
+/// Returns the next step for an error code.
 pub fn advice_for_code(code: &str) -> Option<&'static str> {
     cells(code)?.nth(1)
 }
 
-/// The cells of a code's row, after the code itself.
+/// Returns the cells that follow the code in its table row.
 fn cells(code: &str) -> Option<impl Iterator<Item = &'static str>> {
     INDEX.lines().find_map(|line| {
         let mut cells = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ");
@@ -20,7 +20,7 @@ fn cells(code: &str) -> Option<impl Iterator<Item = &'static str>> {
     })
 }
 
-/// What a code means and what to do, for `mintmark help MM-1234`.
+/// Returns a code's meaning and next step, for `mintmark help MM-1234`.
 pub fn explain_code(code: &str) -> Option<String> {
     let code = code.to_ascii_uppercase();
     let meaning = cells(&code)?.next()?;

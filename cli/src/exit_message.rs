@@ -1,13 +1,13 @@
-//! Reads from its log why a daemon ended.
+//! Reads the reason for a daemon's exit from its log.
 
 use std::path::Path;
 
 use mintmark_runtime::disk::Disk;
 
-/// Lines at the end of a log among which a daemon's error is looked for.
+/// Number of trailing log lines to search for an error.
 const LAST_LINES: usize = 12;
 
-/// Its error, or else the last lines of its log.
+/// Returns the daemon's final error, or else the last lines of its log.
 pub fn read_exit_message(log: &Path, disk: &dyn Disk) -> String {
     let log = disk.read(log).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);

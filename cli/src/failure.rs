@@ -1,7 +1,7 @@
-//! What a command failed with, as a person reads it and as a script does.
+//! Command errors, for both users and scripts.
 //!
-//! Every failure says what happened, why, and what to do next; it has a stable code (listed in
-//! `docs/errors.md`) and decides the exit code. Nothing here prints: `main` does, once.
+//! Every failure has a message, a reason, a next step, a stable code (listed in `docs/errors.md`) and an exit code.
+//! Failures are printed once, by `main`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -17,21 +17,21 @@ use crate::error_index;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Something failed that has no code of its own.
+    /// A failure with no more specific exit code.
     Failure = 1,
-    /// The command line or a file it names is wrong.
+    /// The command line, or a file that it names, is invalid.
     Usage = 2,
-    /// What was asked for does not exist.
+    /// The requested resource does not exist.
     NotFound = 3,
-    /// The caller may not do this.
+    /// The caller is not authorized.
     Denied = 4,
-    /// Nobody answers, or there is no quorum.
+    /// The daemon is unreachable, or there is no quorum.
     Unavailable = 5,
-    /// It exists already, or changed meanwhile.
+    /// The resource already exists or was modified concurrently.
     Conflict = 6,
-    /// No answer in time; the outcome is unknown.
+    /// The request timed out and its outcome is unknown.
     Timeout = 7,
-    /// A check was made and its answer is no (verification, health).
+    /// A verification or health check found a problem.
     Unhealthy = 8,
 }
 
@@ -47,7 +47,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure with its stable code, its exit code and a sentence that says what happened.
+    /// Creates a failure from a stable code, an exit code and a one-sentence message.
     pub fn new(code: impl Into<Cow<'static, str>>, exit: Exit, message: impl Into<String>) -> Self {
         Self {
             code: code.into(),
@@ -59,8 +59,8 @@ impl Failure {
         }
     }
 
-    /// The reader of the output has seen enough (`| head`). The command ends, and that is all: nothing
-    /// went wrong, and there is nobody to tell.
+    /// Signals that the reader closed the output, as `| head` does. The command exits quietly, since this is not an
+    /// error.
     pub fn output_closed() -> Self {
         Self {
             output_closed: true,
@@ -68,8 +68,7 @@ impl Failure {
         }
     }
 
-    /// Whether the logs of daemons may say more: something failed while they ran, and it was not the
-    /// command line, nor a reader that left.
+    /// Returns true if daemon logs may explain the failure, which excludes usage errors and closed output.
     pub fn daemon_logs_may_help(&self) -> bool {
         self.exit != Exit::Usage && !self.output_closed
     }
@@ -79,15 +78,14 @@ impl Failure {
         self.output_closed
     }
 
-    /// Adds the cause: the error's own text and those of its sources.
+    /// Sets the reason from an error and its sources.
     #[must_use]
     pub fn with_cause(mut self, cause: &dyn std::error::Error) -> Self {
         self.reason = Some(describe_with_causes(cause));
         self
     }
 
-    /// A daemon that did not start, or ended: the first code that its error or a cause has is the code
-    /// of the whole, else `code`.
+    /// Converts a daemon's startup or exit error. Uses the first error code in the chain of causes, or else `code`.
     pub fn from_daemon_error(code: &'static str, error: &dyn std::error::Error) -> Self {
         let layers = cause_lines(error.to_string(), error);
         let own = layers
@@ -109,36 +107,34 @@ impl Failure {
         failure.with_reason(causes.join(": "))
     }
 
-    /// The same about something that stands in a file.
+    /// Prefixes the message with a file name.
     #[must_use]
     pub fn in_file(mut self, file: &str) -> Self {
         self.message = format!("{file}: {}", self.message);
         self
     }
 
-    /// The same with another exit code.
     #[must_use]
     pub fn with_exit(mut self, exit: Exit) -> Self {
         self.exit = exit;
         self
     }
 
-    /// Adds the cause as text.
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
         self.reason = Some(reason.into());
         self
     }
 
-    /// Adds the next command or step for the reader.
+    /// Sets the command or step to suggest to the user.
     #[must_use]
     pub fn with_next_step(mut self, next: impl Into<String>) -> Self {
         self.next_step = Some(next.into());
         self
     }
 
-    /// What to do next: what was said here, else what the index says of the code that the daemon gave,
-    /// else of our own.
+    /// Returns the explicit next step if set, then the index's advice for the daemon's code, then that for this
+    /// failure's code.
     pub fn next_step(&self) -> Option<&str> {
         let of_daemon =
             || error_index::advice_for_code(error_index::find_error_code(self.reason.as_deref()?)?);
@@ -146,7 +142,7 @@ impl Failure {
         given.or_else(|| error_index::advice_for_code(&self.code))
     }
 
-    /// The same as a line of a daemon's log in JSON.
+    /// Formats the failure as a line of a daemon's JSON log.
     pub fn log_line(&self, now: Timestamp) -> String {
         let mut message = self.message.clone();
         if let Some(why) = &self.reason {
@@ -157,28 +153,26 @@ impl Failure {
         error_log_line(now, &self.code, &message, next)
     }
 
-    /// Its stable code.
+    /// Returns the stable error code.
     pub fn code(&self) -> &str {
         &self.code
     }
 
-    /// What happened.
     pub fn message(&self) -> &str {
         &self.message
     }
 
-    /// Why it happened, if that is known.
+    /// Returns the cause, or an empty string if it is unknown.
     pub fn reason(&self) -> &str {
         self.reason.as_deref().unwrap_or_default()
     }
 
-    /// The code a script branches on.
     pub fn exit(&self) -> Exit {
         self.exit
     }
 
-    /// A failed call to a daemon: the exit code follows the gRPC code, the text is the daemon's own,
-    /// which carries its own stable code.
+    /// Converts a failed RPC. The exit code follows the gRPC code, and the reason is the daemon's message, which
+    /// carries its own stable code.
     pub fn from_status(operation: &str, status: &tonic::Status) -> Self {
         use tonic::Code;
         let (code, exit) = match status.code() {
@@ -188,7 +182,7 @@ impl Failure {
             Code::AlreadyExists | Code::Aborted | Code::FailedPrecondition => {
                 ("MM-3013", Exit::Conflict)
             }
-            // The last two: the connection ended before an answer came.
+            // `Cancelled` and `Unknown` mean that the connection closed before a response arrived.
             Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => ("MM-3014", Exit::Timeout),
             Code::InvalidArgument | Code::OutOfRange => ("MM-3015", Exit::Usage),
             _ => ("MM-3016", Exit::Failure),
@@ -224,7 +218,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// An answer of a server that lacks something, or has it in a form that cannot be read.
+/// The error for an incomplete or malformed server response.
 pub fn invalid_response_error(message: impl Into<String>) -> Failure {
     Failure::from_status(
         "read the server's answer",
@@ -232,7 +226,7 @@ pub fn invalid_response_error(message: impl Into<String>) -> Failure {
     )
 }
 
-/// A file that cannot be written or removed.
+/// The error for a file that cannot be written or removed.
 pub fn write_error(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let message = format!("cannot write {}", path.display());
     Failure::new("MM-3416", Exit::Failure, message)

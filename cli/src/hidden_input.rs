@@ -1,6 +1,6 @@
-//! What somebody types at a terminal that does not show it.
+//! Reads terminal input with echo disabled.
 //!
-//! Always: the terminal shows again what is typed when this is over, also after Ctrl-C.
+//! Echo is always restored, even after Ctrl-C.
 
 use std::io::{self, Read as _};
 
@@ -9,25 +9,25 @@ use zeroize::Zeroizing;
 
 use crate::output::print_note;
 
-/// What a terminal sends for Ctrl-C and Ctrl-D.
+/// Ctrl-C and Ctrl-D.
 const CANCEL_KEYS: [u8; 2] = [3, 4];
-/// What it sends for the key that takes the last character back.
+/// The bytes that terminals send for backspace.
 const BACKSPACE: [u8; 2] = [8, 127];
 
-/// Asks for a line of at most so many bytes.
+/// Prompts for a line of at most `length_max` bytes.
 pub fn prompt_hidden(label: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
     print_note(&format!("{label}, which is not shown:"));
     HiddenInput::begin()?.line(length_max)
 }
 
-/// A terminal that shows nothing of what is typed, until this is dropped.
+/// A guard that disables terminal echo until dropped.
 struct HiddenInput(nix::sys::termios::Termios);
 
 impl HiddenInput {
     fn begin() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut quiet = before.clone();
-        // Ctrl-C comes as a character, so that the terminal is not left like this.
+        // Receive Ctrl-C as a character, so that the terminal can be restored.
         let shown = LocalFlags::ECHO | LocalFlags::ICANON | LocalFlags::ISIG;
         quiet.local_flags.remove(shown);
         tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &quiet)?;
@@ -43,7 +43,7 @@ impl HiddenInput {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
                 byte if BACKSPACE.contains(&byte) => {
-                    // A character may have several bytes; all but the first begin with 10.
+                    // Remove a whole UTF-8 character: continuation bytes start with the bits 10.
                     while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}
                 }
                 _ if line.len() == length_max => return Err(io::ErrorKind::FileTooLarge.into()),
@@ -58,7 +58,7 @@ impl HiddenInput {
 
 impl Drop for HiddenInput {
     fn drop(&mut self) {
-        // There is nobody to tell if the terminal is gone.
+        // If the terminal is gone, the error cannot be reported.
         let _ = tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &self.0);
     }
 }

@@ -1,19 +1,19 @@
-//! Where installed daemons have their files: a server and an agent on one machine do not meet.
+//! The file locations of installed daemons. A server and an agent on one machine use separate paths.
 //!
-//! Always: the units in `deploy/systemd` and `docs/configuration.md` name the same places.
+//! The units in `deploy/systemd` and `docs/configuration.md` must use the same paths.
 
 use std::path::{Path, PathBuf};
 
 use mintmark_runtime::disk::Disk;
 
-/// Where the private socket of an installed server is.
+/// Admin socket of an installed server.
 pub const DEFAULT_SERVER_SOCKET: &str = "/run/mintmark/server/admin.sock";
-/// Where a packaged agent's private socket is.
+/// Admin socket of an installed agent.
 pub const DEFAULT_AGENT_SOCKET: &str = "/run/mintmark/agent/admin.sock";
-/// Where a packaged agent serves the Workload API.
+/// Workload API address of an installed agent.
 pub const DEFAULT_WORKLOAD_SOCKET: &str = "unix:///run/mintmark/agent/public/api.sock";
 
-/// The places of a machine, or those below a directory of one's own.
+/// A system-wide installation, or one under a custom directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Installation(Option<PathBuf>);
 
@@ -21,41 +21,38 @@ pub struct Installation(Option<PathBuf>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DaemonPaths {
     pub config: PathBuf,
-    /// Everything that it keeps lies below.
+    /// Directory that contains all of the daemon's state.
     pub state_dir: PathBuf,
-    /// Its private socket.
     pub admin_socket: PathBuf,
 }
 
 impl DaemonPaths {
-    /// What may be copied: it holds no key.
+    /// Returns the data directory, which holds no keys and is safe to copy.
     pub fn data_dir(&self) -> PathBuf {
         self.state_dir.join("data")
     }
 
-    /// The daemon's own keys.
     pub fn keys_dir(&self) -> PathBuf {
         self.state_dir.join("keys")
     }
 
-    /// The token with which it joins.
     pub fn join_token_file(&self) -> PathBuf {
         self.state_dir.join("join-token")
     }
 
-    /// Its log, when no service manager keeps one.
+    /// Returns the log file used when there is no service manager.
     pub fn log_file(&self) -> PathBuf {
         self.state_dir.join("log")
     }
 }
 
 impl Installation {
-    /// With a directory, everything lies below it.
+    /// Creates an installation under `directory`, or the system-wide one for `None`.
     pub fn new(directory: Option<&Path>) -> Self {
         Self(directory.map(|own| std::path::absolute(own).unwrap_or_else(|_| own.to_owned())))
     }
 
-    /// What `mintmark init` made in a directory, if it did.
+    /// Returns the installation that `mintmark init` created in a directory, if any.
     pub fn find(directory: &Path, disk: &dyn Disk) -> Option<Self> {
         let here = Self::new(Some(directory));
         let configs = [here.server_paths().config, here.agent_paths().config];
@@ -65,12 +62,11 @@ impl Installation {
         is_there.then_some(here)
     }
 
-    /// The directory, where it is one's own.
+    /// Returns the custom directory, if any.
     pub fn directory(&self) -> Option<&Path> {
         self.0.as_deref()
     }
 
-    /// The server's files.
     pub fn server_paths(&self) -> DaemonPaths {
         match &self.0 {
             Some(own) => DaemonPaths {
@@ -86,7 +82,6 @@ impl Installation {
         }
     }
 
-    /// The agent's files.
     pub fn agent_paths(&self) -> DaemonPaths {
         match &self.0 {
             Some(own) => DaemonPaths {
@@ -102,7 +97,7 @@ impl Installation {
         }
     }
 
-    /// The socket of the Workload API.
+    /// Returns the path of the Workload API socket.
     pub fn workload_socket(&self) -> PathBuf {
         match &self.0 {
             Some(own) => own.join("public/api.sock"),

@@ -1,44 +1,40 @@
-//! The command that lets another machine join, or a colleague administer the cluster: everything it needs is in one line.
+//! Builds the one-line commands with which a machine joins the cluster or a colleague administers it.
 //!
-//! Always: the line for a person asks for the token, which stands below it, so that other users of the new machine do not
-//! see the token among the processes. Scripts get a line that contains it.
-//!
-//! Not here: making the token in it.
+//! The interactive command prompts for the token, which is printed on the next line, so that other users of the new
+//! machine cannot see it in the process list. Scripts get a command with the token inline.
 
 use mintmark_proto::mintmark::cluster::v1 as wire;
 
-/// What every machine needs that joins a cluster, beside a token.
+/// Everything except the token that a machine needs to join a cluster.
 #[derive(Debug, Clone)]
 pub struct Invitation {
-    /// Name of the trust domain.
     pub trust_domain: String,
-    /// API addresses of the servers that stay.
+    /// API addresses of the servers that are not leaving.
     pub servers: Vec<String>,
-    /// API address of the server that was asked.
+    /// API address of the queried server.
     server_address: String,
-    /// Hash of the trust-domain key.
+    /// Hash of the trust domain key.
     pub pin: String,
 }
 
-/// What a machine runs to join.
+/// The command that a machine runs to join.
 #[derive(Debug, Clone)]
 pub struct JoinCommand {
-    /// With the token in it, for scripts.
+    /// The command with the token inline, for scripts.
     pub command: String,
-    /// The same command as it asks for the token.
+    /// The command in the form that prompts for the token.
     pub command_asking_for_token: String,
     pub token: String,
 }
 
 impl JoinCommand {
-    /// What a person pastes: the command, and the token that it asks for.
+    /// Returns the text for interactive use: the command, followed by the token it prompts for.
     pub fn text_to_paste(&self) -> String {
         format!("{}\n{}", self.command_asking_for_token, self.token)
     }
 }
 
 impl Invitation {
-    /// As a server describes its cluster.
     pub fn from_status(status: &wire::Status) -> Self {
         let staying = status.members.iter().filter(|member| !member.leaving);
         let own = status
@@ -53,12 +49,12 @@ impl Invitation {
         }
     }
 
-    /// API address of the server that was asked.
+    /// Returns the API address of the queried server.
     pub fn local_server_address(&self) -> &str {
         &self.server_address
     }
 
-    /// The lines for a further server.
+    /// Builds the join command for an additional server.
     pub fn for_server(&self, token: &str) -> JoinCommand {
         let line = format!(
             "mintmark init --join {} --trust-domain {}",
@@ -67,7 +63,7 @@ impl Invitation {
         self.join_lines(&line, token)
     }
 
-    /// The lines for an agent.
+    /// Builds the join command for an agent.
     pub fn for_agent(&self, token: &str) -> JoinCommand {
         let line = format!(
             "mintmark agent init --server {} --trust-domain {}",
@@ -86,7 +82,7 @@ impl Invitation {
         }
     }
 
-    /// The line for somebody who administers the cluster from elsewhere.
+    /// Builds the command that adds a context for a remote operator.
     pub fn for_operator(&self, name: &str) -> String {
         let known = format!("--trust-domain {} --pin {}", self.trust_domain, self.pin);
         let servers = self.servers.join(",");

@@ -1,9 +1,8 @@
-//! The token with which a machine joins a cluster: from a file, a pipe or the terminal, so that it stands in no command
-//! line, which every user of the machine can read.
+//! Reads a join token from a file, a pipe or the terminal, keeping it off the command line, which all local users can
+//! see.
 //!
-//! Always: a terminal is asked only for a token that is needed; how a file was saved does not matter.
-//!
-//! Not here: making tokens (`command::token`).
+//! The user is prompted only if a token is needed, and a file's encoding and line endings do not matter. Tokens are
+//! created in `command::token`.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
@@ -12,12 +11,12 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// Reads more than a token has, so that a file with something else is noticed.
+/// Longer than any token, so that a file with other content is detected.
 const LENGTH_MAX: usize = 1_024;
 const MISSING_TOKEN_HINT: &str = "give the token with `--token-file FILE`. `mintmark token server` and `mintmark token generate` on a \
                     server of the cluster make one";
 
-/// The token that was given by one of two flags. Without either, a terminal is asked if it `is_required`.
+/// Reads the token from `token` or `file`. If neither is given and `is_required` is set, prompts on a terminal.
 pub fn read_join_token(
     token: Option<&String>,
     file: Option<&Path>,
@@ -36,7 +35,7 @@ pub fn read_join_token(
     only_word(&text).map(Some)
 }
 
-/// Asks the person at the terminal.
+/// Prompts on the terminal.
 fn ask() -> Result<String, Failure> {
     print_note("Paste the token:");
     let mut line = String::new();

@@ -1,8 +1,8 @@
-//! The only place that prints data. Tables are for people and may change; JSON and YAML are for
-//! scripts and are stable: fields are added, never renamed.
+//! Prints all command output. Tables are for humans and may change. JSON and YAML are stable: fields may be added but
+//! never renamed.
 //!
-//! Data goes to stdout, everything else (progress, notes, errors) to stderr. Only a terminal gets shortened identifiers and
-//! tables that fit into it: a pipe gets all.
+//! Data goes to stdout, and progress, notes and errors go to stderr. IDs are shortened and tables fitted to the width
+//! only on a terminal; a pipe receives the full output.
 
 use std::borrow::Cow;
 use std::io::Write as _;
@@ -18,16 +18,16 @@ use tokio::net::unix::pipe;
 use crate::failure::{Exit, Failure};
 use crate::short_ids::shorten_ids;
 
-/// How errors begin, as in messages about the command line.
+/// Style of the error prefix, matching clap's errors.
 const ERROR: Style = AnsiColor::Red.on_default().bold();
-/// Titles of tables.
+/// Style of table headers.
 const TITLES: Style = Style::new().bold();
 
 /// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum OutputFormat {
     /// Human-readable aligned text.
-    // Of a report, the form for people is a page.
+    // HTML is the human-readable form of a report.
     #[default]
     #[value(alias = "html")]
     Table,
@@ -44,11 +44,11 @@ pub enum OutputFormat {
 
 /// An item that can be printed as a table row.
 pub trait TableRow: Serialize {
-    /// Column titles, upper case; `wide` may add some at the end.
+    /// Returns the uppercase column titles. `wide` may append more.
     fn column_titles(wide: bool) -> Vec<&'static str>;
-    /// The cells, as many as titles.
+    /// Returns one cell per column.
     fn cells(&self, wide: bool) -> Vec<String>;
-    /// Whether commands take the end of its identifiers for the whole, so that a terminal needs no more.
+    /// Whether commands accept ID suffixes for this type, so that terminals can show shortened IDs.
     fn has_short_ids() -> bool {
         false
     }
@@ -63,7 +63,6 @@ pub struct Output {
 }
 
 impl Output {
-    /// A printer for `format`.
     pub fn new(format: OutputFormat) -> Self {
         Self {
             format,
@@ -72,27 +71,24 @@ impl Output {
         }
     }
 
-    /// The same as a page, for what has one.
+    /// Selects HTML for commands that support it.
     pub fn with_html(self, html: bool) -> Self {
         Self { html, ..self }
     }
 
-    /// Whether a page was asked for.
     pub fn wants_html(self) -> bool {
         self.html
     }
 
-    /// The same with or without the titles of tables.
     pub fn with_headers(self, headers: bool) -> Self {
         Self { headers, ..self }
     }
 
-    /// The chosen format.
     pub fn format(self) -> OutputFormat {
         self.format
     }
 
-    /// Prints a list. An empty one says so on stderr when a person reads.
+    /// Prints a list. In human-readable formats, an empty list prints a note on stderr.
     pub fn print_list<T: TableRow>(self, items: &[T], item_kind: &str) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Json => self.json_pretty(&items),
@@ -122,7 +118,7 @@ impl Output {
         }
     }
 
-    /// A table, in the width of a terminal if there is one.
+    /// Renders a table, fitted to `width` if given.
     fn table<T: TableRow>(self, items: &[T], width: Option<u16>) -> String {
         let wide = self.format == OutputFormat::Wide;
         let mut table = Table::new();
@@ -149,7 +145,7 @@ impl Output {
         trimmed(&table)
     }
 
-    /// Text for people, in which a terminal gets the end of long identifiers only.
+    /// Shortens long IDs in the text when printing table output to a terminal.
     pub fn abbreviate_ids(self, text: &str) -> Cow<'_, str> {
         match self.format == OutputFormat::Table && terminal_width().is_some() {
             true => Cow::Owned(shorten_ids(text)),
@@ -157,7 +153,7 @@ impl Output {
         }
     }
 
-    /// Prints one item: as a table of names and values for people.
+    /// Prints one item, using `fields` for human-readable formats.
     pub fn print_item<T: Serialize>(
         self,
         item: &T,
@@ -202,12 +198,12 @@ impl Output {
         }
     }
 
-    /// Whether a program reads the output: JSON or YAML was asked for.
+    /// Returns true for JSON and YAML.
     pub fn is_machine_readable(self) -> bool {
         matches!(self.format, OutputFormat::Json | OutputFormat::Yaml)
     }
 
-    /// Prints a value that has no table of its own, as JSON or YAML.
+    /// Prints a value with no table form as JSON or YAML.
     pub fn print_structured<T: Serialize>(self, value: &T) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Yaml => self.yaml(value),
@@ -215,7 +211,7 @@ impl Output {
         }
     }
 
-    /// Prints lines that people read, for programs the same as a list.
+    /// Prints `text` in human-readable formats, and `items` as JSON or YAML.
     pub fn print_diff<T: Serialize>(self, items: &[T], text: &str) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Json | OutputFormat::Yaml => self.print_structured(&items),
@@ -224,12 +220,12 @@ impl Output {
         }
     }
 
-    /// Prints lines that people read.
+    /// Prints human-readable text with control characters escaped.
     pub fn print_lines(self, text: &str) -> Result<(), Failure> {
         print(&visible(text.trim_end_matches('\n')))
     }
 
-    /// Prints text that is data in itself (PEM, a token, a bundle document).
+    /// Prints text verbatim, such as PEM, a token or a bundle document.
     pub fn print_raw(self, text: &str) -> Result<(), Failure> {
         print(text.trim_end_matches('\n'))
     }
@@ -250,14 +246,14 @@ fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
 
 fn yaml<T: Serialize>(value: &T) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| unprintable(&e))?;
-    // Most texts of YAML stand without quotation marks, and have no way to spell out a character. JSON has, and is YAML.
+    // Unquoted YAML scalars cannot escape control characters. Fall back to JSON, which can and is valid YAML.
     if text.contains(|c| !matches!(c, '\n' | '\t') && is_command(c)) {
         return json(value);
     }
     Ok(text.trim_end().to_owned())
 }
 
-/// JSON that commands no terminal either. It spells out only the first control characters by itself.
+/// Escapes terminal control characters in JSON. The serializer escapes only the C0 range.
 fn escaped(json: &str) -> Cow<'_, str> {
     if !json.contains(|c| c != '\n' && is_command(c)) {
         return Cow::Borrowed(json);
@@ -273,18 +269,17 @@ fn escaped(json: &str) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-/// Prints a message for people on stderr. If that fails, nothing else happens: neither the command's work nor its
-/// exit code depends on it.
+/// Prints a message on stderr. Write errors are ignored, and affect neither the command nor its exit code.
 pub fn print_note(text: &str) {
     print_styled_note(&visible(text));
 }
 
-/// Complaints about something that is tried again. Each is made once, until it has worked.
+/// Suppresses repeats of the same warning while an operation is being retried.
 #[derive(Debug, Default)]
 pub struct RetryWarnings(String);
 
 impl RetryWarnings {
-    /// Says what failed, and what happens then.
+    /// Prints a failure and the next action, unless they match the previous warning.
     pub fn warn_once(&mut self, failure: &Failure, next_action: &str) {
         let complaint = format!("{failure}\n{next_action}");
         if complaint != self.0 {
@@ -293,13 +288,13 @@ impl RetryWarnings {
         }
     }
 
-    /// It has worked.
+    /// Clears the last warning after a success.
     pub fn reset(&mut self) {
         self.0.clear();
     }
 }
 
-/// Says that something failed: what stands before the first colon, the code, is red.
+/// Prints an error, with the code before the first colon in red.
 pub fn print_error(text: &str) {
     let text = visible(text);
     match text.split_once(':') {
@@ -308,13 +303,13 @@ pub fn print_error(text: &str) {
     }
 }
 
-/// The same for text of our own that has colours, where there is a terminal to show them.
+/// Prints trusted, styled text on stderr, with colour if the terminal supports it.
 pub fn print_styled_note(text: &str) {
     let _ = writeln!(anstream::stderr(), "{text}");
 }
 
-/// Text of others as a terminal may have it: what would move its cursor, colour it or turn lines round is
-/// spelled out. Anybody can name a program or an identity so.
+/// Escapes characters that would move the cursor, change colours or reverse text direction. Process and identity names
+/// are untrusted and may contain them.
 fn visible(text: &str) -> Cow<'_, str> {
     if text.contains(|c| c != '\n' && is_command(c)) {
         return Cow::Owned(
@@ -327,7 +322,7 @@ fn visible(text: &str) -> Cow<'_, str> {
     Cow::Borrowed(text)
 }
 
-/// The same for what has to stay in its line.
+/// Escapes control characters, including newlines.
 pub fn to_one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for c in text.chars() {
@@ -340,17 +335,17 @@ pub fn to_one_line(text: &str) -> String {
     line
 }
 
-/// Control characters, and those that change the direction of what follows.
+/// Returns true for control and bidirectional formatting characters.
 fn is_command(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Waits until the reader of the output goes away, which a command that waits for something else would
-/// notice only at its next line. An output that is not a pipe has no reader that could go.
+/// Waits until the reader closes the output pipe, which an idle command would otherwise notice only on its next write.
+/// Never completes if the output is not a pipe.
 pub async fn wait_until_output_closed() -> Failure {
     let watched = async {
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
-        // Unchecked leaves the output blocking, as printing wants it; nothing is written here.
+        // The unchecked constructor leaves stdout blocking, as printing requires. Nothing is written here.
         let output = pipe::Sender::from_file_unchecked(output.into())?;
         output.ready(Interest::ERROR).await
     };
@@ -367,10 +362,10 @@ fn print(text: &str) -> Result<(), Failure> {
         .map_err(|e| unwritable(&e))
 }
 
-/// Columns of the terminal that gets the output, if one does.
+/// Returns the terminal's width in columns, if stdout is a terminal.
 fn terminal_width() -> Option<u16> {
     let (width, _height) = terminal_size_of(std::io::stdout())?;
-    // What does not know its size says 0.
+    // A terminal of unknown size reports 0.
     Some(width.0).filter(|columns| *columns > 0)
 }
 

@@ -1,7 +1,7 @@
-//! Starting an installed daemon so that it outlives the command, and waiting until it is ready.
+//! Starts an installed daemon so that it outlives the command, and waits until it is ready.
 //!
-//! Always: systemd starts the daemons of a machine that it runs; those in a directory of one's own are plain processes.
-//! What a package installs as a unit is what is installed here.
+//! System-wide daemons run under systemd where available, and those in a custom directory are plain processes. The
+//! units installed here are the same as the packaged ones.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -25,16 +25,14 @@ use crate::failure::{Exit, Failure};
 use crate::installation::DaemonPaths;
 use crate::shell::quote_path;
 
-/// Where units of packages are. Those of an administrator come first.
+/// Directories of packaged units. An administrator's units take precedence.
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
-/// Where an administrator's units are.
+/// Directory of an administrator's units.
 const ADMIN_UNIT_DIR: &str = "/etc/systemd/system";
 /// Where systemd looks for a command without a path.
 const SYSTEMD_SEARCH_PATH: [&str; 4] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
-/// How often a daemon that starts is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long one answer about its health may take.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of the commands that set up a daemon.
@@ -57,17 +55,17 @@ pub struct SetupArgs {
 /// How the daemon is run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunMode {
-    /// Only write the files: the operator starts the daemon.
+    /// Only write the files, and let the operator start the daemon.
     WriteFilesOnly,
-    /// The command itself.
+    /// Run the daemon in this process.
     Foreground,
     Systemd,
-    /// Nobody: a process of its own.
+    /// Run the daemon as an unsupervised background process.
     Background,
 }
 
 impl SetupArgs {
-    /// What these flags mean on this machine.
+    /// Selects the run mode for these flags on this machine.
     pub fn run_mode(&self) -> RunMode {
         if self.only_write {
             RunMode::WriteFilesOnly
@@ -80,7 +78,7 @@ impl SetupArgs {
         }
     }
 
-    /// The places of the machine belong to root.
+    /// Checks for root privileges, which a system-wide installation requires.
     pub fn check_root_privileges(&self) -> Result<(), Failure> {
         if self.dir.is_some() || nix::unistd::geteuid().is_root() {
             return Ok(());
@@ -93,14 +91,14 @@ impl SetupArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonRole {
-    /// A ca-server.
+    /// A CA server.
     Server,
     /// The node agent.
     Agent,
 }
 
 impl DaemonRole {
-    /// The word for it, in commands and sentences.
+    /// Returns the name used in commands and messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -108,7 +106,6 @@ impl DaemonRole {
         }
     }
 
-    /// Name of its systemd unit.
     pub fn systemd_unit(self) -> &'static str {
         match self {
             Self::Server => "mintmark-server.service",
@@ -123,7 +120,6 @@ impl DaemonRole {
         }
     }
 
-    /// The command that starts it.
     pub fn start_command(self, config: &Path) -> String {
         if is_systemd_service(config) {
             format!("systemctl restart {}", self.systemd_unit())
@@ -133,7 +129,7 @@ impl DaemonRole {
         }
     }
 
-    /// What the last run of its unit exited with.
+    /// Returns the exit code of the unit's last run.
     pub fn last_exit_code(self) -> Option<i32> {
         let asked = Command::new("systemctl")
             .args([
@@ -149,7 +145,7 @@ impl DaemonRole {
             .ok()
     }
 
-    /// How one starts others like it, on their own machines.
+    /// Describes how to start the same kind of daemon on another machine.
     pub fn remote_start_hint(self, config: &Path) -> String {
         if is_systemd_service(config) {
             let unit = self.systemd_unit();
@@ -161,7 +157,7 @@ impl DaemonRole {
         format!("`mintmark doctor` there prints the command, and says why the {word} has ended")
     }
 
-    /// The command that stops it, or what to do.
+    /// Returns the command or instruction that stops the daemon.
     pub fn stop_command(self, config: &Path) -> String {
         if is_systemd_service(config) {
             format!("systemctl stop {}", self.systemd_unit())
@@ -170,7 +166,7 @@ impl DaemonRole {
         }
     }
 
-    /// How one starts it again while it runs.
+    /// Returns the command or instruction that restarts a running daemon.
     pub fn restart_command(self, config: &Path) -> String {
         let start = self.start_command(config);
         if is_systemd_service(config) {
@@ -186,7 +182,7 @@ pub fn is_systemd_service(config: &Path) -> bool {
     is_booted_with_systemd() && config.starts_with("/etc/mintmark")
 }
 
-/// Folders that an administrator opened for the server's unit, beside those of its own.
+/// Returns the additional directories that an administrator has made writable for the server's unit.
 pub fn systemd_read_write_paths() -> Vec<PathBuf> {
     let asked = Command::new("systemctl")
         .args(["show", "--value", "--property=ReadWritePaths"])
@@ -194,14 +190,14 @@ pub fn systemd_read_write_paths() -> Vec<PathBuf> {
         .output();
     let said = asked.map(|output| output.stdout).unwrap_or_default();
     let said = String::from_utf8_lossy(&said);
-    // A minus says that the folder may be missing, a plus that it is below another root.
+    // A `-` prefix marks an optional path, and `+` a path relative to the unit's root directory.
     let folders = said
         .split_whitespace()
         .map(|one| one.trim_start_matches(['-', '+']));
     folders.map(PathBuf::from).collect()
 }
 
-/// Says how to start a daemon whose files were only written.
+/// Prints how to start a daemon after only its files were written.
 pub fn print_start_instructions(
     role: DaemonRole,
     config: &Path,
@@ -232,17 +228,17 @@ pub struct StartingDaemon<'a> {
     runner: Runner,
 }
 
-/// Who has to say that it ended.
+/// How the daemon's exit is detected.
 #[derive(Debug)]
 enum Runner {
-    /// It ran before, or this command is the daemon.
+    /// The daemon was already running, or this process is the daemon.
     Other,
     Systemd,
     Process(Child),
 }
 
 impl<'a> StartingDaemon<'a> {
-    /// Starts it, unless it runs.
+    /// Starts the daemon unless it is already running.
     pub async fn start(
         role: DaemonRole,
         run_mode: RunMode,
@@ -270,7 +266,7 @@ impl<'a> StartingDaemon<'a> {
         Ok(service)
     }
 
-    /// Installs the unit, if no package did, and starts it now and at every boot.
+    /// Installs the unit if no package did, enables it at boot, and starts it if `start` is set.
     fn enable(&self, start: bool) -> Result<(), Failure> {
         check_program()?;
         let (disk, unit) = (&*self.context.host.disk, self.role.systemd_unit());
@@ -303,13 +299,13 @@ impl<'a> StartingDaemon<'a> {
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(|e| failed(&e))?)
             .stderr(log)
-            // The terminal and its Ctrl-C belong to the command.
+            // Keep the terminal's Ctrl-C from reaching the daemon.
             .process_group(0)
             .spawn()
             .map_err(|e| failed(&e))
     }
 
-    /// Its process, if this command started one.
+    /// Returns the process ID if this command spawned the daemon.
     pub fn pid(&self) -> Option<u32> {
         match &self.runner {
             Runner::Process(child) => Some(child.id()),
@@ -317,7 +313,6 @@ impl<'a> StartingDaemon<'a> {
         }
     }
 
-    /// Waits until it takes work.
     pub async fn wait_until_ready(&mut self, ready_timeout: Seconds) -> Result<(), Failure> {
         let began = Instant::now();
         while !is_ready(&self.context.host, &self.paths.admin_socket).await {
@@ -336,7 +331,7 @@ impl<'a> StartingDaemon<'a> {
         Ok(())
     }
 
-    /// Fails when it ended.
+    /// Fails if the daemon has exited.
     fn check(&mut self) -> Result<(), Failure> {
         let failed = |how: &str| {
             let what = format!("the {} ended{how}", self.role.name());
@@ -370,7 +365,7 @@ impl<'a> StartingDaemon<'a> {
     }
 }
 
-/// Whether a daemon says at its private socket that it takes work.
+/// Returns true if the health check on a daemon's admin socket reports that it is serving.
 pub async fn is_ready(host: &Host, socket: &Path) -> bool {
     let mut client = HealthClient::new(socket_channel(host, socket));
     let asked = client.check(HealthCheckRequest::default());
@@ -380,7 +375,7 @@ pub async fn is_ready(host: &Host, socket: &Path) -> bool {
     }
 }
 
-/// The unit names the program without its folder.
+/// Checks that this binary is on systemd's search path, since the unit does not give its directory.
 fn check_program() -> Result<(), Failure> {
     let own = std::env::current_exe().unwrap_or_default();
     if SYSTEMD_SEARCH_PATH

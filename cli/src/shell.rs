@@ -1,11 +1,11 @@
-//! Commands that people paste into a shell.
+//! Shell quoting for printed commands.
 //!
-//! Always: a word arrives as it was, whatever is in it. Not here: which commands are printed.
+//! A quoted word reaches the command unchanged, whatever it contains.
 
 use std::borrow::Cow;
 use std::path::Path;
 
-/// A word as a shell takes it back.
+/// Quotes a word for a POSIX shell if necessary.
 pub fn quote(word: &str) -> Cow<'_, str> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@+=,".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -15,7 +15,7 @@ pub fn quote(word: &str) -> Cow<'_, str> {
     }
 }
 
-/// The same for a path.
+/// Quotes a path for a POSIX shell if necessary.
 pub fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy()).into_owned()
 }

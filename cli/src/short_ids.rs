@@ -1,23 +1,23 @@
-//! Long identifiers. A terminal shows only their end, because many begin alike. Commands take that for the whole, and their
-//! beginning too.
+//! Shortens and resolves long IDs. Terminals show only the suffix, because many IDs share a prefix. Commands accept
+//! either a suffix or a prefix.
 //!
-//! Always: only an identifier that was drawn is found by a part of it. One that somebody chose, such as `web`, has to be
-//! given as it is: a command that is repeated must not find `web-2` when `web` is gone.
+//! Only generated IDs can be matched partially. A user-chosen ID such as `web` must be given in full, so that a
+//! repeated command does not match `web-2` after `web` has been deleted.
 
 use crate::failure::{Exit, Failure};
 
-/// Digits that are shown.
+/// Number of digits shown.
 const SHORT_ID_DIGITS: usize = 8;
-/// Fewer digits are not taken for a part.
+/// Minimum number of digits in a partial ID.
 const PARTIAL_ID_MIN_DIGITS: usize = 4;
-/// Hexadecimal digits of a UUID, and of the shortest other identifier that is made.
+/// Number of hexadecimal digits in a UUID and in the shortest other generated ID.
 const LONG_ID_DIGITS: usize = 32;
-/// Stands for what is left out.
+/// Marks the omitted part of an ID.
 const ELLIPSIS: char = '…';
-/// Begins the identifiers of entries that come from files.
+/// Prefix of the IDs of entries created from files.
 const FILE_ENTRY_PREFIX: &str = "file-";
 
-/// A text in which each long identifier is replaced by its end.
+/// Replaces each long ID in the text with its suffix.
 pub fn shorten_ids(text: &str) -> String {
     let is_boundary = |c| matches!(c, ' ' | ',' | '/' | ':' | '\n');
     let parts = text.split_inclusive(is_boundary).map(|part| {
@@ -31,7 +31,7 @@ pub fn shorten_ids(text: &str) -> String {
     parts.collect()
 }
 
-/// Whether it was drawn, and not chosen by somebody.
+/// Returns true if the ID looks generated rather than user-chosen.
 fn is_long(id: &str) -> bool {
     let end = id.bytes().rev().take_while(|byte| is_digit(*byte));
     end.filter(|byte| *byte != b'-').count() >= LONG_ID_DIGITS
@@ -41,7 +41,7 @@ fn is_digit(byte: u8) -> bool {
     matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-')
 }
 
-/// Whether this may be a part of an identifier, so that it is worth while to look for the whole.
+/// Returns true if the input could be a partial ID, which makes a lookup worthwhile.
 pub fn is_partial_id(input: &str) -> bool {
     if input.contains(ELLIPSIS) {
         return input.chars().any(|c| c != ELLIPSIS);
@@ -51,7 +51,8 @@ pub fn is_partial_id(input: &str) -> bool {
     digits.bytes().all(is_digit) && (PARTIAL_ID_MIN_DIGITS..LONG_ID_DIGITS).contains(&count)
 }
 
-/// Whether an identifier is one of which this is the end or the beginning. The beginning of an agent's is that of its name.
+/// Returns true if `partial_id` is a prefix or suffix of `id`. For an agent, the prefix is that of the last path
+/// segment.
 pub fn matches_partial_id(id: &str, partial_id: &str) -> bool {
     if let Some((start, end)) = partial_id.split_once(ELLIPSIS) {
         return id.len() >= start.len() + end.len() && id.starts_with(start) && id.ends_with(end);
@@ -60,7 +61,7 @@ pub fn matches_partial_id(id: &str, partial_id: &str) -> bool {
     id == partial_id || is_long(id) && (id.ends_with(partial_id) || name.starts_with(partial_id))
 }
 
-/// The only one of these identifiers. Without any, what was given is left to the server to refuse.
+/// Returns the only candidate. If there is none, returns the input for the server to reject.
 pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Failure> {
     match candidates {
         [] => Ok(input.to_owned()),

@@ -1,9 +1,7 @@
-//! A server that does not run, for commands that root runs on its files.
+//! Supports commands that root runs on a stopped server's files (`command/backup`, `command/cluster/recover`).
 //!
-//! Always: such a command has the key that systemd hands to the server, and what it wrote belongs to the server's user
-//! afterwards.
-//!
-//! Not here: what the commands do with the files (`command/backup`, `command/cluster/recover`).
+//! Such a command gets the key that systemd would pass to the server, and the files it writes are then handed over to
+//! the server's user.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,12 +16,12 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::service::{DaemonRole, is_systemd_service};
 
-/// Where systemd looks for a credential whose unit names no file.
+/// Directories that systemd searches for a credential when the unit gives no path.
 const CREDENTIAL_STORE_DIRS: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
-/// End of the names of the same folders with encrypted credentials.
+/// Suffix of the corresponding directories for encrypted credentials.
 const ENCRYPTED_SUFFIX: &str = ".encrypted";
 
-/// Gives the configuration of a server the key that systemd would hand over.
+/// Adds the key that systemd would supply to a server's configuration.
 pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Config, Failure> {
     let (KekSource::SystemdCredential(handed)
     | KekSource::Passphrase {
@@ -33,7 +31,7 @@ pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<C
     else {
         return Ok(config);
     };
-    // The file exists if CREDENTIALS_DIRECTORY was set by hand.
+    // The file exists if CREDENTIALS_DIRECTORY was set manually.
     if context.host.disk.exists(handed).unwrap_or(false) {
         return Ok(config);
     }
@@ -54,7 +52,7 @@ pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<C
     Ok(config)
 }
 
-/// Gives the files of a server to the user that it runs as. `path` is its configuration.
+/// Changes the owner of a server's files to its service user. `path` is the server's configuration file.
 pub fn give_files_to_service_user(
     config: &Config,
     path: &Path,
@@ -62,7 +60,7 @@ pub fn give_files_to_service_user(
 ) -> Result<(), Failure> {
     let disk = &*context.host.disk;
     let own = nix::unistd::geteuid().as_raw();
-    // Before the first start there is no such user. systemd then gives everything to the one that it makes.
+    // The user does not exist before the first start, when systemd creates it and assigns the files to it.
     let state = config
         .data_dir
         .parent()
@@ -84,7 +82,7 @@ pub fn give_files_to_service_user(
     Ok(())
 }
 
-/// A file that systemd hands to the server.
+/// A credential file that systemd passes to the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Credential {
     file: PathBuf,
@@ -92,7 +90,7 @@ struct Credential {
 }
 
 impl Credential {
-    /// The first that is there, in the order of systemd.
+    /// Returns the first existing credential file, in systemd's search order.
     fn find(name: &str, context: &Context) -> Result<Self, Failure> {
         let unit = Command::new("systemctl")
             .args(["cat", DaemonRole::Server.systemd_unit()])
@@ -114,7 +112,7 @@ impl Credential {
             )))
     }
 
-    /// Where it may be. The last setting of a unit counts, as for systemd.
+    /// Lists the candidate locations. As in systemd, the unit's last setting wins.
     fn places(name: &str, unit: &str) -> Vec<Self> {
         let mut named = Vec::new();
         for line in unit.lines() {
@@ -159,11 +157,11 @@ impl Credential {
         })
     }
 
-    /// Whether it opens the vault, if the server has one.
+    /// Checks that the credential decrypts the server's vault, if it has one.
     fn check(&self, config: &Config, context: &Context) -> Result<(), Failure> {
         let (disk, vault) = (&*context.host.disk, vault_file(&config.keys_dir));
         let Ok(Some(sealed)) = SealedKeyPair::read(disk, &vault) else {
-            // Whatever needs the file reports what is wrong with it.
+            // The code that uses the file reports any problem with it.
             return Ok(());
         };
         let Err(error @ KekError::WrongKey { .. }) = sealed.open(disk, &config.kek) else {

@@ -1,13 +1,12 @@
-//! Times in the answers of servers and agents, in milliseconds since 1970, as they are printed.
+//! Formats the Unix millisecond timestamps in server and agent responses.
 
 use mintmark_identity::clock::Timestamp;
 
-/// A time that is always there.
 pub fn format_unix_millis(millis: i64) -> String {
     Timestamp::from_unix_millis(millis).to_string()
 }
 
-/// A time for which 0 says that there is none.
+/// Formats a timestamp, treating 0 as absent.
 pub fn format_optional_unix_millis(millis: i64) -> Option<String> {
     (millis != 0).then(|| format_unix_millis(millis))
 }

@@ -1,25 +1,24 @@
-//! How far the upgrade of a cluster is.
+//! Determines the progress of a cluster upgrade.
 //!
-//! Always: an upgrade is under way while a server understands a newer format than the cluster has.
+//! An upgrade is in progress while any server supports a newer format than the cluster uses.
 
 use mintmark_proto::mintmark::cluster::v1::Status;
 
-/// What is left to do.
+/// The state of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpgradeProgress {
     /// All servers run the same release and the cluster uses its format.
     Finished,
-    /// The cluster can change to this format.
+    /// The cluster can switch to this format.
     ReadyForFormatVersion(u32),
-    /// These servers run an older release, or have not said which one they run.
+    /// These servers run an older release or have not reported their version.
     WaitingForServers(Vec<String>),
 }
 
 impl UpgradeProgress {
-    /// As a server sees its cluster.
     pub fn from_status(status: &Status) -> Self {
         let said = status.members.iter().map(|member| member.understood_format);
-        // Servers of an older release do not tell it of each member.
+        // Older servers do not report each member's supported format.
         let newest = said.max().unwrap_or(0).max(status.understood_format);
         if newest <= status.format {
             return Self::Finished;

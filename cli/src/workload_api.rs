@@ -1,4 +1,4 @@
-//! The Workload API as commands use it: where it is, what a failure means, and which identity is wanted.
+//! Workload API helpers for commands: locating the endpoint, converting errors and selecting an identity.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_runtime::error_text::find_error_code;
@@ -12,10 +12,10 @@ use nix::unistd::Uid;
 use crate::connect::ConnectArgs;
 use crate::failure::{Exit, Failure};
 
-/// One of the identities of a process.
+/// Selects one of a process's identities.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IdentityChoice {
-    /// The agent's first.
+    /// The first identity returned by the agent.
     First,
     /// The one with this SPIFFE ID.
     Id(SpiffeId),
@@ -24,7 +24,7 @@ pub enum IdentityChoice {
 }
 
 impl IdentityChoice {
-    /// The identity that was chosen, if the agent gives it.
+    /// Returns the selected identity if it is in the update.
     pub fn select<'a>(&self, update: &'a X509Update) -> Option<&'a X509Identity> {
         update.identities.iter().find(|identity| match self {
             Self::First => true,
@@ -33,7 +33,7 @@ impl IdentityChoice {
         })
     }
 
-    /// What to say when the agent gives other identities only.
+    /// Builds the error for an update that lacks the selected identity.
     pub fn not_found_error(&self, update: &X509Update) -> Failure {
         let wanted = match self {
             Self::First => "an identity".to_owned(),
@@ -71,14 +71,14 @@ pub fn endpoint(connect_args: &ConnectArgs, host: &Host) -> Result<Endpoint, Fai
     })
 }
 
-/// Whether an agent refuses everybody because it was banned or evicted itself.
+/// Returns true if the agent rejects all workloads because it was itself banned or evicted.
 fn is_agent_denied(reason: &str) -> bool {
     matches!(find_error_code(reason), Some("MM-2011" | "MM-2012"))
 }
 
-/// What a failed call to the Workload API means for the exit code, and what to do.
+/// Converts a Workload API error to a failure with an exit code and a next step.
 pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
-    // Not by a process number: this process is over when somebody reads it, and the shell is another one.
+    // Suggest the UID rather than the PID: this process will have exited, and the shell is a different process.
     let uid = Uid::effective();
     let mut ask = format!("see what this user gets, and why: mintmark explain --uid {uid}");
     if !uid.is_root() {
@@ -97,7 +97,7 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
             "run `mintmark doctor` on this machine: it shows the command that brings the agent back",
         ),
         ClientError::NoIdentity(_) => ("MM-3411", Exit::Denied, ask.as_str()),
-        // What helps depends on the agent's own code.
+        // The advice comes from the agent's own error code.
         ClientError::Unavailable(_) => ("MM-3412", Exit::Unavailable, ""),
         ClientError::Timeout(_) | ClientError::Late(_) => ("MM-3413", Exit::Timeout, ""),
         ClientError::NotLocal { .. } => (

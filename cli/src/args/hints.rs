@@ -1,11 +1,11 @@
-//! What people type who know other tools, or who left something out, and how it is written here.
+//! Suggests the correct command or flag for typos, omissions and spellings from other tools.
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mintmark_runtime::config::closest_word;
 
-/// Commands under names that others give them.
+/// Command names from other tools, and their equivalents here.
 const COMMAND_SYNONYMS: [(&str, &str); 21] = [
     ("status", "mintmark cluster status"),
     ("healthcheck", "mintmark doctor"),
@@ -30,7 +30,7 @@ const COMMAND_SYNONYMS: [(&str, &str); 21] = [
     ("x509 print", "mintmark x509 inspect"),
 ];
 
-/// What nothing is called, and what to do instead.
+/// Commands that have no equivalent, and what to do instead.
 const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
     (
         "stop",
@@ -50,7 +50,7 @@ const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
     ),
 ];
 
-/// Puts what was probably meant into an error, in the place of words that only look alike.
+/// Replaces clap's similarity-based suggestions with what the user probably meant.
 pub fn add_suggestions(error: &mut clap::Error, command_line: &[OsString]) {
     let words: Vec<&str> = command_line
         .iter()
@@ -78,7 +78,7 @@ pub fn add_suggestions(error: &mut clap::Error, command_line: &[OsString]) {
         if let Some(near) = invalid(ContextKind::SuggestedArg) {
             let typed = invalid(ContextKind::InvalidArg);
             let is_slip = typed.is_none_or(|typed| may_be_slip(typed, near));
-            // That a misspelt flag may be a value is no help.
+            // Clap's tip about passing a misspelled flag as a value is unhelpful.
             error.remove(ContextKind::Suggested);
             if !is_slip {
                 error.remove(ContextKind::SuggestedArg);
@@ -92,7 +92,7 @@ pub fn add_suggestions(error: &mut clap::Error, command_line: &[OsString]) {
     error.insert(ContextKind::Suggested, hint);
 }
 
-/// Whether somebody may have meant this flag. Clap also suggests those that only have some letters in common.
+/// Returns true if `typed` is a plausible typo of `flag`. Clap also suggests flags that merely share a few letters.
 fn may_be_slip(typed: &str, flag: &str) -> bool {
     let start = |flag: &str| -> String {
         let name = flag.trim_start_matches('-');
@@ -116,7 +116,7 @@ fn command(words: &[&str], invalid: &str) -> Option<String> {
     None
 }
 
-/// The command that is nearly this one. Letters that changed places in a short word are too much for clap.
+/// Finds the closest command name. Clap misses transposed letters in short words.
 fn near_command(words: &[&str], invalid: &str) -> Option<String> {
     let at = words.iter().position(|word| *word == invalid)?;
     let all = super::command();
@@ -145,14 +145,14 @@ fn argument(words: &[&str], invalid: &str) -> Option<String> {
     if invalid == "--ttl" && words.first() == Some(&"entry") {
         return Some("an entry has --x509-svid-ttl and --jwt-svid-ttl".to_owned());
     }
-    // `-spiffeID`, as SPIRE writes it, begins with `-s`.
+    // Clap reports SPIRE's `-spiffeID` as the short flag `-s`.
     let long = words.iter().find(|word| {
         word.len() > 2 && word.starts_with(invalid) && !word.starts_with("--") && invalid.len() == 2
     })?;
     Some(format!("long flags have two dashes: {}", with_dashes(long)))
 }
 
-/// `--spiffe-id` for `-spiffeID`.
+/// Converts `-spiffeID` to `--spiffe-id`.
 fn with_dashes(word: &str) -> String {
     let mut flag = String::from("-");
     let mut was_small = false;

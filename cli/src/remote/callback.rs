@@ -1,9 +1,7 @@
-//! Where a browser comes back to after signing in: a port of this machine, for one answer.
+//! A loopback listener that receives one browser redirect after sign-in.
 //!
-//! Always: only loopback listens; an answer counts only with the state that went out, and others change nothing; each
-//! connection is bounded in size and time, and none holds up another.
-//!
-//! Not here: what the code in the answer is good for.
+//! Only a callback with the expected `state` is accepted, and other requests have no effect. Each connection is limited
+//! in size and time, and none blocks another.
 
 use std::time::Duration;
 
@@ -16,28 +14,28 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::openid::ProviderRefusal;
 use crate::failure::{Exit, Failure};
 
-/// Bytes of a request that are read.
+/// Maximum number of bytes read from a request.
 const REQUEST_MAX: usize = 16 * 1024;
-/// For one connection.
+/// Timeout per connection.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const PATH: &str = "/callback";
 
-/// A port that waits for the browser.
+/// A listener waiting for the browser's callback.
 pub struct BrowserCallback {
     listener: Box<dyn Listener>,
     state: String,
 }
 
-/// What a request was.
+/// A classified HTTP request.
 enum Request {
-    /// The answer: a code, or why there is none.
+    /// The callback, with an authorization code or the provider's error.
     Answer(Result<String, ProviderRefusal>),
-    /// Something else, such as a question for an icon.
+    /// An unrelated request, such as for a favicon.
     Other,
 }
 
 impl BrowserCallback {
-    /// Listens on this port, or on any for 0. Only answers with `state` count.
+    /// Listens on `port`, or on any free port for 0. Only callbacks with `state` are accepted.
     pub async fn listen(port: u16, state: String, host: &Host) -> Result<Self, Failure> {
         let failed = |cause: &dyn std::error::Error| {
             let what = format!("cannot wait for the browser on port {port}");
@@ -49,12 +47,11 @@ impl BrowserCallback {
         Ok(Self { listener, state })
     }
 
-    /// Where the provider sends the browser.
     pub fn redirect_uri(&self) -> String {
         format!("http://{}{PATH}", self.listener.local_address())
     }
 
-    /// Waits for the code, or for what the provider says instead.
+    /// Waits for the authorization code or the provider's error.
     pub async fn wait_for_code(mut self) -> Result<String, ProviderRefusal> {
         let mut open = FuturesUnordered::new();
         loop {
@@ -103,13 +100,13 @@ async fn answer(mut stream: BoxStream, state: String) -> Request {
          connection: close\r\n\r\n{page}",
         page.len()
     );
-    // The code counts also if nobody reads the page.
+    // The code is valid even if the response cannot be delivered.
     let _ = stream.write_all(answer.as_bytes()).await;
     let _ = stream.shutdown().await;
     request
 }
 
-/// What the first line of a request says.
+/// Parses the request line.
 fn read(line: &str, state: &str) -> Request {
     let mut words = line.split(' ');
     let query = match (words.next(), words.next()) {

@@ -1,8 +1,6 @@
-//! The identity that a command shows to a server on another machine.
+//! Loads the client identity that a command presents to a remote server.
 //!
-//! Always: certificate and key belong together, and are valid now. Which identity it is never depends on the server.
-//!
-//! Not here: what it may do there.
+//! The certificate must match the key and be currently valid. The choice of identity never depends on the server.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,37 +21,37 @@ use crate::connect::{ConnectArgs, REQUEST_TIMEOUT};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
-/// Names of key, certificate and bundle, as `x509 fetch --write` gives them with and without a choice.
+/// File names of the key, certificate and bundle that `x509 fetch --write` creates with and without a selected
+/// identity.
 const SVID_FILE_NAMES: [[&str; 3]; 2] = [
     ["svid.key", "svid.pem", "bundle.pem"],
     ["svid.0.key", "svid.0.pem", "bundle.0.pem"],
 ];
-/// Key and certificate are two files, which somebody may be replacing.
+/// Attempts to read a matching key and certificate, which may be replaced between the two reads.
 const ATTEMPTS: usize = 3;
 
-/// An identity to show.
+/// A client certificate and its origin.
 #[derive(Clone)]
 pub struct ClientIdentity {
-    /// Certificate and key.
     pub svid: Arc<X509Svid>,
-    /// Where it is from, as people are told.
+    /// Description of the source, for messages.
     pub source: String,
 }
 
 /// An identity with the trust bundle that came with it.
 pub type IdentityWithBundle = (ClientIdentity, Arc<Bundle>);
 
-/// Where an identity comes from.
+/// The source of a client identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IdentitySource {
     /// Files in a directory.
     Directory(PathBuf),
-    /// The Workload API: one of those that it gives this process.
+    /// One of the identities that the Workload API returns for this process.
     Workload(IdentityChoice),
 }
 
 impl IdentitySource {
-    /// As the command line and contexts name it.
+    /// Parses a directory or SPIFFE ID, as given in a flag or a context.
     pub fn parse(text: &Path) -> Result<Self, Failure> {
         let Some(id) = text.to_str().filter(|text| text.starts_with("spiffe://")) else {
             return Ok(Self::Directory(text.to_owned()));
@@ -65,7 +63,7 @@ impl IdentitySource {
         Ok(Self::Workload(IdentityChoice::Id(id)))
     }
 
-    /// Gets the identity.
+    /// Loads the identity and checks that it is currently valid.
     pub async fn load(
         &self,
         args: &ConnectArgs,
@@ -87,7 +85,7 @@ impl IdentitySource {
     }
 }
 
-/// The SVID in this directory.
+/// Loads the SVID in a directory.
 fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, Failure> {
     let unusable = |cause: &dyn std::error::Error| {
         let what = format!("there is no usable identity in {}", directory.display());
@@ -125,7 +123,7 @@ fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, F
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An SVID from the texts of its two files.
+/// Parses an SVID from its PEM certificate chain and key.
 pub fn parse_svid_files(chain: &[u8], key: &[u8]) -> Result<X509Svid, AnyError> {
     let key = PrivatePkcs8KeyDer::from_pem_slice(key)?;
     let key = SecretBytes::new(key.secret_pkcs8_der().to_vec());

@@ -1,8 +1,6 @@
-//! What the command line asks of an identity provider: tokens.
+//! Requests tokens from an OpenID Connect provider.
 //!
-//! Always: answers are bounded in size and time; no token stands in an error.
-//!
-//! Not here: verifying tokens, which the servers do.
+//! Responses are limited in size and time, and tokens never appear in errors. The servers verify the tokens.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,26 +15,24 @@ use mintmark_runtime::http::web::WebClient;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// For one answer.
+/// Timeout per request.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Bytes of one: an ID token can name hundreds of groups.
+/// Maximum response size in bytes. An ID token can list hundreds of groups.
 const ANSWER_MAX: usize = 512 * 1024;
-/// Characters of a refusal that are repeated.
+/// Maximum number of characters shown from provider-supplied text.
 const SAID_MAX: usize = 300;
-/// Claims with a name for people, the best first. The servers choose in the same way.
+/// Claims that hold a display name, in order of preference. The servers use the same order.
 const DISPLAY_NAME_CLAIMS: [&str; 3] = ["name", "preferred_username", "email"];
 
-/// What a provider gives for a code or a refresh token.
+/// The tokens returned for an authorization code or a refresh token.
 #[derive(Deserialize)]
 pub struct ProviderTokens {
-    /// Says who signed in.
     pub id_token: Option<String>,
-    /// Gets the next ones.
     pub refresh_token: Option<String>,
 }
 
 impl ProviderTokens {
-    /// What the provider calls whoever signed in. Nothing is verified, so this is only for that person to read.
+    /// Returns the user's display name from the ID token. It is unverified, so show it only to that user.
     pub fn unverified_user_name(&self) -> Option<String> {
         let claims = self.id_token.as_deref()?.split('.').nth(1)?;
         let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;
@@ -49,29 +45,28 @@ impl ProviderTokens {
     }
 }
 
-/// Why there are no tokens.
+/// An error requesting tokens.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// The provider does not agree: a session there has ended, or somebody lost a right.
+    /// The provider rejected the request, for example because the session ended or access was revoked.
     #[error("the identity provider refuses: {0}")]
     Refused(ProviderRefusal),
-    /// It cannot be asked, or does not answer as one.
+    /// The provider is unreachable or returned an invalid response.
     #[error("the identity provider does not answer: {0}")]
     Unreachable(String),
 }
 
-/// What a provider says that does not agree (RFC 6749, sections 4.1.2.1 and 5.2).
+/// An OAuth error response (RFC 6749, sections 4.1.2.1 and 5.2).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ProviderRefusal {
-    /// A word for programs.
+    /// The machine-readable error code.
     pub error: String,
-    /// Its own words.
     #[serde(default)]
     pub error_description: String,
 }
 
 impl ProviderRefusal {
-    /// Whether it would agree if less were asked for. Keycloak says `not_allowed`.
+    /// Returns true if requesting fewer scopes could succeed. Keycloak reports this as `not_allowed`.
     pub fn is_scope_error(&self) -> bool {
         matches!(&*self.error, "invalid_scope" | "not_allowed")
     }
@@ -85,7 +80,6 @@ impl fmt::Display for ProviderRefusal {
     }
 }
 
-/// Asks for tokens.
 pub async fn request_tokens(
     host: &Host,
     endpoint: &str,
@@ -104,7 +98,7 @@ pub async fn request_tokens(
     let (status, body) = (answer.status(), answer.into_body());
     if status == StatusCode::OK {
         let tokens = serde_json::from_slice(&body);
-        // What serde says may repeat a part of a token.
+        // The serde error could contain part of a token.
         return tokens
             .map_err(|_| TokenError::Unreachable("its answer holds no tokens".to_owned()));
     }

@@ -1,9 +1,8 @@
-//! What signing in gives: an SVID of an hour, and what gets the next one.
+//! The sign-in session: an SVID valid for an hour, and the credentials to renew it.
 //!
-//! Always: it lies in one file of the context, for this user only, so key and certificate never part; only one command at a
-//! time asks the provider, because many give each refresh token once.
-//!
-//! Not here: signing in (`command/login.rs`).
+//! The session is stored in one private file per context, so the key and certificate are replaced atomically. Only one
+//! command at a time contacts the provider, because many providers issue single-use refresh tokens. Signing in is in
+//! `command/login.rs`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,56 +32,52 @@ use crate::output::print_note;
 
 const FILE: &str = "session.json";
 const LOCK: &str = "session.lock";
-/// An SVID with less than this left is renewed.
+/// An SVID is renewed when less than this much time remains.
 const RENEW_BEFORE: Duration = Duration::from_secs(20 * 60);
-/// Between two attempts while the last SVID is still good.
+/// Delay between renewal attempts while the current SVID is still valid.
 const RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
-/// While another command renews, its result is waited for.
+/// How often to poll the lock while another command is renewing.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOCK_POLL_ATTEMPTS: u32 = 300;
 
-/// A session, as it is kept.
+/// The stored form of a session.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SignInSession {
-    /// PEM: the certificates, the leaf first.
+    /// The PEM certificate chain, leaf first.
     certificate: String,
-    /// PEM: their key.
+    /// The PEM private key.
     private_key: String,
-    /// When somebody has to sign in again, in seconds.
+    /// When the session expires, as a Unix timestamp in seconds.
     pub until: i64,
-    /// How the provider is asked whether it still agrees. None: it gave nothing for that, or was not asked.
+    /// Credentials for renewal, or `None` if the provider issued no refresh token or was not involved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     renewal: Option<RefreshCredentials>,
-    /// When somebody began to renew it, and has not succeeded yet, in seconds.
+    /// Start of the last unsuccessful renewal attempt, as a Unix timestamp in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tried_at: Option<i64>,
 }
 
-/// How the provider is asked again.
+/// The credentials for an OAuth refresh request.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RefreshCredentials {
-    /// Where it gives tokens.
     pub token_endpoint: String,
-    /// What it calls us.
     pub client_id: String,
-    /// What it gives them for.
     pub refresh_token: String,
-    /// What we show besides, if the provider insists.
+    /// Set only if the provider requires one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
 }
 
-/// A key of a session, before there is a certificate.
+/// A session key that has no certificate yet.
 pub struct SessionKey {
     key: SigningKey,
-    /// DER: the signing request.
+    /// The DER-encoded certificate signing request.
     pub csr: Vec<u8>,
 }
 
 impl SessionKey {
-    /// Makes a key.
     pub fn generate() -> Result<Self, Failure> {
         Self::of(SigningKey::generate(KeyAlgorithm::EcP256))
     }
@@ -94,7 +89,7 @@ impl SessionKey {
         };
         let key = key.map_err(|e| unusable(&e))?;
         let pkcs8 = key.to_pkcs8().map_err(|e| unusable(&e))?;
-        // The servers find out whose it is.
+        // Leave the subject empty: the servers determine the identity.
         let request = || {
             let mut params = CertificateParams::new(Vec::new())?;
             params.distinguished_name = DistinguishedName::new();
@@ -105,12 +100,12 @@ impl SessionKey {
         Ok(Self { key, csr })
     }
 
-    /// The public half, as it stands in the request.
+    /// Returns the public key as encoded in the signing request.
     pub fn spki(&self) -> &[u8] {
         self.key.spki_der()
     }
 
-    /// The private half, in PKCS#8.
+    /// Returns the private key in PKCS#8.
     pub fn private_key(&self) -> Result<SecretBytes, Failure> {
         let pkcs8 = self.key.to_pkcs8().map_err(|e| {
             Failure::new("MM-3425", Exit::Usage, "cannot write the key").with_cause(&e)
@@ -118,7 +113,7 @@ impl SessionKey {
         Ok(SecretBytes::new(pkcs8.to_vec()))
     }
 
-    /// The session that the servers gave for this key.
+    /// Combines this key with the session that the servers issued for it.
     pub fn build_session(
         &self,
         issued: &IssuedSession,
@@ -138,22 +133,21 @@ impl SessionKey {
 }
 
 impl SignInSession {
-    /// The session of a context, if somebody signed in there.
+    /// Reads a context's session, if there is one.
     pub fn read(cluster: &NamedContext) -> Result<Option<Self>, Failure> {
         cluster.contexts.read(&cluster.folder().join(FILE))
     }
 
-    /// Saves the session.
     pub fn write(&self, cluster: &NamedContext) -> Result<(), Failure> {
         cluster.contexts.write(&cluster.folder(), FILE, self)
     }
 
-    /// Forgets the session of a context; tells whether there was one.
+    /// Deletes a context's session, returning true if it existed.
     pub fn delete(cluster: &NamedContext, host: &Host) -> bool {
         host.disk.remove_file(&cluster.folder().join(FILE)).is_ok()
     }
 
-    /// The identity, as it is now.
+    /// Returns the stored identity without renewing it.
     pub fn identity(&self, cluster: &NamedContext) -> Result<ClientIdentity, Failure> {
         let svid = parse_svid_files(self.certificate.as_bytes(), self.private_key.as_bytes());
         let svid = svid.map_err(|e| {
@@ -166,7 +160,8 @@ impl SignInSession {
         })
     }
 
-    /// The identity with enough time left, or the last one until it ends. `remote` is where the next SVID comes from.
+    /// Returns the session's identity, renewing it through `remote` if it is close to expiry. Falls back to the current
+    /// identity until that expires.
     pub async fn load_or_renew_identity(
         remote: &RemoteCluster,
         cluster: &NamedContext,
@@ -180,7 +175,7 @@ impl SignInSession {
         if end.since(now) > RENEW_BEFORE || now < end && !session.is_to_be_renewed(end, now) {
             return Ok(Some(identity));
         }
-        // Nobody waits for another command, or hears of a provider that is down, while what they have is good.
+        // While the current SVID is valid, do not wait for another command or report provider outages.
         let waits = if now < end { 0 } else { LOCK_POLL_ATTEMPTS };
         match renewed(remote, cluster, waits, host).await {
             Ok(session) => session.identity(cluster).map(Some),
@@ -195,16 +190,16 @@ impl SignInSession {
         }
     }
 
-    /// Whether an SVID that is good until `end` can be replaced before that.
+    /// Returns true if an SVID that expires at `end` should be renewed now.
     fn is_to_be_renewed(&self, end: Timestamp, now: Timestamp) -> bool {
         let tried_at = self.tried_at.map(Timestamp::from_unix_secs);
         let was_tried = tried_at.is_some_and(|at| now.since(at) < RETRY_PAUSE);
-        // The last one of a session ends with it.
+        // The last SVID of a session expires with the session.
         self.renewal.is_some() && !was_tried && end < Timestamp::from_unix_secs(self.until)
     }
 }
 
-/// Renews the session, or takes what another command has renewed meanwhile.
+/// Renews the session, or uses the result of a concurrent renewal by another command.
 async fn renewed(
     remote: &RemoteCluster,
     cluster: &NamedContext,
@@ -231,8 +226,7 @@ async fn renewed(
         tried_at: Some(now.unix_secs()),
         ..session.clone()
     };
-    // Without a place to save the next refresh token this must not ask for one: the present token may work only
-    // once.
+    // Check that the session is writable first: the refresh token may be single-use, and its successor must be saved.
     session.write(cluster)?;
     let (given, refresh_token) = next(&session, &identity, renewal, remote, cluster, host).await?;
     let session = SignInSession {
@@ -248,7 +242,7 @@ async fn renewed(
     Ok(session)
 }
 
-/// The next SVID, and the next refresh token.
+/// Obtains the next SVID and refresh token.
 async fn next(
     session: &SignInSession,
     identity: &ClientIdentity,
@@ -272,7 +266,7 @@ async fn next(
     let refresh_token = tokens.refresh_token;
     let refresh_token = refresh_token.unwrap_or_else(|| renewal.refresh_token.clone());
     if refresh_token != renewal.refresh_token {
-        // Before anything else can fail: the old one is worth nothing any more.
+        // Save the new refresh token before anything else can fail, since the old one is now invalid.
         let renewal = Some(RefreshCredentials {
             refresh_token: refresh_token.clone(),
             ..renewal.clone()
@@ -324,7 +318,7 @@ async fn lock(path: PathBuf, waits: u32, host: &Host) -> Result<Box<dyn DiskLock
     }
 }
 
-/// Who signed in to the cluster that a command goes to.
+/// Returns the signed-in identity for the target cluster.
 pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> {
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let named = remote.and_then(|remote| remote.cluster);
@@ -340,8 +334,8 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
     session.identity(&named)
 }
 
-/// Whether this authority signed the sign-in, and the cluster does not obey it any more. Then nobody answers this context, but
-/// everybody hears which authorities there are.
+/// Returns true if this authority signed the session and the cluster no longer trusts it. The session is then rejected,
+/// but the list of authorities is public.
 pub async fn is_session_signed_by_revoked_authority(
     authority_id: &str,
     context: &Context,
@@ -361,12 +355,10 @@ pub async fn is_session_signed_by_revoked_authority(
     Ok(known.authorities.verify_own_svid(own.chain(), now).is_err())
 }
 
-/// The session is over.
 pub fn session_ended_error(reason: &str) -> Failure {
     Failure::new("MM-3631", Exit::Denied, "the sign-in is over").with_reason(reason)
 }
 
-/// The provider cannot be asked.
 pub fn provider_unreachable_error(error: &TokenError) -> Failure {
     let what = "the identity provider gives no answer";
     Failure::new("MM-3632", Exit::Unavailable, what).with_cause(error)
