@@ -29,7 +29,11 @@ pub enum ReloadAction {
     /// Runs a shell command.
     Command(String),
     /// Sends a signal to the process in a PID file.
-    Signal { signal: Signal, pid_file: PathBuf },
+    Signal {
+        signal: Signal,
+        /// Path of the PID file.
+        pid_file: PathBuf,
+    },
     /// Reloads a systemd unit if it is running.
     SystemdUnit(String),
 }
