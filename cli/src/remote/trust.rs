@@ -1,8 +1,7 @@
-//! Which servers belong to a cluster that is known by the pin of its trust-domain key.
+//! Authenticates the servers of a cluster that is identified by the pin of its trust domain key.
 //!
-//! Always: a bundle is used only after the pinned key has signed for it, and never an older one than was seen before.
-//!
-//! Not here: the signatures (`mintmark_identity::statement`).
+//! A bundle is used only if the pinned key signed it (`mintmark_identity::statement`), and never if it is older than
+//! one seen before.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,22 +24,22 @@ use crate::connect::channel_options;
 use crate::failover::StaggeredProbes;
 use crate::failure::{Exit, Failure};
 
-/// How long a bundle is used without asking again. At most this long, a revoked authority is still trusted.
+/// How long a bundle is cached, which bounds how long a revoked authority remains trusted.
 const BUNDLE_CACHE_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// Servers to ask, and the pin that verifies their answers.
+/// The servers to query, and the pin that verifies their responses.
 pub struct BundleStatementRequest<'a> {
     /// API addresses of the servers.
     pub servers: &'a [Address],
     pub trust_domain: &'a TrustDomain,
-    /// Hash of its key.
+    /// Hash of the trust domain key.
     pub pin: TrustDomainKeyPin,
-    /// An older statement than this is not believed.
+    /// Statements older than this are rejected.
     pub min_position: (u64, u64),
 }
 
 impl BundleStatementRequest<'_> {
-    /// A statement of the trust-domain key, from the first server that has one.
+    /// Returns the first valid statement of the trust domain key from any server.
     pub async fn send(&self, host: &Host) -> Result<VerifiedStatement, Failure> {
         let mut silent = Vec::new();
         let mut refused = None;
@@ -87,7 +86,7 @@ impl BundleStatementRequest<'_> {
     }
 }
 
-/// The pin that a server shows over a connection that has verified it.
+/// Fetches a statement without a pin, over an already authenticated connection.
 pub async fn fetch_unpinned_statement(
     verified_channel: Channel,
     trust_domain: &TrustDomain,
@@ -101,15 +100,15 @@ pub async fn fetch_unpinned_statement(
     })
 }
 
-/// What servers are verified with, and whether it was asked for just now.
+/// The authorities that verify servers, and whether they were just fetched.
 pub struct CurrentTrust {
-    /// The authorities that the cluster obeys.
+    /// The authorities that the cluster trusts.
     pub authorities: Arc<ClusterAuthorities>,
-    /// Asking again would say nothing new.
+    /// Whether fetching again would be pointless.
     pub is_fresh: bool,
 }
 
-/// The authorities of a context's cluster: those that were trusted last, or those that its servers name now.
+/// Returns the authorities of a context's cluster, from the cache or from its servers.
 pub async fn load_or_fetch_trust(
     named_cluster: &NamedContext,
     servers: &[Address],
@@ -144,7 +143,7 @@ pub async fn load_or_fetch_trust(
         min_position: trusted.position,
     };
     let statement = asked.send(host).await?;
-    // Where nothing can be written, the next command asks again.
+    // If the cache is not writable, the next command fetches again.
     let _ = save_trust(contexts, name, &statement, now);
     Ok(CurrentTrust {
         authorities: statement.trust,
@@ -152,7 +151,7 @@ pub async fn load_or_fetch_trust(
     })
 }
 
-/// Keeps what a statement said for the next commands.
+/// Caches a statement for later commands.
 pub fn save_trust(
     contexts: &Contexts,
     name: &ContextName,

@@ -1,8 +1,7 @@
-//! Bringing a development cluster up: the first server makes the cluster, the others join it, the
-//! agent attests by a token, and the current user is registered.
+//! Starts a development cluster: the first server bootstraps it, the others join, the agent attests with a join token,
+//! and the current user is registered.
 //!
-//! Every step first checks what is there already, so a second start on the same directory continues
-//! where the first one stopped.
+//! Every step is idempotent, so a second start in the same directory resumes where the first one stopped.
 
 use std::time::Duration;
 
@@ -39,14 +38,13 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
 
-/// How often a condition is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A cluster whose servers all run has a leader by then.
+/// A cluster with all servers running elects a leader within this time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Life of the tokens that are made and used at once.
+/// TTL of the join tokens, which are used immediately.
 const TOKEN_TTL_SECONDS: u32 = 600;
 
-/// Starts everything; returns once an SVID can be fetched.
+/// Starts the cluster and returns once an SVID can be fetched.
 pub async fn start_cluster(
     args: &DevArgs,
     layout: &DevDirectory,
@@ -79,14 +77,14 @@ struct StartedCluster<'a> {
 /// A cluster that has a leader.
 struct LeadingServer<'a> {
     status: cluster::Status,
-    /// The server that said so: others may have been started, and not listen yet.
+    /// The server that reported the leader. Others may not be listening yet.
     by: &'a DevServerSpec,
 }
 
 impl StartedCluster<'_> {
     fn directories(&self) -> Result<(), Failure> {
         let disk = &*self.context.host.disk;
-        // Only the Workload API is for everybody on this machine.
+        // Only the Workload API is accessible to all local users.
         for (name, mode) in [
             ("public", 0o755),
             ("admin", 0o700),
@@ -102,7 +100,7 @@ impl StartedCluster<'_> {
         Ok(())
     }
 
-    /// Starts the servers; those that never ran join one that answers.
+    /// Starts the servers. New ones join through a reachable member.
     async fn servers(&self, running: &mut RunningDaemons) -> Result<LeadingServer<'_>, Failure> {
         let servers = self.plan.servers.iter();
         let (old, new): (Vec<_>, Vec<_>) = servers.partition(|server| self.is_known(server));
@@ -125,8 +123,8 @@ impl StartedCluster<'_> {
         self.leader(running, self.plan.servers.len()).await
     }
 
-    /// Whether it is a member, and was not removed since. One whose first start was cut off joins with another
-    /// token: its own may have run out.
+    /// Returns true if the server is a current member. One whose first start was interrupted joins with a new token,
+    /// since its old one may have expired.
     fn is_known(&self, server: &DevServerSpec) -> bool {
         let disk = &*self.context.host.disk;
         let config = self.layout.config_path(&server.name);
@@ -177,7 +175,7 @@ impl StartedCluster<'_> {
         )
     }
 
-    /// Waits for a leader that counts `voters` voters.
+    /// Waits for a leader that reports `voters` voters.
     async fn leader(
         &self,
         running: &mut RunningDaemons,
@@ -202,7 +200,7 @@ impl StartedCluster<'_> {
                 if let Ok(status) = client.get_status(cluster::GetStatusRequest {}).await {
                     let status = status.into_inner();
                     let counted = status.members.iter().filter(|member| member.voter).count();
-                    // Of many servers, some only replicate.
+                    // In a large cluster, some servers are non-voting replicas.
                     if status.leader != 0 && counted >= voters.min(VOTERS_MAX) {
                         return Ok(LeadingServer { status, by: server });
                     }
@@ -219,10 +217,10 @@ impl StartedCluster<'_> {
         }
     }
 
-    /// Members that this command does not start.
+    /// Returns the members that this command does not start.
     fn foreign_servers(&self, status: &cluster::Status) -> Vec<String> {
         let is_own = |member: &cluster::Member| {
-            // One that moves to another port tells the others later.
+            // A server that moved to another port announces its new address later.
             let mut own = self.plan.servers.iter();
             own.any(|own| own.name == member.name || own.api == member.api_address)
         };
@@ -232,7 +230,7 @@ impl StartedCluster<'_> {
             .collect()
     }
 
-    /// Registers the user who runs this, once.
+    /// Registers the current user, unless already registered.
     async fn register(&self, leading_server: &LeadingServer<'_>) -> Result<DevWorkload, Failure> {
         let trust_domain: TrustDomain = self.plan.trust_domain.parse().map_err(|e| {
             Failure::new("MM-3102", Exit::Usage, "the plan names no trust domain").with_cause(&e)
@@ -287,7 +285,7 @@ impl StartedCluster<'_> {
         self.start_daemon(AGENT_NAME, "agent", running)
     }
 
-    /// A new token for the agent, where its configuration says.
+    /// Creates a join token and writes it to the agent's configured token file.
     async fn agent_token(
         &self,
         leading_server: &LeadingServer<'_>,
@@ -314,8 +312,8 @@ impl StartedCluster<'_> {
         Ok(())
     }
 
-    /// Waits until the agent serves this user. One that was denied before this start gets another
-    /// token, once: it is another node then.
+    /// Waits until the agent serves this user. An agent denied before this start gets one new token and joins as a new
+    /// node.
     async fn first_svid(
         &self,
         leading_server: &LeadingServer<'_>,
@@ -347,8 +345,8 @@ impl StartedCluster<'_> {
         }
     }
 
-    /// Makes the entry again that names the node, in case somebody has deleted it: nobody below it has an identity without.
-    /// Says whether the agent is far enough for that.
+    /// Recreates the node alias entry in case it was deleted, since its children get no identity without it. Returns
+    /// false if the agent is not ready yet.
     async fn name_node(&self, found: &LeadingServer<'_>, ready: &DevWorkload) -> bool {
         let mut agent = AgentAdminClient::new(self.channel_to(AGENT_NAME));
         let asked = agent.get_status(agent_admin::GetStatusRequest {}).await;
@@ -363,7 +361,7 @@ impl StartedCluster<'_> {
             return false;
         };
         let entry = EntryDocument {
-            // As the entry is called that comes with a join token.
+            // Use the ID of the entry that a join token creates.
             id: format!("join-token-{token}"),
             spiffe_id: ready.node_alias.clone(),
             parent_id: status.agent_id.clone(),
@@ -379,7 +377,7 @@ impl StartedCluster<'_> {
         true
     }
 
-    /// Makes an entry that may be there already.
+    /// Creates an entry unless it already exists.
     async fn create(
         &self,
         operation: &str,
@@ -408,7 +406,7 @@ impl StartedCluster<'_> {
         }
     }
 
-    /// Repeats a call that changes nothing when repeated, while the cluster finds itself.
+    /// Retries an idempotent call while the cluster is unavailable.
     async fn retried<T, F>(
         &self,
         operation: &str,
@@ -468,7 +466,7 @@ impl StartedCluster<'_> {
         self.channel_to(&server.name)
     }
 
-    /// A channel to the private socket of a daemon.
+    /// Opens a channel to a daemon's admin socket.
     fn channel_to(&self, daemon: &str) -> Channel {
         let socket = self.layout.admin_socket(daemon);
         create_channel(

@@ -1,4 +1,4 @@
-//! What `mintmark init` says at the end: what there is, the lines to paste next, and what is not yet safe.
+//! The final output of `mintmark init`: the server's status, the join commands and any security warnings.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -17,13 +17,10 @@ use crate::failure::Failure;
 use crate::installation::Installation;
 use crate::invitation::Invitation;
 
-/// What the report is about.
+/// The inputs to the report.
 pub struct InitReport<'a> {
-    /// What was asked for.
     pub args: &'a InitArgs,
-    /// Where the files are.
     pub installation: &'a Installation,
-    /// The machine and the printer.
     pub context: &'a Context,
 }
 
@@ -38,35 +35,35 @@ struct InitDocument {
     pid: Option<u32>,
     join_server: Vec<RemoteCommand>,
     join_agent: Vec<RemoteCommand>,
-    /// Names that machines have already, for which there is no line.
+    /// Node names that are already taken, for which no join command is printed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     named_agents: Vec<NamedAgent>,
     backup: Vec<&'static str>,
     not_yet_safe: Vec<Finding>,
 }
 
-/// A machine that has joined with this name.
+/// A node that has already joined with this name.
 #[derive(Serialize)]
 struct NamedAgent {
     spiffe_id: String,
     agent: String,
 }
 
-/// A command for another machine.
+/// A command to run on another machine.
 #[derive(Serialize)]
 struct RemoteCommand {
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_id: Option<String>,
-    /// With the token in it, for scripts.
+    /// The command with the token inline, for scripts.
     command: String,
     expires_at: i64,
-    /// What a person pastes.
+    /// The form for interactive use.
     #[serde(skip)]
     to_paste: String,
 }
 
 impl InitReport<'_> {
-    /// Describes the server, which is ready; `pid` is its process if no service manager looks after it.
+    /// Describes the ready server. `pid` is its process ID if it is not run by a service manager.
     pub async fn print_ready(&self, pid: Option<u32>) -> Result<(), Failure> {
         let places = self.installation.server_paths();
         let channel = socket_channel(&self.context.host, &places.admin_socket);
