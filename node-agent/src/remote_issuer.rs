@@ -50,8 +50,9 @@ impl SvidIssuer for RemoteIssuer {
         &self,
         items: Vec<X509Request>,
     ) -> Result<Vec<Result<IssuedChain, IssueError>>, IssueError> {
+        self.retry_hints.wait(self.urgency(&items)).await;
+        // An SVID may have become urgent during the wait.
         let urgency = self.urgency(&items);
-        self.retry_hints.wait(urgency).await;
         let items = items.into_iter().map(|item| issue_x509_request::Item {
             entry_id: item.entry_id.to_string(),
             entry_revision: item.entry_revision,
