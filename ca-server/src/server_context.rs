@@ -126,6 +126,8 @@ impl ServerContext {
             Arc::clone(&keyring),
             IntentBatcher::start(consensus.clone(), admission.clone(), tasks),
         ));
+        let svid_requests =
+            SvidRequestHandler::new(issuer.clone(), metrics.clone(), admission.clone(), limits);
         let rotation = AuthorityRotation::start(
             host.clone(),
             consensus.clone(),
@@ -145,7 +147,7 @@ impl ServerContext {
                 DenialRecorder::start(consensus.clone(), node_id, tasks),
                 metrics.clone(),
                 policy_evaluator,
-                admission.clone(),
+                admission,
                 &limits,
             ),
             attestors: Attestors::new(
@@ -154,12 +156,7 @@ impl ServerContext {
                 Arc::new(ReplicatedTrust(consensus.clone())),
             ),
             server_pods,
-            svid_requests: SvidRequestHandler::new(
-                issuer.clone(),
-                metrics.clone(),
-                admission,
-                limits,
-            ),
+            svid_requests,
             issuer,
             push_streams: PushStreams::start(
                 consensus.clone(),
