@@ -5,6 +5,7 @@
 
 pub mod acknowledgements;
 mod hub;
+pub mod large_updates;
 pub mod shared_update;
 pub mod update;
 mod wake_queue;
@@ -18,13 +19,15 @@ use mintmark_consensus::{AgentPresenceSource, Consensus};
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
+use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::LoopWaker;
 
 use self::hub::Hub;
+use self::large_updates::LargeUpdates;
 use self::shared_update::{SharedUpdate, SharedUpdateCache};
 use self::wake_queue::{StreamId, WakeQueue};
-use crate::metrics::FanoutMetrics;
+use crate::metrics::{FanoutMetrics, Metrics};
 use crate::request::LEADER_SILENCE_MAX;
 use crate::state::{EVENTS_MAX, State, Urgency};
 
@@ -45,6 +48,7 @@ struct Shared {
     metrics: FanoutMetrics,
     open: Mutex<OpenStreams>,
     shared_update: SharedUpdateCache,
+    large_updates: LargeUpdates,
     /// The result of the hub's last staleness check.
     stale: AtomicBool,
     hub_waker: LoopWaker,
@@ -126,17 +130,13 @@ pub fn is_stale(quorum_age: Option<Duration>) -> bool {
 impl PushStreams {
     /// Starts the task that wakes streams. There are none yet.
     #[must_use]
-    pub fn start(
-        consensus: Consensus,
-        clock: Arc<dyn Clock>,
-        metrics: FanoutMetrics,
-        tasks: &Tasks,
-    ) -> Self {
+    pub fn start(consensus: Consensus, host: &Host, metrics: &Metrics, tasks: &Tasks) -> Self {
         let streams = Self(Arc::new(Shared {
-            clock,
-            metrics,
+            clock: Arc::clone(&host.clock),
+            metrics: metrics.fanout.clone(),
             open: Mutex::default(),
             shared_update: SharedUpdateCache::default(),
+            large_updates: LargeUpdates::default(),
             stale: AtomicBool::new(true),
             hub_waker: LoopWaker::new(),
         }));
@@ -183,6 +183,12 @@ impl PushStreams {
     #[must_use]
     pub fn shared_update(&self, state: &State) -> Arc<SharedUpdate> {
         self.0.shared_update.get(state)
+    }
+
+    /// The bound on large updates in flight.
+    #[must_use]
+    pub fn large_updates(&self) -> &LargeUpdates {
+        &self.0.large_updates
     }
 
     /// Whether the hub last found this server stale. Every stream is woken when that changes.

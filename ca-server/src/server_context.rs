@@ -124,7 +124,7 @@ impl ServerContext {
             host.clone(),
             consensus.clone(),
             Arc::clone(&keyring),
-            IntentBatcher::start(consensus.clone(), admission.clone(), tasks),
+            IntentBatcher::start(consensus.clone(), admission.clone(), &host, tasks),
         ));
         let svid_requests =
             SvidRequestHandler::new(issuer.clone(), metrics.clone(), admission.clone(), limits);
@@ -158,12 +158,7 @@ impl ServerContext {
             server_pods,
             svid_requests,
             issuer,
-            push_streams: PushStreams::start(
-                consensus.clone(),
-                Arc::clone(&host.clock),
-                metrics.fanout.clone(),
-                tasks,
-            ),
+            push_streams: PushStreams::start(consensus.clone(), &host, &metrics, tasks),
             metrics,
             own_svid: OwnSvid::default(),
             bundle_refresher: BundleRefresher {

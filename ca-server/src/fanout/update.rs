@@ -64,6 +64,12 @@ impl AgentUpdate {
         }
     }
 
+    /// The update's size in entries. A removal takes about an eighth of the bytes of an entry.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.delta.entries.len() + self.delta.removed.len() / 8
+    }
+
     fn has_news(&self) -> bool {
         !self.delta.entries.is_empty()
             || !self.delta.removed.is_empty()

@@ -11,8 +11,8 @@ use mintmark_proto::mintmark::cluster::v1::{LocateAgentsRequest, PrepareAuthorit
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::{BanAgentRequest, DeleteAgentRequest};
-use mintmark_proto::spire::entry::BatchDeleteEntryRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_proto::spire::entry::{BatchCreateEntryRequest, BatchDeleteEntryRequest};
 use mintmark_proto::spire::types;
 use mintmark_tlog::offline::OfflineProof;
 use prost::Message as _;
@@ -45,6 +45,7 @@ impl Stream {
             .unwrap();
         let receive = agent
             .push()
+            .max_decoding_message_size(usize::MAX)
             .sync(ReceiverStream::new(messages))
             .await?
             .into_inner();
@@ -295,6 +296,63 @@ async fn expiry_of_an_entry_and_of_the_agents_svid_reaches_an_idle_stream() {
         stream.next().await.unwrap_err().code(),
         Code::PermissionDenied
     );
+    stop(server).await;
+}
+
+/// Creates `count` entries, each with `selectors` selectors of 4,000 bytes.
+async fn create_entries(
+    server: &ca_server::RunningServer,
+    agent: &Agent,
+    count: usize,
+    selectors: usize,
+) {
+    let mut template = entry(server, agent.id(), "/w0").await;
+    template.id.clear();
+    template
+        .selectors
+        .extend((0..selectors).map(|n| types::Selector {
+            r#type: "k8s".into(),
+            value: format!("{n:04000}"),
+        }));
+    let entries = (1..count).map(|n| {
+        let mut entry = template.clone();
+        entry.spiffe_id.as_mut().unwrap().path = format!("/w{n}");
+        entry
+    });
+    let mut client = EntryClient::new(admin(server));
+    for batch in entries.collect::<Vec<_>>().chunks(32) {
+        let request = BatchCreateEntryRequest {
+            entries: batch.to_vec(),
+            output_mask: Some(types::EntryMask::default()),
+        };
+        client.batch_create_entry(request).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_may_exceed_the_unsent_bytes_of_a_connection() {
+    let mut home = Home::new();
+    let server = home.ready().await;
+    let agent = Agent::new(&server).await;
+    create_entries(&server, &agent, 1_100, 8).await;
+    let mut stream = Stream::open(&agent, None).await.unwrap();
+    let message = tokio::time::timeout(PATIENCE, stream.receive.next()).await;
+    let Some(Body::Update(update)) = message.unwrap().unwrap().unwrap().body else {
+        panic!("no update");
+    };
+    assert_eq!(update.entries.len(), 1_100);
+    assert!(update.encoded_len() > 32 << 20);
+
+    // The delivered update has released its permit by the time that the next one arrives.
+    entry(&server, agent.id(), "/next").await;
+    stream.next().await.unwrap();
+    let updates = server.context().push_streams.large_updates();
+    let _held = [(); 2].map(|()| updates.admit(agent.id(), 2_000).unwrap());
+    let shed = match Stream::open(&agent, None).await {
+        Ok(mut stream) => stream.next().await.unwrap_err(),
+        Err(status) => status,
+    };
+    assert!(shed.message().starts_with("MM-1311"), "{shed:?}");
     stop(server).await;
 }
 

@@ -31,6 +31,8 @@ const AGENT_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 const READ_BUFFER_BYTES: usize = 256;
 /// A compression flag and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
+/// Larger messages are sent in slices, because the listener limits the unsent bytes of a connection.
+const SLICE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Adds the route of `Sync`, which takes precedence over the generated one.
 pub fn with_push_stream(router: Router, service: MintmarkAgentService) -> Router {
@@ -57,6 +59,7 @@ async fn respond(
     };
     let mut response = http::Response::new(Body::new(ResponseBody {
         messages: Some(messages),
+        unsent: Bytes::new(),
         bytes_sent: service.guard.metrics.fanout.bytes_sent.clone(),
     }));
     let grpc = HeaderValue::from_static("application/grpc");
@@ -86,7 +89,21 @@ impl Decoder for AgentMessageDecoder {
 struct ResponseBody {
     /// `None` once the trailers are sent.
     messages: Option<ServerStream>,
+    /// The rest of the current message.
+    unsent: Bytes,
     bytes_sent: Counter,
+}
+
+impl ResponseBody {
+    fn next_slice(&mut self) -> Frame<Bytes> {
+        let slice = self.unsent.split_to(self.unsent.len().min(SLICE_BYTES_MAX));
+        self.bytes_sent.inc_by(slice.len() as u64);
+        if self.unsent.is_empty() {
+            self.unsent = Bytes::new();
+        }
+        // Copied, so that a slice that is never read does not keep the whole message in memory.
+        Frame::data(Bytes::copy_from_slice(&slice))
+    }
 }
 
 impl http_body::Body for ResponseBody {
@@ -97,14 +114,17 @@ impl http_body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if !self.unsent.is_empty() {
+            return Poll::Ready(Some(Ok(self.next_slice())));
+        }
         let Some(messages) = &mut self.messages else {
             return Poll::Ready(None);
         };
         let next = ready!(messages.as_mut().poll_next(cx));
         let status = match next.map(|message| encode(&message?)) {
             Some(Ok(bytes)) => {
-                self.bytes_sent.inc_by(bytes.len() as u64);
-                return Poll::Ready(Some(Ok(Frame::data(bytes))));
+                self.unsent = bytes;
+                return Poll::Ready(Some(Ok(self.next_slice())));
             }
             Some(Err(status)) => status,
             None => Status::ok(""),
@@ -120,7 +140,6 @@ impl http_body::Body for ResponseBody {
     }
 }
 
-/// The listener's limit on unsent bytes bounds the size.
 fn encode(message: &wire::ServerMessage) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let prefix =

@@ -19,13 +19,14 @@ use tonic::{Status, Streaming};
 use super::epoch_conflict::has_conflicting_epoch;
 use super::{MintmarkAgentService, resume_position};
 use crate::fanout::acknowledgements::{ServedVersion, host_name};
+use crate::fanout::large_updates::LargeUpdatePermit;
 use crate::fanout::update::{AgentSyncState, AgentUpdate, position_from_wire, position_to_wire};
 use crate::fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription, is_stale};
 use crate::policy::{AccessDenied, AgentCaller, AgentDenial, Caller};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
-use crate::state::State;
+use crate::state::{State, StatePosition};
 
 /// What the method returns.
 pub type ServerStream =
@@ -55,6 +56,8 @@ pub fn serve_push_stream(
             for body in outgoing {
                 yield message(body);
             }
+            // The body polls again only after it has passed on the last slice.
+            session.large_update = None;
             if !session.wait_for_change().await? {
                 break;
             }
@@ -76,6 +79,7 @@ struct Session {
     messages: Streaming<wire::AgentMessage>,
     told: AgentSyncState,
     told_stale: bool,
+    large_update: Option<LargeUpdatePermit>,
     /// Whether the agent was sent its ban or eviction.
     is_finished: bool,
 }
@@ -102,10 +106,12 @@ impl Session {
             messages,
             told: AgentSyncState::default(),
             told_stale: false,
+            large_update: None,
             is_finished: false,
         });
         // Only here can an agent cause a walk of all its entries at will.
         let mut turn = session.guard.acquire_query_slot(&caller).await;
+        session.check_room_to_open(resume_from)?;
         let resume = |state: &State, now| {
             let shared = session.push_streams.shared_update(state);
             let agent = &session.agent.id;
@@ -123,6 +129,26 @@ impl Session {
         };
         let outgoing = session.messages_for(read)?;
         Ok((session, outgoing))
+    }
+
+    /// Sheds a complete update that could not be sent, before the work of building it.
+    fn check_room_to_open(&self, resume_from: Option<StatePosition>) -> Result<(), ApiError> {
+        let now = self.guard.host.clock.now();
+        let size = self.guard.consensus.read(|state| {
+            match resume_from.is_some_and(|seen| state.events_after(seen).is_ok()) {
+                true => 0,
+                false => state.entry_count_of_agent(&self.agent.id, now),
+            }
+        });
+        self.admit(size).map(drop)
+    }
+
+    fn admit(&self, size: usize) -> Result<Option<LargeUpdatePermit>, ApiError> {
+        let admitted = self
+            .push_streams
+            .large_updates()
+            .admit(&self.agent.id, size);
+        admitted.map_err(|_| self.guard.admission.shed(1).into())
     }
 
     /// Records acknowledgements until the hub wakes this stream. Returns false if the stream is over.
@@ -163,6 +189,7 @@ impl Session {
         };
         self.push_streams
             .count_visited(self.told.take_entries_visited());
+        self.large_update = self.admit(news.as_ref().map_or(0, AgentUpdate::size))?;
         let age = self.guard.consensus.time_since_quorum();
         let stale = is_stale(age);
         // Before the update, so that an agent that is looking for a better server can judge this one at once.
