@@ -37,6 +37,9 @@ mod stream_limiter;
 
 /// How long a first message waits for SVIDs that are still being issued, when others are there.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
+/// How long it waits for the first identity, unless issuance has failed. Clients use the first SVID by
+/// default, so a message without it gives them another identity.
+const DEFAULT_IDENTITY_GRACE: Duration = Duration::from_secs(10);
 
 /// For how long a look at a process is good enough to give it something.
 const ATTESTATION_AGE_MAX: Duration = Duration::from_secs(1);
@@ -293,14 +296,14 @@ struct StateFollower<R: MessageRenderer> {
     changes: StateSubscription,
     want: Option<SvidRequestGuard>,
     last: Option<(R::Message, Vec<String>)>,
-    give_up_waiting: tokio::time::Instant,
+    opened_at: tokio::time::Instant,
     splay: Duration,
     _slot: StreamSlot,
 }
 
 enum RenderOutcome<M> {
     Nothing,
-    Waiting,
+    Waiting(tokio::time::Instant),
     Message(M, Vec<String>),
 }
 
@@ -316,7 +319,7 @@ impl<R: MessageRenderer> StateFollower<R> {
             changes,
             want: None,
             last: None,
-            give_up_waiting: now.checked_add(PENDING_GRACE).unwrap_or(now),
+            opened_at: now,
             splay,
             local_api,
             caller,
@@ -329,7 +332,7 @@ impl<R: MessageRenderer> StateFollower<R> {
         loop {
             match self.look()? {
                 RenderOutcome::Nothing => self.changed(None).await?,
-                RenderOutcome::Waiting => self.changed(Some(self.give_up_waiting)).await?,
+                RenderOutcome::Waiting(until) => self.changed(Some(until)).await?,
                 RenderOutcome::Message(message, serials) => {
                     // The first message may have waited for long as well.
                     let same = self.last.as_ref().map(|(_, before)| *before == serials);
@@ -352,10 +355,8 @@ impl<R: MessageRenderer> StateFollower<R> {
         let identities = self.local_api.identities_for(&state, &self.caller)?;
         if self.render.needs_svids() {
             self.local_api.request_svids(&mut self.want, &identities);
-            let pending = identities.iter().any(|identity| identity.svid.is_none());
-            let patient = tokio::time::Instant::now() < self.give_up_waiting;
-            if self.last.is_none() && pending && patient {
-                return Ok(RenderOutcome::Waiting);
+            if let Some(until) = self.first_message_delay(&identities) {
+                return Ok(RenderOutcome::Waiting(until));
             }
         }
         let Some(message) = self.render.render(&state, &identities)? else {
@@ -365,6 +366,28 @@ impl<R: MessageRenderer> StateFollower<R> {
             return Ok(RenderOutcome::Nothing);
         }
         Ok(RenderOutcome::Message(message, serials(&identities)))
+    }
+
+    /// When to check again, if the first message should wait for SVIDs that are being issued.
+    fn first_message_delay(&self, identities: &[WorkloadIdentity]) -> Option<tokio::time::Instant> {
+        if self.last.is_some() || identities.iter().all(|one| one.svid.is_some()) {
+            return None;
+        }
+        let is_default_pending = identities.first().is_some_and(|first| {
+            let failure = self
+                .local_api
+                .cache
+                .last_failed_attempt(&first.entry.entry.id);
+            first.svid.is_none() && failure.is_none()
+        });
+        let grace = if is_default_pending {
+            DEFAULT_IDENTITY_GRACE
+        } else {
+            PENDING_GRACE
+        };
+        let (now, deadline) = (tokio::time::Instant::now(), self.opened_at + grace);
+        // A failed issuance wakes no stream.
+        (now < deadline).then(|| deadline.min(now + PENDING_GRACE))
     }
 
     /// Before a push the process is looked at again: it may be gone, or be another program by

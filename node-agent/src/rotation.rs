@@ -15,6 +15,7 @@ use mintmark_identity::{
     entry::EntryId,
     rotation::renewal_time_after_receipt,
     secret::SecretBytes,
+    validity::Validity,
 };
 use mintmark_runtime::{Host, task::periodic::LoopWaker};
 use tokio::{sync::watch, time::Instant};
@@ -43,6 +44,9 @@ pub const BATCH_MAX: usize = 500;
 const BATCH_MIN: usize = 10;
 /// Batches on their way at one time.
 const BATCHES_MAX: usize = 4;
+/// Additional batches for missing and expiring SVIDs, which must not wait behind routine renewals that
+/// an overloaded server has deferred.
+const URGENT_BATCHES_MAX: usize = 2;
 /// Timers run on the monotonic clock, so a step of the wall clock or a suspend is noticed only this often.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -105,11 +109,13 @@ impl SvidRotation {
             drop(state);
             // The rest is planned as soon as a batch returns.
             let room = BATCHES_MAX.saturating_sub(batches.len());
-            let plan = self.plan(&mut planner, batch_size.saturating_mul(room));
+            let reserve = (BATCHES_MAX + URGENT_BATCHES_MAX).saturating_sub(batches.len() + room);
+            let plan = self.plan(&mut planner, batch_size.saturating_mul(room + reserve));
             self.tidy(&plan);
             self.purge_tokens(&mut last_purge);
             self.count(&self.cache.current());
-            for due in due(&plan).chunks(batch_size) {
+            let due = self.admit(due(&plan), batch_size.saturating_mul(room));
+            for due in due.chunks(batch_size) {
                 if let Some(batch) = self.prepare(due).await {
                     batches.push(batch);
                 }
@@ -128,6 +134,19 @@ impl SvidRotation {
                 () = stop.cancelled() => return,
             }
         }
+    }
+
+    /// Keeps the first `room` requests, and of the others only the urgent ones.
+    fn admit(&self, mut due: Vec<EntryId>, room: usize) -> Vec<EntryId> {
+        let (state, now) = (self.cache.current(), self.host.clock.now());
+        let is_expiring = |validity: Validity| validity.remaining(now) <= validity.lifetime() / 4;
+        let is_urgent = |id: &EntryId| {
+            let svid = state.svids.get(id);
+            svid.is_none_or(|svid| is_expiring(svid.validity))
+        };
+        let rest = due.split_off(room.min(due.len()));
+        due.extend(rest.into_iter().filter(is_urgent));
+        due
     }
 
     fn plan(&self, planner: &mut RotationPlanner, requests_max: usize) -> RotationPlan {

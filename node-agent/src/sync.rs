@@ -66,6 +66,8 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
 const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
 /// How often an overloaded server is tried before the next one, which costs a handshake.
 const OVERLOADED_ATTEMPTS_MAX: u32 = 3;
+/// A complete update is expensive and classifying entries is not urgent, so a failed attempt waits this long.
+const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(600);
 /// A stream that ends after this long does not count against its server: servers limit the age of connections.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(60);
 
@@ -94,6 +96,8 @@ pub struct UpdateStream {
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
     /// The epoch whose servers were shown what this agent knows of the time before.
     pub last_statement_sent_epoch: u64,
+    /// When all entries were last requested again to classify them.
+    pub last_resync_at: Option<Instant>,
     /// Why servers do not accept the agent. Cleared as soon as one does.
     pub server_refusal: CurrentServerRefusal,
     /// Woken when a server was reached.
@@ -288,19 +292,14 @@ impl UpdateStream {
 
     /// Requests all entries again. The previous stream has already shown the server this agent's position.
     async fn resync(
-        &self,
+        &mut self,
         connection: Connection,
         stop: &CancellationToken,
     ) -> Option<Box<OpenStream>> {
         tracing::info!("requesting all entries again, to learn which ones are shared");
-        let opened = stop
-            .run_until_cancelled(self.open_from(connection, None))
-            .await?;
-        if opened.is_err() {
-            // The next stream leads here again.
-            stop.run_until_cancelled(tokio::time::sleep(RECONNECT_SPREAD))
-                .await;
-        }
+        self.last_resync_at = Some(Instant::now());
+        let opening = self.open_from(connection, None);
+        let opened = stop.run_until_cancelled(opening).await?;
         opened.ok().map(Box::new)
     }
 
@@ -592,7 +591,10 @@ impl UpdateStream {
         let address = &session.connection.address;
         match message.body {
             Some(pb::server_message::Body::Update(update)) => {
-                let can_classify = update.marks_shared_entries && session.resumed_from.is_some();
+                let is_recent = |at: Instant| at.elapsed() < RESYNC_INTERVAL_MIN;
+                let can_classify = update.marks_shared_entries
+                    && session.resumed_from.is_some()
+                    && !self.last_resync_at.is_some_and(is_recent);
                 self.update(update).or_else(|| {
                     let is_needed = can_classify && self.cache.current().has_unclassified_entries;
                     is_needed.then(|| SessionEnd::Resync(Box::new(session.connection.clone())))

@@ -147,6 +147,7 @@ impl AgentContext {
             trust: trust.clone(),
             pinned_trust_domain_key: pinning.clone(),
             last_statement_sent_epoch: 0,
+            last_resync_at: None,
             server_refusal: self.server_refusal.clone(),
             rotation_waker: rotation_waker.clone(),
             connected: Arc::clone(&self.connected),

@@ -416,3 +416,32 @@ async fn a_process_that_cannot_be_attested_does_not_fill_the_log() {
     assert_eq!(text.lines().count(), 1, "{text}");
     assert_eq!(scene.surface.metrics.attestations_failed.get(), 1_000);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_first_message_waits_longer_for_the_default_identity_unless_its_issuance_failed() {
+    let scene = Scene::new();
+    let mut oldest = entry("oldest", "/oldest", &["unix:uid:7"]);
+    oldest.created_at = at_second(1);
+    let cache = &scene.surface.cache;
+    cache.update(|state| state.put_entry(oldest.clone(), Some(true), at_second(160)));
+    let mut stream = scene.stream().await;
+    let early = tokio::time::timeout(3 * PENDING_GRACE, stream.next()).await;
+    assert!(early.is_err());
+    cache.update(|state| put_svid(state, cached_svid(&oldest, 170, 500, 1_100)));
+    let both = next(&mut stream).await.unwrap().0;
+    assert_eq!(both, ["oldest-170", "app-100"]);
+
+    cache.update(|state| state.drop_svid(&oldest.id));
+    let failure = crate::cache::rotation_plan::FailedIssuance {
+        failures: 1,
+        is_renewal: false,
+        failed_at: at_second(150),
+        retry_at: at_second(151),
+        problem: String::new(),
+        is_temporary: true,
+        arrival_number: 0,
+    };
+    cache.with_progress(|progress| progress.attempts.insert(oldest.id, failure));
+    let mut offline = scene.stream().await;
+    assert_eq!(next(&mut offline).await.unwrap().0, ["app-100"]);
+}

@@ -97,7 +97,9 @@ impl Bed {
         let known = configured.iter().map(|name| address(name)).collect();
         let tls: ClientConfigSource = Arc::new(|| unreachable!("these servers speak without TLS"));
         let servers = ServerClient::new(&host, tls, known, Arc::clone(&metrics));
-        servers.prefer(&address(configured[0]));
+        for name in configured.iter().rev() {
+            servers.prefer(&address(name));
+        }
         Self {
             network,
             servers,

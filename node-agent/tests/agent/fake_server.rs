@@ -52,7 +52,7 @@ use mintmark_proto::{
 use mintmark_runtime::{
     Host,
     drain::{DrainTrigger, drain},
-    grpc::{ConnectionInfo, GrpcServer},
+    grpc::{ConnectionInfo, GrpcLimits, GrpcServer},
     network::Address,
     task::Tasks,
 };
@@ -560,7 +560,14 @@ impl FakeServer {
         .add_service(SecretsServer::new(world.secrets.clone()));
         let (drain, watch) = drain();
         let tasks = Tasks::new();
-        let server = GrpcServer::new(routes, Arc::clone(&host.entropy)).with_tls(Arc::new(make));
+        // This server sends each update as one frame, however large it is.
+        let mut limits = GrpcLimits::default();
+        limits.connections.max_request_bytes = 1 << 30;
+        limits.connections.max_request_bytes_per_client = 1 << 29;
+        limits.connections.max_request_bytes_per_connection = 1 << 29;
+        let server = GrpcServer::new(routes, Arc::clone(&host.entropy))
+            .with_limits(limits)
+            .with_tls(Arc::new(make));
         let owner = tasks.clone();
         tasks.spawn("fake server", async move {
             server.serve(listener, &owner, watch).await

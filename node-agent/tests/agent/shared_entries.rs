@@ -122,3 +122,33 @@ async fn the_first_update_of_a_hundred_thousand_entries_fits_the_message_limit()
     wait_state(&agent, |state| state.position.unwrap().index == at).await;
     assert_eq!(bed.world.streams.load(Ordering::SeqCst), 1);
 }
+
+#[tokio::test]
+async fn routine_renewals_that_the_server_holds_back_do_not_delay_a_first_svid() {
+    let bed = Bed::new().await;
+    bed.world.with(|inner| inner.agent_ttl = 20 * 60 * MINUTE);
+    let agent = bed.start().await;
+    let calls = async |count| {
+        while bed.world.issue_calls.load(Ordering::SeqCst) < count {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let routine = ["a", "b", "c", "d"];
+    for name in routine {
+        bed.world.put_entry(entry(name, "/routine"));
+    }
+    wait_state(&agent, |state| state.svids.len() == 4).await;
+    bed.world.gate.send_replace(false);
+    let mut count = bed.world.issue_calls.load(Ordering::SeqCst);
+    for name in routine {
+        let mut changed = entry(name, "/routine");
+        changed.dns_names = vec!["routine.test".to_owned()];
+        bed.world.put_entry(changed);
+        count += 1;
+        within(calls(count)).await;
+    }
+    bed.world.put_entry(entry("new", "/new"));
+    // Shorter than the deadline of the calls that are held back.
+    let sent = tokio::time::timeout(PATIENCE / 2, calls(count + 1)).await;
+    assert!(sent.is_ok());
+}
