@@ -87,7 +87,7 @@ impl Clock for WrongClock {
 impl TestServer {
     /// A server that administers and does not sign.
     pub(crate) async fn new() -> Self {
-        Self::founded(|_, _| initialize()).await
+        Box::pin(Self::founded(|_, _| initialize())).await
     }
 
     /// A server that signs.
@@ -105,7 +105,7 @@ impl TestServer {
             change(body.settings.get_or_insert_default());
             body
         };
-        let fixture = Self::founded(found).await;
+        let fixture = Box::pin(Self::founded(found)).await;
         let mut applied = fixture.context.consensus.watch_position();
         let signs = |kind| {
             let parts = &fixture.context;

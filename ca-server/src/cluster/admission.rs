@@ -65,7 +65,10 @@ pub async fn create_server_token(
         ));
     }
     let ttl_seconds = ttl.as_secs();
-    let asked_for = Allowed::AdmitServer(approval::AdmitServer { ttl_seconds });
+    let asked_for = Allowed::AdmitServer(approval::AdmitServer {
+        ttl_seconds,
+        non_voter,
+    });
     let actor = guard.authorize_once(actor, asked_for).await?;
     let (alias, pin) = guard.consensus.read(server_identity)?;
     let token = draw_token(&*guard.host.entropy);

@@ -308,7 +308,12 @@ fn allowed(action: Allowed) -> Option<Vec<String>> {
     match action {
         Allowed::Mint(mint) => Some(minted(&mint)),
         Allowed::AdmitServer(body) => only(format!(
-            "admit another server, which gets every key of the cluster, with a token that lasts {}",
+            "admit another {}, which gets every key of the cluster, with a token that lasts {}",
+            if body.non_voter {
+                "non-voting server"
+            } else {
+                "server"
+            },
             duration(body.ttl_seconds)
         )),
         Allowed::JoinNode(body) => {

@@ -14,6 +14,7 @@ use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::role::Permission;
 use mintmark_identity::selector;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector};
@@ -24,6 +25,7 @@ use super::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::{FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
 use super::refusals::{CommandRefusal, Decision};
+use super::servers::role_reason;
 
 /// Tokens that may exist at a time; each holds a few hundred bytes of every
 /// server's memory.
@@ -183,9 +185,12 @@ impl State {
         token.created_at_ms = context.now.unix_millis();
         // Older releases drop the field, and every replica has to store the same token.
         token.non_voter &= self.format_version() >= FORMAT_NON_VOTERS;
+        let leaf = Leaf {
+            reason: role_reason(token.non_voter),
+            ..leaf_with_subject(context, "token.create", join_token_leaf_subject(&hash))
+        };
         self.tokens.put(hash, token);
-        let subject = join_token_leaf_subject(&hash);
-        self.append_leaf(context, leaf_with_subject(context, "token.create", subject));
+        self.append_leaf(context, leaf);
         Ok(CommandResult {
             items,
             ..CommandResult::default()

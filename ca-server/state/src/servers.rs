@@ -39,9 +39,6 @@ const POD_NAME_MAX: usize = 512;
 /// How leaves call it when a pod shows its token to become a server.
 const POD_METHOD: &str = "k8s_pod";
 
-/// The reason in the audit event that admits or changes a non-voter.
-const NON_VOTER: &str = "non-voter";
-
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Servers {
     pub(super) by_id: BTreeMap<u64, Server>,
@@ -125,7 +122,7 @@ impl State {
                 .and_then(|hash| self.tokens.get(&hash))
                 .is_some_and(|token| token.non_voter),
         };
-        let reason = if server.non_voter { NON_VOTER } else { "" };
+        let reason = role_reason(server.non_voter);
         let (id, admitted_at_ms, action) = match known {
             Some(known) => {
                 // A server that repeats its admission does not know its certificate yet.
@@ -175,7 +172,7 @@ impl State {
         });
         let leaf = Leaf {
             attestation: shown,
-            reason: reason.to_owned(),
+            reason,
             ..server_leaf(context, action, id)
         };
         self.append_leaf(context, leaf);
@@ -355,6 +352,11 @@ pub(super) fn check_first_server(server: Option<&Server>, now: Timestamp) -> Dec
     }
     server.admitted_at_ms = now.unix_millis();
     Ok(server)
+}
+
+/// The reason in audit events about a server or its token.
+pub(super) fn role_reason(is_non_voter: bool) -> String {
+    if is_non_voter { "non-voter" } else { "" }.to_owned()
 }
 
 fn server_leaf(context: &ApplyContext<'_>, action: &str, id: u64) -> Leaf {

@@ -417,8 +417,12 @@ pub struct MintSvid {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdmitServer {
+    /// how long its token is good
     #[prost(uint64, tag = "1")]
     pub ttl_seconds: u64,
+    /// since format 6
+    #[prost(bool, tag = "2")]
+    pub non_voter: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateBackup {

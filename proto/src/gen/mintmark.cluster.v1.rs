@@ -346,9 +346,12 @@ pub struct AuditGrowth {
     /// on disk, before it is erased
     #[prost(uint64, tag = "2")]
     pub bytes_per_leaf: u64,
-    /// those within the retention period of issuances
+    /// those that are not erased yet
     #[prost(uint64, tag = "3")]
     pub retained_leaves: u64,
+    /// leaves are kept beyond their retention period, so that is not counted on
+    #[prost(bool, tag = "4")]
+    pub erasure_behind: bool,
 }
 /// What a server tries again and again without success.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

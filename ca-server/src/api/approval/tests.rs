@@ -453,6 +453,30 @@ async fn the_id_of_another_request_does_not_make_an_authority_an_old_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_approval_for_a_non_voter_does_not_admit_a_voter() {
+    let place = Place::new().await;
+    let (grace, ada) = (
+        place.sign_in("grace", "ops").await,
+        place.sign_in("ada", "ops").await,
+    );
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let token = |non_voter| {
+        let asked = CreateServerTokenRequest {
+            ttl_seconds: 600,
+            non_voter,
+        };
+        place
+            .cluster
+            .create_server_token(request_with_chain(asked, &grace.chain))
+    };
+    let id = needed(&token(true).await.unwrap_err());
+    place.approve(&id, &ada).await.unwrap();
+    assert!(repeated(&id).scope(token(false)).await.is_err());
+    let made = repeated(&id).scope(token(true)).await.unwrap();
+    assert!(made.into_inner().non_voter);
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_people_remove_a_server_from_afar() {
     let place = Place::new().await;
     let (grace, ada) = (

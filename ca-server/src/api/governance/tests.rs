@@ -924,6 +924,27 @@ async fn governance_begins_at_a_server_and_says_how_it_stands() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_auditor_may_probe_a_commit_and_nothing_is_written_unless_requested() {
+    let world = World::new().await;
+    let service = ClusterService::from(&world.server.context);
+    let status = async |is_probing: bool| {
+        let mut request = world.by(AUDITOR, cluster::GetStatusRequest {});
+        if is_probing {
+            let header = crate::cluster::commit_probe::PROBE_COMMIT_HEADER;
+            let value = tonic::metadata::MetadataValue::from_static("true");
+            request.metadata_mut().insert(header, value);
+        }
+        service.get_status(request).await.unwrap().into_inner()
+    };
+    let (before, again) = (status(false).await, status(false).await);
+    assert_eq!(again.commit_probe, None);
+    assert_eq!(again.last_log_index, before.last_log_index);
+    let probed = status(true).await;
+    assert!(probed.commit_probe.unwrap().committed);
+    assert_eq!(probed.audit_size, before.audit_size);
+}
+
+#[tokio::test(start_paused = true)]
 async fn lists_come_in_pages() {
     let world = World::new().await;
     let service = GovernanceService::from(&world.server.context);

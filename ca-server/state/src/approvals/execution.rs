@@ -215,7 +215,9 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
         (Allowed::AdmitServer(allowed), Body::CreateJoinToken(body)) => {
             let token = body.token.as_ref()?;
             let id = SpiffeId::parse(&token.alias_spiffe_id).ok()?;
-            id.is_server() && ends_in_time(body, allowed.ttl_seconds, now)
+            id.is_server()
+                && token.non_voter == allowed.non_voter
+                && ends_in_time(body, allowed.ttl_seconds, now)
         }
         (Allowed::JoinNode(allowed), Body::CreateJoinToken(body)) => {
             let token = body.token.as_ref()?;

@@ -463,17 +463,17 @@ fn admit_with_non_voter_token(cluster: &mut TestCluster) -> Server {
         token: Some(token),
         alias_entry: None,
     };
-    cluster.accept(local_actor(), Body::CreateJoinToken(create));
+    let created = cluster.accept(local_actor(), Body::CreateJoinToken(create));
     let body = AdmitServer {
         join_token_sha256: vec![9; 32],
         ..admit(server(0, "two"))
     };
     let admitted = cluster.accept(server_actor(1), Body::AdmitServer(body));
-    cluster
-        .state
-        .server(admitted.result.node_id)
-        .unwrap()
-        .clone()
+    let server = cluster.state.server(admitted.result.node_id).unwrap();
+    for applied in [&created, &admitted] {
+        assert_eq!(last_leaf(applied).reason == "non-voter", server.non_voter);
+    }
+    server.clone()
 }
 
 fn cluster_of_format(format: u32) -> TestCluster {
