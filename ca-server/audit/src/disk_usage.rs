@@ -54,4 +54,9 @@ impl LogDiskUsage {
             free_bytes: self.disk.space(&self.folder).unwrap_or_default().free_bytes,
         }
     }
+
+    /// The number of leaves at the start of the log whose issuances are erased.
+    pub fn erased_leaves(&self) -> u64 {
+        super::retention::first_unerased_issuance(&*self.disk, &self.folder)
+    }
 }

@@ -20,6 +20,8 @@ const FIRST_WINDOW_HOURS: i64 = 6;
 const INTERVALS: i64 = 12;
 /// The busiest intervals count as much as the next one. Two, because a burst can straddle a boundary.
 const CAPPED_INTERVALS: usize = 2;
+/// How far erasure may lag before the forecast stops counting on it. A lost server or sink blocks it indefinitely.
+const ERASURE_LAG_MAX_MS: i64 = HOUR_MS;
 /// What remains on disk of an erased leaf: its hash, time and action, and its place in the tiles and the search index.
 const ERASED_LEAF_BYTES: u64 = 100;
 /// The files of a small log are mostly preallocated space, which says nothing about further leaves.
@@ -31,13 +33,14 @@ pub fn retention_period(settings: Option<&Settings>) -> Option<Duration> {
     RetentionClass::Issuances.retention_period(settings?)
 }
 
-/// Measures the growth of a log of `size` leaves that takes `bytes` on disk.
+/// Measures the growth of a log of `size` leaves that takes `bytes` on disk, and whose first `erased` are erased.
 pub(super) async fn measure(
     search: &SearchIndex,
     size: u64,
     bytes: u64,
     now_ms: i64,
     retention: Option<Duration>,
+    erased: u64,
 ) -> Result<AuditGrowth, SearchError> {
     let mut leaves_per_day: Option<u64> = None;
     for hours in WINDOW_HOURS {
@@ -46,11 +49,13 @@ pub(super) async fn measure(
     if leaves_per_day.is_none() {
         leaves_per_day = daily_rate(search, size, now_ms, FIRST_WINDOW_HOURS).await?;
     }
-    let erased = match retention {
+    let overdue = match retention {
         Some(retention) => {
             let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
             let oldest_kept = now_ms.saturating_sub(retention_ms);
-            search.first_leaf_since(oldest_kept, size).await?
+            search
+                .first_leaf_since(oldest_kept.saturating_sub(ERASURE_LAG_MAX_MS), size)
+                .await?
         }
         None => 0,
     };
@@ -62,6 +67,7 @@ pub(super) async fn measure(
         leaves_per_day: leaves_per_day.unwrap_or(0),
         bytes_per_leaf: bytes_per_leaf.clamp(ERASED_LEAF_BYTES, LEAF_BYTES_MAX),
         retained_leaves,
+        erasure_behind: erased < overdue,
     })
 }
 
@@ -103,6 +109,7 @@ pub fn time_until_full(
     free_bytes: u64,
     retention: Option<Duration>,
 ) -> Option<Duration> {
+    let retention = retention.filter(|_| !growth.erasure_behind);
     let per_day = u128::from(growth.leaves_per_day);
     // Leaves that are still to come before each new one is matched by one that is erased.
     let before_erasure = retention.map_or(u128::MAX, |retention| {
@@ -139,6 +146,7 @@ mod tests {
     async fn growth(
         hours: i64,
         retention: Option<Duration>,
+        erased: u64,
         leaves_in: fn(i64) -> i64,
     ) -> AuditGrowth {
         let log = FakeLog::new(0);
@@ -159,12 +167,19 @@ mod tests {
         let opened = SearchIndex::open_in(disk, log, Path::new("/"), 1_024).await;
         let (search, keeper) = opened.unwrap();
         keeper.catch_up_once().await;
-        let measured = measure(&search, size, size * 200, hours * HOUR_MS, retention);
+        let measured = measure(
+            &search,
+            size,
+            size * 200,
+            hours * HOUR_MS,
+            retention,
+            erased,
+        );
         measured.await.unwrap()
     }
 
     async fn rate(hours: i64, leaves_in: fn(i64) -> i64) -> u64 {
-        growth(hours, None, leaves_in).await.leaves_per_day
+        growth(hours, None, 0, leaves_in).await.leaves_per_day
     }
 
     #[tokio::test]
@@ -182,10 +197,19 @@ mod tests {
 
     #[tokio::test]
     async fn erased_leaves_do_not_dilute_the_size_of_new_ones() {
-        let kept = growth(48, None, |_| 10).await;
+        let kept = growth(48, None, 0, |_| 10).await;
         assert_eq!((kept.bytes_per_leaf, kept.retained_leaves), (200, 480));
-        let erased = growth(48, Some(DAY), |_| 10).await;
+        let erased = growth(48, Some(DAY), 240, |_| 10).await;
         assert_eq!((erased.bytes_per_leaf, erased.retained_leaves), (300, 240));
+    }
+
+    #[tokio::test]
+    async fn retention_counts_only_while_erasure_keeps_up() {
+        let working = growth(48, Some(DAY), 235, |_| 10).await;
+        let blocked = growth(48, Some(DAY), 0, |_| 10).await;
+        let until = |growth| time_until_full(growth, 480_000, Some(DAY));
+        assert_eq!(until(&working), Some(20 * DAY));
+        assert_eq!(until(&blocked), Some(10 * DAY));
     }
 
     #[test]
@@ -194,6 +218,7 @@ mod tests {
             leaves_per_day: 1_000,
             bytes_per_leaf: 400,
             retained_leaves: 5_000,
+            erasure_behind: false,
         };
         let until = |retention| time_until_full(&growth, 8_000_000, retention);
         assert_eq!(until(None), Some(20 * DAY));

@@ -181,7 +181,8 @@ impl AuditLog {
         retention: Option<Duration>,
     ) -> Option<AuditGrowth> {
         let (size, bytes) = (self.leaves.head().size, self.disk_bytes());
-        let measured = forecast::measure(&self.search, size, bytes, now.unix_millis(), retention);
+        let (now_ms, erased) = (now.unix_millis(), self.room.erased_leaves());
+        let measured = forecast::measure(&self.search, size, bytes, now_ms, retention, erased);
         measured.await.ok()
     }
 

@@ -253,10 +253,7 @@ impl RetentionJob {
     }
 
     fn progress(&self) -> ErasureProgress {
-        let read = self.disk.read(&self.path());
-        read.ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .unwrap_or_default()
+        read_progress(&*self.disk, &self.folder)
     }
 
     fn note(&self, progress: &ErasureProgress) -> Result<(), RetentionError> {
@@ -269,6 +266,19 @@ impl RetentionJob {
     fn path(&self) -> PathBuf {
         self.folder.join(Path::new(PROGRESS_FILE))
     }
+}
+
+fn read_progress(disk: &dyn Disk, folder: &Path) -> ErasureProgress {
+    let read = disk.read(&folder.join(PROGRESS_FILE));
+    read.ok()
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+        .unwrap_or_default()
+}
+
+/// The index below which this server has erased all issuances.
+pub fn first_unerased_issuance(disk: &dyn Disk, folder: &Path) -> u64 {
+    let next = read_progress(disk, folder).next;
+    next.get(&RetentionClass::Issuances).copied().unwrap_or(0)
 }
 
 #[cfg(test)]

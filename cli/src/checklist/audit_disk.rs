@@ -31,6 +31,7 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
             leaves_per_day: if is_older { log.leaves_last_day } else { 0 },
             bytes_per_leaf: log.bytes.checked_div(log.leaves)?,
             retained_leaves: log.leaves,
+            erasure_behind: false,
         };
         Some((growth, log.free_bytes))
     })?;
@@ -56,6 +57,11 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
 fn advice(growth: &AuditGrowth, free: u64, daily: u64) -> String {
     let year = megabytes(daily.saturating_mul(365));
     let enlarge = format!("enlarge the disk; a year takes {year} (docs/runbooks/full-disk.md)");
+    if growth.erasure_behind {
+        return format!(
+            "{enlarge}; erasure is behind: it waits for every server and audit sink, see the findings `quorum` and `audit sinks`"
+        );
+    }
     let is_enough = |days: &u64| {
         let retention = Some(Duration::from_secs(days * DAY_SECONDS));
         days_until_full(growth, free, retention).is_some_and(|left| left >= HEADROOM_MIN_DAYS)
@@ -95,6 +101,7 @@ mod tests {
                 leaves_per_day: 1_000_000,
                 bytes_per_leaf: 250,
                 retained_leaves: 10_000_000,
+                erasure_behind: false,
             }),
             ..Health::default()
         };
