@@ -35,7 +35,7 @@ pub fn member_findings(status: &Status) -> Vec<Finding> {
             .map(|health| of_health(health, is_own));
         let found = found.unwrap_or_default().into_iter();
         found
-            .chain(replication::findings(member, status.leader))
+            .chain(replication::findings(member, status))
             .chain(audit_disk::finding(member, status))
             .map(|finding| finding.about(&label(member)))
             .collect::<Vec<_>>()

@@ -69,7 +69,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
 fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path) -> Finding {
     let fix = match silent_voters {
         [] => "repeat `mintmark doctor` in ten seconds, in case a leader was being elected; if it fails again, follow the \
-               findings `clock`, `latency` and `sync`"
+               warnings about individual servers, or check the leader's log, disk and network"
             .to_owned(),
         silent => start(silent, path),
     };

@@ -1,6 +1,6 @@
 //! Findings about one server's round-trip time, sync latency and replication lag.
 
-use mintmark_proto::mintmark::cluster::v1::Member;
+use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 
 use super::{Finding, Severity};
 use crate::cluster_probe::ReplicationFigures;
@@ -13,16 +13,15 @@ const SYNC_LATENCY_MAX_MS: f64 = 250.0;
 const LAG_MAX_ENTRIES: u64 = 256;
 
 /// The figures of a reachable server, and a warning for each that is too high.
-pub fn findings(member: &Member, leader: u64) -> Vec<Finding> {
-    let figures = ReplicationFigures::of(member, leader);
-    if figures == ReplicationFigures::default() {
-        return Vec::new();
-    }
+pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
+    let figures = ReplicationFigures::of(member, status.leader);
     let slows = match member.voter {
         true => "every SVID and change waits for a majority of the voters",
         false => "agents of this server wait longer for SVIDs; other servers are not affected",
     };
-    let mut found = vec![lag(figures)];
+    let probe = status.commit_probe.as_ref();
+    let is_stalled = probe.is_some_and(|probe| !probe.committed);
+    let mut found = Vec::from_iter(lag(figures, is_stalled));
     if let Some(ms) = figures.round_trip_ms.filter(|ms| *ms > ROUND_TRIP_MAX_MS) {
         let what = format!("a round trip from the leader takes {ms:.0} ms");
         let finding = Finding::new("latency", Severity::Warning, what).with_reason(slows);
@@ -45,14 +44,21 @@ pub fn findings(member: &Member, leader: u64) -> Vec<Finding> {
     found
 }
 
-fn lag(figures: ReplicationFigures) -> Finding {
-    if figures.replication_lag_entries.unwrap_or(0) <= LAG_MAX_ENTRIES {
-        return Finding::ok("replication", figures.to_string());
+/// A leader that cannot commit soon stops appending, so while the cluster `is_stalled`, even a small lag counts.
+fn lag(figures: ReplicationFigures, is_stalled: bool) -> Option<Finding> {
+    let entries = figures.replication_lag_entries?;
+    if is_stalled && entries == 0 {
+        return None;
+    }
+    if !is_stalled && entries <= LAG_MAX_ENTRIES {
+        return Some(Finding::ok("replication", figures.to_string()));
     }
     let what = format!("the server is behind the leader: {figures}");
-    Finding::new("replication", Severity::Warning, what)
-        .with_reason("it cannot sign until it has caught up")
-        .fix("wait while the lag in `mintmark cluster status` shrinks; if it does not, check the server's disk and network")
+    let finding = Finding::new("replication", Severity::Warning, what);
+    Some(finding.with_reason("it cannot sign until it has caught up").fix(
+        "wait while the lag in `mintmark cluster status` shrinks; if it does not, check the server's disk, and that the \
+         network from the leader passes full-size packets (MTU)",
+    ))
 }
 
 #[cfg(test)]
@@ -75,7 +81,7 @@ mod tests {
             }),
             ..Member::default()
         };
-        let found = findings(&member, 1);
+        let found = findings(&member, &Status::default());
         let figures =
             format!("round trip {round_trip_ms}.0 ms, sync {sync_ms}.0 ms, lag {lag} entries");
         assert!(found[0].what.ends_with(&figures), "{found:?}");
@@ -89,6 +95,20 @@ mod tests {
         assert_eq!(warnings(500, 20, 5), ["latency"]);
         assert_eq!(warnings(310, 500, 5), ["sync"]);
         assert_eq!(warnings(310, 20, 5_000), ["replication"]);
-        assert_eq!(findings(&Member::default(), 1), [], "nothing was reported");
+    }
+
+    #[test]
+    fn replication_is_not_ok_if_it_was_not_measured_or_nothing_commits() {
+        let severity = |replication_lag_entries, is_stalled| {
+            let figures = ReplicationFigures {
+                replication_lag_entries,
+                ..ReplicationFigures::default()
+            };
+            lag(figures, is_stalled).map(|finding| finding.severity)
+        };
+        assert_eq!(severity(None, false), None);
+        assert_eq!(severity(Some(0), true), None);
+        assert_eq!(severity(Some(4), true), Some(Severity::Warning));
+        assert_eq!(severity(Some(4), false), Some(Severity::Ok));
     }
 }
