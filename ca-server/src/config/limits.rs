@@ -66,7 +66,7 @@ impl ListenerLimits {
     pub fn resolve(&self, room: usize) -> ConnectionLimits {
         let defaults = ConnectionLimits::default();
         let all = self.connections.unwrap_or(DEFAULT_CONNECTIONS).min(room);
-        let handshakes = DEFAULT_HANDSHAKES.min(all.saturating_mul(2).div_ceil(3));
+        let handshakes = self.handshakes.unwrap_or(DEFAULT_HANDSHAKES);
         let unauthenticated = DEFAULT_UNAUTHENTICATED.min(all.div_ceil(4));
         // Whatever is configured, agents keep a part of the listener.
         let unauthenticated = self
@@ -77,7 +77,7 @@ impl ListenerLimits {
             .max(defaults.max_anonymous_connections_per_ip);
         ConnectionLimits {
             max_connections: all,
-            max_handshakes: self.handshakes.unwrap_or(handshakes),
+            max_handshakes: handshakes.min(all.saturating_mul(2).div_ceil(3)),
             max_anonymous_connections: unauthenticated,
             max_anonymous_connections_per_ip: self
                 .unauthenticated_per_address
@@ -109,6 +109,18 @@ impl RawLimits {
                 "must be at most half of {CONNECTIONS} ({all}), or unauthenticated clients could lock agents out"
             );
             faults.add(UNAUTHENTICATED, problem);
+        }
+        let pool = listener.resolve(usize::MAX).max_anonymous_connections;
+        if listener.unauthenticated_per_address > Some(pool.div_ceil(2)) {
+            let problem = format!(
+                "must be at most half of {UNAUTHENTICATED} ({pool}), or one address could lock new agents out"
+            );
+            faults.add(UNAUTHENTICATED_PER_ADDRESS, problem);
+        }
+        if listener.per_identity.is_some_and(|count| count < 4) {
+            let problem =
+                "must be at least 4: an agent's connections overlap when it renews its SVID";
+            faults.add(PER_IDENTITY, problem);
         }
         let requests = self.check_requests(faults);
         Limits { listener, requests }
@@ -178,6 +190,7 @@ mod tests {
     fn settings_replace_the_defaults() {
         let (limits, faults) = check(&RawLimits {
             connections: Some(100),
+            handshakes: Some(1_000),
             unauthenticated_connections_per_address: Some(7),
             attempts_per_second: Some(3),
             queue_wait: Some("250ms".to_owned()),
@@ -186,6 +199,7 @@ mod tests {
         assert_eq!(faults, [""; 0]);
         let listener = limits.listener.resolve(20_000);
         assert_eq!(listener.max_connections, 100);
+        assert_eq!(listener.max_handshakes, 67);
         assert_eq!(listener.max_anonymous_connections, 25);
         assert_eq!(listener.max_anonymous_connections_per_ip, 7);
         assert_eq!(limits.requests.attempts().burst, 30);
@@ -198,11 +212,15 @@ mod tests {
             connections: Some(100),
             handshakes: Some(0),
             unauthenticated_connections: Some(51),
+            unauthenticated_connections_per_address: Some(26),
+            connections_per_identity: Some(1),
             queries_per_second: Some(u32::MAX),
             queue_wait: Some("1m".to_owned()),
             ..RawLimits::default()
         });
         let (wait, queries) = ("limits.queue_wait", "limits.queries_per_second");
-        assert_eq!(faults, [HANDSHAKES, UNAUTHENTICATED, wait, queries]);
+        let pool = [UNAUTHENTICATED, UNAUTHENTICATED_PER_ADDRESS];
+        let expected = [&[HANDSHAKES], &pool[..], &[PER_IDENTITY, wait, queries]];
+        assert_eq!(faults, expected.concat());
     }
 }

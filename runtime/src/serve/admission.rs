@@ -34,6 +34,9 @@ const HANDSHAKES_PER_THREAD: usize = 16;
 const HANDSHAKE_QUEUE_WAIT: Duration = Duration::from_millis(1_400);
 /// How long a client without a certificate waits for room after its handshake, which closing it would waste.
 const ANONYMOUS_WAIT: Duration = Duration::from_secs(5);
+/// An address may have more TLS connections without a certificate than this only while half of their pool is free, so
+/// that a few addresses cannot fill it.
+const ANONYMOUS_BASE_SHARE: usize = 128;
 
 /// User ids in one range. Containers and user namespaces get ids in ranges of this size, so one user may have a
 /// whole range.
@@ -409,7 +412,15 @@ impl ConnectionSlot {
         let (next, limits) = (identity.parties(self.id), &self.admission.0.limits);
         let mut ledger = self.admission.ledger();
         ledger.subtract(&self.parties, ONE_CONNECTION);
-        if let Some(full) = ledger.add(&next, ONE_CONNECTION, limits) {
+        let is_reserved = certificates.is_empty()
+            && ledger.share(&QuotaHolder::StrangersFrom(from)).connections >= ANONYMOUS_BASE_SHARE
+            && ledger.share(&QuotaHolder::Strangers).connections
+                >= limits.max_anonymous_connections / 2;
+        let full = match is_reserved {
+            true => Some(QuotaHolder::Strangers),
+            false => ledger.add(&next, ONE_CONNECTION, limits),
+        };
+        if let Some(full) = full {
             // It fits: the lock has been held since it was subtracted.
             ledger.add(&self.parties, ONE_CONNECTION, limits);
             ledger

@@ -235,3 +235,20 @@ async fn a_flood_of_handshakes_does_not_delay_another_address() {
     assert_eq!(agent, Some(Duration::from_millis(500)));
     assert!(refused(&admission, "overload") > 300);
 }
+
+#[test]
+fn a_few_addresses_cannot_fill_the_pool_of_clients_without_a_certificate() {
+    let admission = admission(ConnectionLimits {
+        max_anonymous_connections_per_ip: 1_024,
+        ..ConnectionLimits::default()
+    });
+    let connect = |host: usize| {
+        let mut slot = admission.admit(&at(&format!("192.0.2.{host}")), true)?;
+        slot.try_move_to_peer_quota(&[]).then_some(slot)
+    };
+    let take_all = |host| std::iter::from_fn(|| connect(host)).collect::<Vec<_>>();
+    let held: Vec<_> = (1..=16).map(take_all).collect();
+    let counts: Vec<_> = held.iter().map(Vec::len).collect();
+    assert!(counts.starts_with(&[1_024, 1_024, 128, 128]), "{counts:?}");
+    assert!(connect(17).is_some());
+}
