@@ -12,6 +12,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mintmark_identity::{clock::Timestamp, entropy::draw_u64, trust_domain::TrustDomain};
+use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::{Host, error_text};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,7 @@ use crate::{
     log_check::AuditLogCheckQueue,
     metrics::Metrics,
     pinning::PinnedTrustDomainKey,
+    remote_issuer::fail_over_if_urgent,
     server_client::ServerClient,
     server_tls::{ClientTls, OwnSvid},
     trust::ServerTrust,
@@ -406,6 +408,9 @@ impl AgentSvidManager {
                 (IdentityStep::Resume, Some(own)) => self.resume(own).await,
                 _ => self.attest(None).await,
             };
+            if step == IdentityStep::Renew && matches!(done, Err(AttemptFailure::Overloaded(_))) {
+                fail_over_if_urgent(&self.servers, Urgency::Expiring);
+            }
             // The TLS error would only say that the server is unknown. Why it is, was found out before.
             match (done, estranged) {
                 (Err(AttemptFailure::UnverifiedServer(_)), Some(refused)) => {

@@ -18,10 +18,11 @@ use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::{Host, request_id::RequestId};
 use tonic::{Code, Status, metadata::MetadataValue};
 
-pub use self::overload::RetryHints;
 use self::overload::renewal_urgency;
+pub use self::overload::{RetryHints, fail_over_if_urgent};
 use crate::{
     cache::{AgentCache, entries::CachedEntry},
+    grpc_status::overload_delay,
     issuer::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request},
     log_check::AuditLogCheckQueue,
     server_client::ServerClient,
@@ -152,6 +153,9 @@ impl RemoteIssuer {
     fn failure(&self, status: &Status, id: RequestId, urgency: Urgency) -> IssueError {
         let error = IssueError::from_status(status, id);
         self.retry_hints.record(urgency, status, &error);
+        if overload_delay(status).is_some() {
+            fail_over_if_urgent(&self.servers, urgency);
+        }
         error
     }
 

@@ -46,7 +46,8 @@ pub struct Admission {
     queue: WorkQueue,
     urgent_claims: Arc<RateLimiter>,
     entropy: Arc<dyn Entropy>,
-    metrics: Metrics,
+    /// Shared, because every stream holds clones of this.
+    metrics: Arc<Metrics>,
 }
 
 impl Admission {
@@ -64,7 +65,7 @@ impl Admission {
             queue,
             urgent_claims: Arc::new(RateLimiter::new(URGENT_RATE)),
             entropy,
-            metrics,
+            metrics: Arc::new(metrics),
         }
     }
 

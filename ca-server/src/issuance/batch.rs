@@ -7,16 +7,20 @@
 //! Not here: the decision (`state::issuance`), the signature (`release`).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use mintmark_consensus::{Consensus, ProposeError};
+use mintmark_identity::clock::{Clock, Timestamp};
+use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, Intent, IssueBatch, ItemResult, Refusal, command,
 };
 use mintmark_runtime::boot_instant::BootInstant;
+use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::work_queue::WorkSlot;
 use thiserror::Error;
@@ -25,6 +29,7 @@ use tokio::time::Instant;
 
 use super::admission::{Admission, Overloaded};
 use super::prepared::PreparedSvid;
+use crate::state::ISSUANCE_CLOCK_SKEW_MAX;
 
 /// Most intents in one command: a command is one log record, and 256 are about 80 KiB.
 pub const BATCH_INTENTS_MAX: usize = 256;
@@ -34,6 +39,8 @@ const PIPELINE_DEPTH: u32 = 16;
 const COMMAND_SPACING_MIN: Duration = Duration::from_millis(2);
 /// Longest wait for room in the pipeline. `apply()` denies an intent that is 4 to 5 s old when the leader stamps it.
 const INTENT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// If the leader sheds an intent that this server's clock finds valid by this margin, the two clocks differ.
+const CLOCK_FAULT_MARGIN: Duration = Duration::from_secs(2);
 /// How often other tasks have their turn before a command is made: a connection reads a request, and the request
 /// is prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
 const YIELDS_BEFORE_BATCH: usize = 3;
@@ -156,7 +163,7 @@ type Proposal = BoxFuture<'static, Result<CommandResult, ProposeError>>;
 impl IntentBatcher {
     /// Starts the task that makes commands of intents.
     #[must_use]
-    pub fn start(consensus: Consensus, admission: Admission, tasks: &Tasks) -> Self {
+    pub fn start(consensus: Consensus, admission: Admission, host: &Host, tasks: &Tasks) -> Self {
         let log = consensus.clone();
         let propose = move |batch, actor: Option<Actor>| -> Proposal {
             let log = log.clone();
@@ -166,19 +173,21 @@ impl IntentBatcher {
                 Ok(applied.await?.result)
             })
         };
-        Self::start_with(Box::new(propose), consensus, admission, tasks)
+        Self::start_with(Box::new(propose), consensus, admission, host, tasks)
     }
 
     fn start_with(
         propose: Proposer,
         consensus: Consensus,
         admission: Admission,
+        host: &Host,
         tasks: &Tasks,
     ) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         let worker = BatchWorker {
             propose,
             admission: admission.clone(),
+            clock: Arc::clone(&host.clock),
             jobs,
             pending: VecDeque::new(),
             pipeline: Pipeline::default(),
@@ -272,6 +281,7 @@ type Proposer = Box<dyn Fn(IssueBatch, Option<Actor>) -> Proposal + Send>;
 struct BatchWorker {
     propose: Proposer,
     admission: Admission,
+    clock: Arc<dyn Clock>,
     jobs: mpsc::Receiver<IntentGroup>,
     /// Taken from `jobs` for the next command, oldest first.
     pending: VecDeque<IntentGroup>,
@@ -403,15 +413,26 @@ impl BatchWorker {
             }
             let sent = intents.len();
             let proposal = (self.propose)(IssueBatch { intents }, actor);
-            let admission = self.admission.clone();
+            let (admission, clock) = (self.admission.clone(), Arc::clone(&self.clock));
             self.pipeline.push(sent, async move {
-                distribute(batch, sent, proposal.await, &admission);
+                let result = proposal.await;
+                distribute(batch, sent, result, &admission, clock.now());
             });
         }
     }
 }
 
 impl IntentGroup {
+    /// Whether a leader whose clock shows about `now` would find the intents young enough.
+    fn is_fresh(&self, now: Timestamp) -> bool {
+        let latest = now.saturating_add(CLOCK_FAULT_MARGIN);
+        let earliest = latest.saturating_sub(SVID_BACKDATE.saturating_add(ISSUANCE_CLOCK_SKEW_MAX));
+        self.intents.iter().all(|intent| {
+            intent.not_before_ms >= earliest.unix_millis()
+                && intent.not_after_ms > latest.unix_millis()
+        })
+    }
+
     fn shed(self, admission: &Admission) {
         let shed = admission.shed(self.intents.len());
         let _ = self.reply.send(Err(CommitError::Overloaded(shed)));
@@ -448,9 +469,18 @@ fn distribute(
     sent: usize,
     result: Result<CommandResult, ProposeError>,
     admission: &Admission,
+    now: Timestamp,
 ) {
     let result = match result {
         Ok(result) => check(result, sent),
+        // Waiting would not help, so the error must send agents to another server. The leader's queue is not the cause:
+        // it holds far more commands than all servers have in flight.
+        Err(ProposeError::Overloaded) if batch.iter().all(|job| job.is_fresh(now)) => {
+            Err(CommitError::Refused {
+                kind: Refusal::Clock,
+                detail: "this server's clock is too far behind the leader's".to_owned(),
+            })
+        }
         Err(ProposeError::Overloaded) => {
             return batch.into_iter().for_each(|job| job.shed(admission));
         }

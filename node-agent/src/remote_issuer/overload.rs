@@ -10,7 +10,7 @@ use mintmark_proto::urgency::Urgency;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{grpc_status::overload_delay, issuer::IssueError};
+use crate::{grpc_status::overload_delay, issuer::IssueError, server_client::ServerClient};
 
 /// The urgency of renewing an SVID with this validity. Renewal starts before half of the lifetime, so an SVID in its
 /// last quarter has been failing to renew for a while.
@@ -22,6 +22,16 @@ pub(super) fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timesta
         Urgency::Normal
     } else {
         Urgency::Deferrable
+    }
+}
+
+/// Sends the retry of a shed request to the next server if the request was urgent. A server sheds those last, so it is
+/// not going to renew the SVID in time. Other requests stay, because moving them would add handshakes to the overload.
+pub fn fail_over_if_urgent(servers: &ServerClient, urgency: Urgency) {
+    if urgency == Urgency::Expiring
+        && let Some(current) = servers.current()
+    {
+        servers.deprioritize(&current);
     }
 }
 
@@ -67,6 +77,8 @@ impl RetryHints {
 mod tests {
     use std::time::Duration;
 
+    use mintmark_runtime::{testing::MemoryHost, tls::ClientConfigSource};
+
     use super::*;
     use crate::grpc_status::tests::overloaded;
 
@@ -85,6 +97,21 @@ mod tests {
             let urgency = renewal_urgency(validity, is_tainted, at(now));
             assert_eq!(urgency, expected, "{now}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_shed_urgent_request_moves_the_agent_to_another_server() {
+        let host = MemoryHost::new(Timestamp::UNIX_EPOCH, 3).host();
+        let tls: ClientConfigSource = Arc::new(|| unreachable!("nothing is sent"));
+        let known = ["a:1", "b:1"].iter().filter_map(|text| text.parse().ok());
+        let servers = ServerClient::new(&host, tls, known.collect(), Arc::default());
+        let first = servers.current();
+        for urgency in [Urgency::Deferrable, Urgency::Normal] {
+            fail_over_if_urgent(&servers, urgency);
+            assert_eq!(servers.current(), first);
+        }
+        fail_over_if_urgent(&servers, Urgency::Expiring);
+        assert_ne!(servers.current(), first);
     }
 
     #[tokio::test(start_paused = true)]

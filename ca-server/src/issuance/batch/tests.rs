@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use futures_util::future::join_all;
 use mintmark_identity::validity::Validity;
@@ -48,8 +48,13 @@ impl Bed {
             })
         };
         let (admission, tasks) = (context.guard.admission, Tasks::new());
-        let batcher =
-            IntentBatcher::start_with(Box::new(propose), context.consensus, admission, &tasks);
+        let batcher = IntentBatcher::start_with(
+            Box::new(propose),
+            context.consensus,
+            admission,
+            &context.host,
+            &tasks,
+        );
         Self {
             batcher,
             commands,
@@ -165,7 +170,7 @@ async fn intents_of_a_caller_that_has_gone_are_not_proposed() {
 async fn an_intent_that_reaches_the_leader_too_late_is_overload_without_an_audit_event() {
     let (context, tasks) = (TestServer::new().await.context, Tasks::new());
     let admission = context.guard.admission.clone();
-    let batcher = IntentBatcher::start(context.consensus.clone(), admission, &tasks);
+    let batcher = IntentBatcher::start(context.consensus.clone(), admission, &context.host, &tasks);
     let validity = Validity::issued_at(context.host.clock.now(), Duration::from_secs(3_600));
     let intent = Intent {
         not_before_ms: validity.not_before.unix_millis(),
@@ -177,4 +182,23 @@ async fn an_intent_that_reaches_the_leader_too_late_is_overload_without_an_audit
     let mut outcomes = batcher.commit(None, vec![Asked(intent)], None).await;
     assert_overloaded(outcomes.remove(0).err().unwrap());
     assert_eq!(context.consensus.read(State::audit_size), events);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fresh_intent_that_the_leader_sheds_is_a_clock_fault_that_makes_agents_fail_over() {
+    let (context, tasks) = (TestServer::new().await.context, Tasks::new());
+    let (admission, host) = (context.guard.admission, context.host);
+    let shed = |_, _| -> Proposal { Box::pin(async { Err(ProposeError::Overloaded) }) };
+    let batcher =
+        IntentBatcher::start_with(Box::new(shed), context.consensus, admission, &host, &tasks);
+    let validity = Validity::issued_at(host.clock.now(), Duration::from_secs(3_600));
+    let intent = Intent {
+        not_before_ms: validity.not_before.unix_millis(),
+        not_after_ms: validity.not_after.unix_millis(),
+        ..Intent::default()
+    };
+    let mut outcomes = batcher.commit(None, vec![Asked(intent)], None).await;
+    let error = ApiError::from(IssueError::from(outcomes.remove(0).err().unwrap()));
+    let expected = (code::CLOCK_SKEW, tonic::Code::Unavailable);
+    assert_eq!(error.error_and_grpc_codes(), expected);
 }
