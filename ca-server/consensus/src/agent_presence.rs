@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::mintmark::raft::v1 as pb;
 
 use super::member_addresses::RemoteMember;
-use super::peers::PeerClients;
+use super::peers::{Lane, PeerClients};
 use super::status::StatusWatch;
 use super::type_config::NodeId;
 
@@ -91,9 +91,10 @@ impl AgentPresenceCollector {
         };
         let answer = self
             .peers
-            .call(
+            .call_on(
+                Lane::Bulk,
                 member,
-                ANSWER_TIMEOUT,
+                self.peers.extend_timeout(ANSWER_TIMEOUT),
                 request,
                 |mut client, request| async move { client.see_agents(request).await },
             )

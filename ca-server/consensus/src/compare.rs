@@ -59,7 +59,8 @@ impl MemberPoller {
             let begun = Instant::now();
             for member in self.other_members(&now) {
                 if awaited.insert(member.node) {
-                    responses.push(self.ask(member, now.leader));
+                    let is_voter = now.voters.contains(&member.node);
+                    responses.push(self.ask(member, is_voter, now.leader));
                 }
             }
             let round = async {
@@ -111,7 +112,7 @@ impl MemberPoller {
         others.filter_map(|node| now.remote_member(node)).collect()
     }
 
-    async fn ask(&self, member: RemoteMember, leader: Option<NodeId>) -> NodeId {
+    async fn ask(&self, member: RemoteMember, is_voter: bool, leader: Option<NodeId>) -> NodeId {
         let asked = self
             .peers
             .call(
@@ -136,7 +137,9 @@ impl MemberPoller {
             Ok((sent, answer)) => {
                 self.presence.record_answer(&member);
                 let round_trip = self.clocks.now().since(sent);
-                self.peers.round_trips().record(member.node, round_trip);
+                self.peers
+                    .round_trips()
+                    .record(member.node, round_trip, is_voter);
                 if round_trip <= READING_ROUND_TRIP_MAX {
                     self.clocks
                         .record_reading(member.node, sent, answer.clock_ms);

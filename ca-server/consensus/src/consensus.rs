@@ -232,10 +232,7 @@ impl<S: ReplicatedState> Consensus<S> {
             return None;
         }
         let applied = self.0.machine.watch_progress().borrow().applied;
-        self.0
-            .quorum
-            .record_applied(applied.map_or(0, |id| id.index));
-        self.0.quorum.time_since_quorum()
+        self.0.quorum.state_age(applied)
     }
 
     /// [`Self::state_age`], less the time that the measured network and disk latency explain: nothing on a LAN, and

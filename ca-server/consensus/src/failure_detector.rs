@@ -18,7 +18,7 @@ const ROUND_TRIPS_ADDED: u32 = 4;
 /// Most that measured latency adds to the election timeout.
 const ADDED_TIME_MAX: Duration = Duration::from_secs(4);
 /// A leader that has had no quorum for this long no longer prevents elections among the members it still reaches.
-const QUORUM_LOSS_MAX: Duration = Duration::from_secs(5);
+pub const QUORUM_LOSS_MAX: Duration = Duration::from_secs(5);
 
 /// Tracks the last contact with a working leader. Clones share it.
 #[derive(Clone)]

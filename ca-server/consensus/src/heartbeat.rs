@@ -4,6 +4,8 @@
 //! heartbeats wait for neither the disk nor the previous response. Each is an ordinary empty `AppendEntries` request,
 //! which servers of release 0.3 accept too.
 
+mod progress;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use openraft::ServerState;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use tokio::time::MissedTickBehavior;
 
+use self::progress::ProgressMonitor;
 use super::clocks::MemberClocks;
 use super::failure_detector::FailureDetector;
 use super::member_addresses::RemoteMember;
@@ -58,6 +61,7 @@ impl HeartbeatSender {
     async fn lead(&self, vote: Vote) {
         let mut ticks = tokio::time::interval(self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut progress = ProgressMonitor::new();
         let mut responses = FuturesUnordered::new();
         let mut in_flight: BTreeMap<NodeId, usize> = BTreeMap::new();
         loop {
@@ -76,6 +80,7 @@ impl HeartbeatSender {
             let Some(members) = self.members(vote) else {
                 continue;
             };
+            progress.update(&self.raft.metrics().borrow(), &self.links);
             let quorum_age = self.links.quorum.time_since_quorum();
             self.detector.record_leader_contact(quorum_age);
             for (member, matching) in members {

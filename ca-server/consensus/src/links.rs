@@ -7,12 +7,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::type_config::NodeId;
 
 /// A new sample contributes one part in this many to an average.
 const SMOOTHING: u32 = 4;
 /// Samples that a round-trip estimate is the median of.
 const ROUND_TRIP_SAMPLES: usize = 5;
+/// A member that has not responded for this long no longer extends any limit.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Transit time that the fixed limits already include.
 const LAN_TRANSIT: Duration = Duration::from_millis(200);
 const ALLOWANCE_MAX: Duration = Duration::from_secs(2);
@@ -50,14 +54,28 @@ pub fn latency_allowance(round_trip: Duration, log_sync: Duration) -> Duration {
 ///
 /// The estimate is a median, so that one response from a paused process does not slow down the next failover.
 #[derive(Debug, Clone, Default)]
-pub struct RoundTrips(Arc<Mutex<BTreeMap<NodeId, VecDeque<Duration>>>>);
+pub struct RoundTrips(Arc<Mutex<BTreeMap<NodeId, Samples>>>);
+
+#[derive(Debug)]
+struct Samples {
+    recent: VecDeque<Duration>,
+    last_at: Instant,
+    is_voter: bool,
+}
 
 impl RoundTrips {
-    pub fn record(&self, node: NodeId, sample: Duration) {
+    pub fn record(&self, node: NodeId, sample: Duration, is_voter: bool) {
         let mut known = self.lock();
-        let samples = known.entry(node).or_default();
-        samples.truncate(ROUND_TRIP_SAMPLES - 1);
-        samples.push_front(sample);
+        let earlier = known.remove(&node);
+        let mut recent = earlier.map(|samples| samples.recent).unwrap_or_default();
+        recent.truncate(ROUND_TRIP_SAMPLES - 1);
+        recent.push_front(sample);
+        let samples = Samples {
+            recent,
+            last_at: Instant::now(),
+            is_voter,
+        };
+        known.insert(node, samples);
     }
 
     /// Forgets former members.
@@ -69,9 +87,17 @@ impl RoundTrips {
         self.lock().get(&node).map(median)
     }
 
-    /// The round trip to the most distant member; zero if none was measured.
+    /// The round trip to the most distant voter that responds, or zero. No commit waits for any other member.
     pub fn longest(&self) -> Duration {
-        self.lock().values().map(median).max().unwrap_or_default()
+        let counts =
+            |samples: &&Samples| samples.is_voter && samples.last_at.elapsed() < SAMPLE_AGE_MAX;
+        let known = self.lock();
+        known
+            .values()
+            .filter(counts)
+            .map(median)
+            .max()
+            .unwrap_or_default()
     }
 
     pub fn all(&self) -> BTreeMap<NodeId, Duration> {
@@ -80,13 +106,13 @@ impl RoundTrips {
         estimates.collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, VecDeque<Duration>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Samples>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn median(samples: &VecDeque<Duration>) -> Duration {
-    let mut sorted: Vec<Duration> = samples.iter().copied().collect();
+fn median(samples: &Samples) -> Duration {
+    let mut sorted: Vec<Duration> = samples.recent.iter().copied().collect();
     sorted.sort_unstable();
     let middle = sorted.len().saturating_sub(1) / 2;
     sorted.get(middle).copied().unwrap_or_default()
@@ -104,11 +130,22 @@ mod tests {
     fn the_round_trip_ignores_outliers_and_follows_a_lasting_change() {
         let round_trips = RoundTrips::default();
         for sample in [1, 1, 1, 4_000, 1, 1, 1, 1, 300, 300] {
-            round_trips.record(2, ms(sample));
+            round_trips.record(2, ms(sample), true);
             assert_eq!(round_trips.to(2), Some(ms(1)));
         }
-        round_trips.record(2, ms(300));
+        round_trips.record(2, ms(300), true);
         assert_eq!(round_trips.longest(), ms(300));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn non_voters_and_silent_voters_do_not_extend_limits() {
+        let round_trips = RoundTrips::default();
+        round_trips.record(2, ms(1_200), true);
+        tokio::time::advance(SAMPLE_AGE_MAX).await;
+        round_trips.record(3, ms(1), true);
+        round_trips.record(4, ms(1_200), false);
+        assert_eq!(round_trips.longest(), ms(1));
+        assert_eq!(round_trips.all().len(), 3);
     }
 
     #[test]

@@ -36,7 +36,7 @@ const SNAPSHOT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// Slowest acceptable rate, in bytes per second. TCP manages about 60 KB/s at 300 ms with 1 % loss.
 const SNAPSHOT_RATE_MIN: u64 = 16 * 1024;
 /// Deadline of a request with entries: the largest at that rate of TCP. Keep-alives detect a dead connection sooner.
-const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
+pub const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a member is tried again that could not be reached.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -179,6 +179,7 @@ impl PeerLink {
         vote: &Vote,
         snapshot: &Snapshot,
     ) -> Result<SnapshotResponse<NodeId>, CallError> {
+        let _transfer = self.peers.begin_snapshot_transfer(self.to.node);
         let content = &snapshot.snapshot.0;
         let begin = without_blocking_priority_tasks(|| begin(vote, &snapshot.meta, content));
         let seconds = (content.len() as u64).div_ceil(SNAPSHOT_RATE_MIN);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use mintmark_identity::clock::Clock;
@@ -45,7 +45,7 @@ pub enum Lane {
     Control,
     /// Log entries and forwarded proposals.
     Log,
-    /// Snapshots and audit leaves.
+    /// Snapshots, audit leaves and agent presence.
     Bulk,
 }
 
@@ -116,6 +116,7 @@ struct Inner {
     addresses: MemberAddresses,
     round_trips: RoundTrips,
     syncs: SyncTimer,
+    snapshot_transfers: Mutex<BTreeMap<NodeId, Weak<()>>>,
     channels: Mutex<BTreeMap<(NodeId, Lane), PeerConnection>>,
 }
 
@@ -146,6 +147,7 @@ impl PeerClients {
             addresses,
             round_trips: RoundTrips::default(),
             syncs,
+            snapshot_transfers: Mutex::default(),
             channels: Mutex::new(BTreeMap::new()),
         }))
     }
@@ -166,6 +168,26 @@ impl PeerClients {
     #[must_use]
     pub fn round_trips(&self) -> &RoundTrips {
         &self.0.round_trips
+    }
+
+    /// Marks a snapshot as in transit to `node` until the result is dropped.
+    #[must_use]
+    pub fn begin_snapshot_transfer(&self, node: NodeId) -> Arc<()> {
+        let transfer = Arc::new(());
+        let transfers = self.0.snapshot_transfers.lock();
+        transfers
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node, Arc::downgrade(&transfer));
+        transfer
+    }
+
+    #[must_use]
+    pub fn is_sending_snapshot_to(&self, node: NodeId) -> bool {
+        let transfers = self.0.snapshot_transfers.lock();
+        let transfers = transfers.unwrap_or_else(PoisonError::into_inner);
+        transfers
+            .get(&node)
+            .is_some_and(|transfer| transfer.strong_count() > 0)
     }
 
     /// See [`latency_allowance`].
@@ -194,7 +216,9 @@ impl PeerClients {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let timeout = self.extend_timeout(timeout);
+        // A non-voter may be farther away than any voter.
+        let round_trip = self.0.round_trips.to(target.node).unwrap_or_default();
+        let timeout = self.extend_timeout(timeout).saturating_add(round_trip);
         self.call_on(Lane::Control, target, timeout, message, rpc)
             .await
     }

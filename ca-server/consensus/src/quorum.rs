@@ -15,10 +15,12 @@ use std::time::Duration;
 use mintmark_identity::clock::Clock;
 use mintmark_runtime::boot_instant::BootInstant;
 
-use super::type_config::{NodeId, Vote};
+use super::type_config::{LogId, NodeId, Vote};
 
 /// Reports that wait for entries to be applied. Beyond this, the newest one is replaced.
 const PENDING_REPORTS_MAX: usize = 64;
+/// The age that a leader reports when it cannot commit. It exceeds every limit, so followers elect another leader.
+const STUCK_LEADER_AGE: Duration = Duration::from_hours(24);
 
 /// The age. A clone shares it.
 #[derive(Debug, Clone)]
@@ -38,6 +40,10 @@ struct Inner {
     /// The freshest report whose entries are applied.
     told: Option<LeaderReport>,
     pending: VecDeque<LeaderReport>,
+    /// Whether this leader cannot commit, although members may respond.
+    is_stuck: bool,
+    /// A commit index of this leader that may not be applied yet, and when it was seen.
+    own_commit: Option<(u64, BootInstant)>,
 }
 
 /// A quorum age that the leader sent.
@@ -68,6 +74,8 @@ impl QuorumTracker {
             answered: BTreeMap::new(),
             told: None,
             pending: VecDeque::new(),
+            is_stuck: false,
+            own_commit: None,
         })))
     }
 
@@ -78,6 +86,7 @@ impl QuorumTracker {
             inner.vote = vote;
             // They were given to another leader, and do not say who follows this one.
             inner.answered.clear();
+            inner.is_stuck = false;
             inner.told = None;
         }
         if inner.leading != is_leader {
@@ -142,6 +151,41 @@ impl QuorumTracker {
             .min_by_key(|report| report.age_at(now));
         inner.told = freshest;
         inner.pending.retain(|report| !is_applied(report));
+        inner
+            .own_commit
+            .take_if(|(index, _)| *index <= applied_index);
+    }
+
+    /// Records the leader's commit index, and whether the leader is unable to advance it.
+    pub fn record_own_progress(&self, commit_index: u64, is_stuck: bool) {
+        let mut inner = self.lock();
+        let now = inner.now();
+        inner.own_commit.get_or_insert((commit_index, now));
+        inner.is_stuck = is_stuck;
+    }
+
+    /// Whether a quorum has responded to this member since it was elected.
+    #[must_use]
+    pub fn has_had_quorum(&self) -> bool {
+        let inner = self.lock();
+        let now = inner.now();
+        let mut voter_sets = inner.configs.iter();
+        voter_sets.all(|voters| inner.quorum_of(voters, now, None).is_some())
+    }
+
+    /// An upper bound on how far a state that has applied the log through `applied` is behind the cluster's.
+    #[must_use]
+    pub fn state_age(&self, applied: Option<LogId>) -> Option<Duration> {
+        self.record_applied(applied.map_or(0, |id| id.index));
+        let age = self.time_since_quorum()?;
+        let inner = self.lock();
+        if !inner.leading {
+            return Some(age);
+        }
+        // Until an entry of its own term is applied, a leader may lack what its predecessor committed.
+        applied.filter(|id| id.leader_id == inner.vote.leader_id)?;
+        let apply_lag = inner.own_commit.map(|(_, since)| inner.now().since(since));
+        Some(age.max(apply_lag.unwrap_or_default()))
     }
 
     /// Our clock, for an answer. Never zero.
@@ -188,6 +232,9 @@ impl Inner {
     }
 
     fn leader_age(&self, now: BootInstant, current: Option<NodeId>) -> Option<Duration> {
+        if self.is_stuck {
+            return Some(STUCK_LEADER_AGE);
+        }
         let mut oldest = None;
         // While the membership changes, the old and the new voters both have to agree: the older answer counts.
         for voters in &self.configs {
@@ -248,6 +295,23 @@ mod tests {
         assert_eq!(tracker.time_since_quorum(), Some(SECOND));
         tracker.record_applied(7);
         assert_eq!(tracker.time_since_quorum(), Some(Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_is_only_as_fresh_as_what_it_has_applied() {
+        let (tracker, _) = of(1);
+        let vote = Vote::new_committed(3, 1);
+        tracker.update_leadership(vote, true, &[voters(&[1, 2, 3])]);
+        tracker.record_answer(2, &vote, tracker.now());
+        let earlier_term = LogId::new(Vote::new(2, 3).leader_id, 6);
+        assert_eq!(tracker.state_age(Some(earlier_term)), None);
+        let own_term = |index| Some(LogId::new(vote.leader_id, index));
+        assert_eq!(tracker.state_age(own_term(7)), Some(Duration::ZERO));
+        tracker.record_own_progress(8, false);
+        tokio::time::advance(SECOND).await;
+        tracker.record_answer(2, &vote, tracker.now());
+        assert_eq!(tracker.state_age(own_term(7)), Some(SECOND));
+        assert_eq!(tracker.state_age(own_term(8)), Some(Duration::ZERO));
     }
 
     fn voters(ids: &[NodeId]) -> BTreeSet<NodeId> {

@@ -177,3 +177,19 @@ async fn a_partitioned_follower_reports_no_leader_and_returns_without_an_electio
     cluster.propose(3, "back").await.unwrap();
     assert_eq!(terms(&cluster), [1, 1, 1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_large_packets_are_dropped_is_replaced() {
+    let cluster = Cluster::of(3).await;
+    cluster.cuts.1.lock().unwrap().insert(1);
+    let large = "x".repeat(10_000);
+    cluster.propose(1, &large).await.unwrap_err();
+    let follower = &cluster.nodes[&2].consensus;
+    // Reads make the library send empty requests, which must not keep the leader in place.
+    for _ in 0..400 {
+        let _ = follower.read_index().await;
+        sleep(SECOND / 10).await;
+    }
+    assert!(matches!(follower.leader(), Some(2 | 3)));
+    cluster.propose(2, &large).await.unwrap();
+}

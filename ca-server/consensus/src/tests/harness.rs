@@ -59,7 +59,11 @@ impl PeerAuth for Strangers {
 
 /// Members that nobody reaches and that reach nobody.
 #[derive(Debug, Default, Clone)]
-pub struct Cuts(Arc<Mutex<BTreeSet<NodeId>>>);
+pub struct Cuts(
+    Arc<Mutex<BTreeSet<NodeId>>>,
+    /// Members whose large writes never arrive.
+    pub Arc<Mutex<BTreeSet<NodeId>>>,
+);
 
 impl Cuts {
     fn is_cut(&self, ends: (NodeId, NodeId)) -> bool {
@@ -110,6 +114,9 @@ impl AsyncWrite for CutStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check()?;
+        if bytes.len() > 4_000 && self.cuts.1.lock().unwrap().contains(&self.ends.0) {
+            return Poll::Pending;
+        }
         Pin::new(&mut self.inner).poll_write(context, bytes)
     }
 

@@ -17,7 +17,7 @@ use super::answer;
 
 /// Commands of one entry.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Bytes of one entry, which has to reach a follower within a heartbeat; one command may be longer on its own.
+/// Bytes of one entry, so that it replicates quickly; one command may be longer on its own.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
 /// Length of the bulk queue at which enrolments are shed.
 const ENROLMENTS_MAX: usize = 1024;
