@@ -143,7 +143,7 @@ fn fill_a_block(cluster: &mut DaemonCluster, round: u32) {
     }
 }
 
-const SNAPSHOT_ENTRIES: u32 = 10;
+const SNAPSHOT_ENTRIES: u32 = 20;
 
 /// Whether a server has a table of compressed blocks.
 fn has_blocks(cluster: &DaemonCluster, server: &str) -> bool {
@@ -166,6 +166,7 @@ fn format_6_is_used_only_after_the_way_back_to_release_0_3_is_closed() {
         });
         cluster.start(name);
     }
+    cluster.wait_until_issuing(Some("server-1"));
     cluster.set_command_binary(new);
     replace(&mut cluster, "server-1", new);
     let commit = |cluster: &DaemonCluster, server| {
