@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::admin::{Admin, SpireApiServer};
 use crate::daemon::Daemon;
 use crate::delay_proxy::{self, Link};
-use crate::metrics::Metrics;
+use crate::metrics::{self, Metrics};
 use crate::node_ca::{AGENT_PATH_TEMPLATE, NodeCa};
 use crate::spire;
 use crate::wait::wait_for;
@@ -43,7 +43,13 @@ impl Server {
 
     pub async fn wait_until_issuing(&self) -> Result<()> {
         let limit = Duration::from_secs(5);
-        let minted = || async { self.admin.mint_jwt(TRUST_DOMAIN, limit).await.ok() };
+        let minted = || async {
+            // The admin socket can issue before the API has its certificate.
+            if let Some(http) = self.http {
+                metrics::get(http, "/ready").await.ok()?;
+            }
+            self.admin.mint_jwt(TRUST_DOMAIN, limit).await.ok()
+        };
         let issuing = wait_for("a server to issue", START_LIMIT, minted).await;
         issuing.with_context(|| self.daemon.log_tail())
     }

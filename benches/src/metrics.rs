@@ -1,10 +1,10 @@
-//! Reads a server's `/metrics`.
+//! Reads a server's `/metrics` and probes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -14,16 +14,7 @@ pub struct Metrics(BTreeMap<String, f64>);
 
 impl Metrics {
     pub async fn scrape(address: SocketAddr) -> Result<Self> {
-        let exchange = async {
-            let mut stream = TcpStream::connect(address).await?;
-            let request = format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n");
-            stream.write_all(request.as_bytes()).await?;
-            let mut text = String::new();
-            stream.read_to_string(&mut text).await?;
-            anyhow::Ok(text)
-        };
-        let text = tokio::time::timeout(Duration::from_secs(5), exchange).await??;
-        Ok(Self::parse(&text))
+        Ok(Self::parse(&get(address, "/metrics").await?))
     }
 
     fn parse(text: &str) -> Self {
@@ -42,6 +33,21 @@ impl Metrics {
         let found = self.0.iter().find(|(name, _)| name.ends_with(suffix));
         found.map(|(_, value)| *value)
     }
+}
+
+/// Returns the response to a GET request, including its header. Fails unless the status is 200.
+pub async fn get(address: SocketAddr, path: &str) -> Result<String> {
+    let exchange = async {
+        let mut stream = TcpStream::connect(address).await?;
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await?;
+        anyhow::Ok(text)
+    };
+    let text = tokio::time::timeout(Duration::from_secs(5), exchange).await??;
+    ensure!(text.split(' ').nth(1) == Some("200"), "{path}: {text}");
+    Ok(text)
 }
 
 #[cfg(test)]

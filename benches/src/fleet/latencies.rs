@@ -35,6 +35,8 @@ impl Latencies {
                     Some(status) => format!("{:?}: {}", status.code(), status.message()),
                     None => format!("{error:#}"),
                 };
+                // Retry hints would make every refusal a cause of its own.
+                let message = message.split("; retry").next().unwrap_or_default();
                 let mut cause: String = message.chars().take(CAUSE_LENGTH_MAX).collect();
                 if self.errors.len() >= CAUSES_MAX && !self.errors.contains_key(&cause) {
                     cause = "other".to_owned();

@@ -25,10 +25,12 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) -> Result<()> {
     let span = fleet.settings.span();
     let (created, deleted) = measure(fleet.cluster.admin(), &agent, RATE, span).await;
     let row = Row::new(Scenario::NewEntry).count("agents", fleet.agents.len());
-    report.add(
-        row.latencies("create", &created)
-            .latencies("delete", &deleted),
-    );
+    let row = row.latencies("create", &created);
+    report.add(match fleet.cluster.is_spire() {
+        // Each deletion directly follows a poll, which would be SPIRE's worst case.
+        true => row.errors("delete", &deleted),
+        false => row.latencies("delete", &deleted),
+    });
     Ok(())
 }
 

@@ -44,7 +44,7 @@ async fn measure(cluster: &Cluster, settings: &Settings, report: &mut Report) ->
         let mut row = Row::new(Scenario::ScaleOut)
             .count("non_voters", cluster.servers.len() - VOTERS)
             .count("batch", batch)
-            .with("svids_per_second", issued / usage.seconds())
+            .with("svids_per_second", issued / settings.span().as_secs_f64())
             .with("svids_per_cpu_second_of_busiest", issued / busiest);
         for (position, seconds) in cpu.into_iter().enumerate() {
             let name = match position {
