@@ -261,8 +261,8 @@ async fn half_a_cluster(
     before: impl AsyncFnOnce(&RunningServer, &Agent),
 ) -> (Home, RunningServer, Agent) {
     let mut first_home = Home::new();
-    let first = first_home.ready().await;
-    let (_second_home, second) = join(&first, "second").await;
+    let first = Box::pin(first_home.ready()).await;
+    let (_second_home, second) = Box::pin(join(&first, "second")).await;
     voters(&first, 2).await;
     let agent = Agent::new(&first).await;
     before(&first, &agent).await;
