@@ -354,10 +354,25 @@ fn described(
     services: &'static [&'static str],
 ) -> (Routes, ServiceHealth) {
     let (routes, health) = with_health(routes, services);
-    let reflected = with_reflection(routes.clone(), sets, services);
-    let routes = reflected.unwrap_or_else(|error| {
-        tracing::error!(%error, "no reflection");
-        routes
+    // The decoded descriptors take about 1 MiB for each socket, and most agents never get a reflection request.
+    let sets = sets.to_vec();
+    let reflection = Arc::new(std::sync::LazyLock::new(move || {
+        let routes = with_reflection(Routes::default(), &sets, services).unwrap_or_else(|error| {
+            tracing::error!(%error, "no reflection");
+            Routes::default()
+        });
+        routes.into_axum_router()
+    }));
+    let reflect = axum::routing::any(move |request: axum::extract::Request| {
+        let router: &axum::Router = &reflection;
+        tonic::codegen::Service::call(&mut router.clone(), request)
     });
-    (routes, health)
+    let router = routes
+        .into_axum_router()
+        .route(
+            "/grpc.reflection.v1.ServerReflection/{*rest}",
+            reflect.clone(),
+        )
+        .route("/grpc.reflection.v1alpha.ServerReflection/{*rest}", reflect);
+    (router.into(), health)
 }
