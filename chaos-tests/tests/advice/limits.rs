@@ -10,13 +10,13 @@ fn a_full_listener_is_reported_and_admits_the_agent_once_its_limit_is_raised() {
     let server = machine(&cluster, "server-1");
     cluster.wait_until_issuing(None);
     let before = cluster.agents();
-    cluster.prepare_agent("late");
+    cluster.prepare_agent("agent-2");
     cluster.stop("server-1");
     cluster.edit_config("server-1", |text| text + "\n[limits]\nconnections = 1\n");
     cluster.start("server-1");
-    // The first agent reconnects, and takes the only connection.
+    // Two agents compete for one connection.
     cluster.wait_until_issuing(None);
-    cluster.start("late");
+    cluster.start("agent-2");
 
     let advice = server.is_told("limits", "warning");
     assert!(advice.contains("raise the setting"), "{advice}");
