@@ -12,6 +12,7 @@
     reason = "tests"
 )]
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -23,6 +24,9 @@ use chaos_tests::real_processes::{binary, wait};
 use mintmark_identity::clock::{Clock, SystemClock, Timestamp};
 use mintmark_runtime::Host;
 use mintmark_runtime::drain::{DrainTrigger, drain};
+use mintmark_runtime::network::{
+    Address, BoxStream, Listener, Network, OsNetwork, SocketPermissions,
+};
 use mintmark_runtime::testing::CapturedLog;
 use serde_json::Value;
 
@@ -104,6 +108,33 @@ impl Clock for Ahead {
     }
 }
 
+/// The real network without a thread for Raft, whose log lines the thread-local capture would miss.
+#[derive(Debug)]
+struct SingleThreadedNetwork;
+
+#[async_trait::async_trait]
+impl Network for SingleThreadedNetwork {
+    async fn connect(&self, address: &Address) -> io::Result<BoxStream> {
+        OsNetwork.connect(address).await
+    }
+
+    async fn listen(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+        OsNetwork.listen(address).await
+    }
+
+    async fn connect_unix(&self, path: &Path) -> io::Result<BoxStream> {
+        OsNetwork.connect_unix(path).await
+    }
+
+    async fn listen_unix(
+        &self,
+        path: &Path,
+        mode: SocketPermissions,
+    ) -> io::Result<Box<dyn Listener>> {
+        OsNetwork.listen_unix(path, mode).await
+    }
+}
+
 /// A server in a thread of this process, with a wrong clock.
 struct WrongServer {
     lines: CapturedLog,
@@ -120,6 +151,7 @@ impl WrongServer {
             let _guard = writer.capture_json();
             let host = Host {
                 clock: Arc::new(Ahead),
+                network: Arc::new(SingleThreadedNetwork),
                 ..Host::os()
             };
             let config = ca_server::config::load(&*host.disk, &config, &|_| None).unwrap();
