@@ -101,7 +101,9 @@ impl RawLimits {
                 UNAUTHENTICATED_PER_ADDRESS,
                 self.unauthenticated_connections_per_address,
             ),
-            per_identity: size(PER_IDENTITY, self.connections_per_identity),
+            per_identity: size(PER_IDENTITY, self.connections_per_identity).or(Some(
+                ConnectionLimits::default().max_connections_per_identity,
+            )),
         };
         let all = listener.connections.unwrap_or(DEFAULT_CONNECTIONS);
         if listener.unauthenticated > Some(all.div_ceil(2)) {
