@@ -82,7 +82,7 @@ impl AgentService {
         params: wire::attest_agent_request::Params,
         node: &mut dyn AttestingNode,
     ) -> Result<(SignedX509, bool), ApiError> {
-        let (slot, attempt) = self.admit_attestation(caller, params.data.as_ref()).await?;
+        let (slot, mut attempt) = self.admit_attestation(caller, params.data.as_ref()).await?;
         let data = params
             .data
             .ok_or_else(|| ApiError::invalid("params.data", "is missing"))?;
@@ -98,7 +98,11 @@ impl AgentService {
         }
         let csr = VerifiedCsr::verify(&csr).map_err(ApiError::Csr)?;
         // Not held while the node answers a challenge: a slow node would look like load.
-        slot.release_after_yield().await;
+        let release = slot.release_after_yield();
+        match &mut attempt {
+            Some(attempt) => attempt.excused_during(release).await,
+            None => release.await,
+        }
         let evidence = self.verify_evidence(caller, &data, node, attempt).await?;
         if evidence.join_token_sha256.is_none() {
             self.guard.rate_limit_attested_node(&evidence.agent_id)?;
@@ -164,11 +168,12 @@ impl AgentService {
         let domain = consensus.read(|state| state.trust_domain().cloned());
         let domain = domain.ok_or(ApiError::NotReady("no cluster yet"))?;
         let attestor = self.attestors.get(&data.r#type)?;
-        let verifying = attestor.attest(&domain, &data.payload, node);
+        let mut node = CountedNode { node, attempt };
+        let verifying = attestor.attest(&domain, &data.payload, &mut node);
         let verified = tokio::time::timeout(EXCHANGE_MAX, verifying).await;
-        // A verifier that is down is not the node's fault; leaving a challenge unanswered is.
+        // A verifier that is down is not the node's fault.
         if let Ok(Ok(_) | Err(AttestationError::VerifierUnavailable(_))) = &verified
-            && let Some(attempt) = attempt
+            && let Some(attempt) = node.attempt
         {
             attempt.excuse();
         }
@@ -210,6 +215,35 @@ impl AgentService {
             .propose_for_anonymous(caller, body, subject)
             .await?;
         Ok(())
+    }
+}
+
+/// A node whose attempt counts against its address if it fails, but not if it leaves a challenge unanswered.
+///
+/// Agents abandon a call to a slow server and try another one. Counting that would limit all agents behind one address to
+/// the rate of failed attempts just when the cluster is busy.
+struct CountedNode<'a> {
+    node: &'a mut dyn AttestingNode,
+    attempt: Option<PendingAttempt<'a>>,
+}
+
+#[async_trait]
+impl AttestingNode for CountedNode<'_> {
+    fn rate_limit_address(&self) -> &str {
+        self.node.rate_limit_address()
+    }
+
+    async fn challenge(&mut self, challenge: Vec<u8>) -> Result<Vec<u8>, AttestationError> {
+        let response = self.node.challenge(challenge);
+        let Some(mut attempt) = self.attempt.take() else {
+            return response.await;
+        };
+        let response = attempt.excused_during(response).await;
+        match response {
+            Ok(_) => self.attempt = Some(attempt),
+            Err(_) => attempt.excuse(),
+        }
+        response
     }
 }
 

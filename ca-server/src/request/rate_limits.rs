@@ -33,7 +33,7 @@ impl RateLimiters {
 }
 
 /// An attempt that counts against its caller's limit when it is dropped, unless it is excused. Abandoning an attempt is
-/// therefore a failure too.
+/// therefore a failure too, or a caller could have evidence sent to a verifier without limit.
 #[must_use = "dropping the attempt records a failure"]
 pub struct PendingAttempt<'a> {
     limiter: &'a RateLimiter,
@@ -44,6 +44,14 @@ impl PendingAttempt<'_> {
     /// Ends an attempt that succeeded, or failed through no fault of the caller.
     pub fn excuse(mut self) {
         self.key = None;
+    }
+
+    /// Runs a step during which the caller may abandon the attempt without a penalty.
+    pub async fn excused_during<T>(&mut self, step: impl Future<Output = T>) -> T {
+        let key = self.key.take();
+        let output = step.await;
+        self.key = key;
+        output
     }
 }
 

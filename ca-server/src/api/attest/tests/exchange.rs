@@ -38,6 +38,15 @@ struct Bed {
     _drain: DrainTrigger,
 }
 
+type Exchange = (
+    mpsc::Sender<wire::AttestAgentRequest>,
+    Streaming<wire::AttestAgentResponse>,
+);
+
+fn step(step: Step) -> wire::AttestAgentRequest {
+    wire::AttestAgentRequest { step: Some(step) }
+}
+
 /// Never has enough, and sleeps when asked to.
 #[derive(Debug)]
 struct Curious;
@@ -98,12 +107,8 @@ impl Bed {
         self.attest_by(&self.key, method, name).await
     }
 
-    async fn attest_by(
-        &self,
-        key: &SigningKey,
-        method: &str,
-        name: &str,
-    ) -> Result<Attested, Status> {
+    /// Sends the first message of an attestation.
+    async fn begin(&self, method: &str, name: &str) -> Result<Exchange, Status> {
         let data = AttestationData {
             r#type: method.to_owned(),
             payload: name.as_bytes().to_vec(),
@@ -119,11 +124,19 @@ impl Bed {
             params: Some(wire::AgentX509svidParams { csr }),
         };
         let (say, said) = mpsc::channel(1);
-        let step = |step| wire::AttestAgentRequest { step: Some(step) };
         say.send(step(Step::Params(params))).await.unwrap();
         let mut client = AgentClient::new(self.channel.clone());
         let answers = client.attest_agent(ReceiverStream::new(said)).await?;
-        let mut answers = answers.into_inner();
+        Ok((say, answers.into_inner()))
+    }
+
+    async fn attest_by(
+        &self,
+        key: &SigningKey,
+        method: &str,
+        name: &str,
+    ) -> Result<Attested, Status> {
+        let (say, mut answers) = self.begin(method, name).await?;
         while let Some(answered) = answers.message().await? {
             match answered.step.unwrap() {
                 attest_agent_response::Step::Challenge(nonce) => {
@@ -208,6 +221,22 @@ async fn an_agent_that_can_attest_again_has_to() {
         gate.check_may_renew_without_attesting(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
             .is_err()
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_that_give_up_on_a_slow_server_do_not_lock_out_their_address() {
+    let bed = Bed::new().await;
+    let method = known_key_attestor().0.method();
+    // Twice the burst of `limits.attempts_per_second`.
+    for _ in 0..200 {
+        let (_say, mut answers) = bed.begin(method, "web-1").await.unwrap();
+        let answer = answers.message().await.unwrap().unwrap().step;
+        assert!(matches!(
+            answer,
+            Some(attest_agent_response::Step::Challenge(_))
+        ));
+    }
+    bed.attest(method, "web-1").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
