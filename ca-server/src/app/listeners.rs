@@ -34,6 +34,9 @@ use crate::own_svid::OwnSvid;
 
 /// A connection this old is drained: agents then spread over the servers again.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);
+/// Interval of the server's own pings. They only reclaim the connections of agents that have vanished: agents detect a dead
+/// server with their own. Pings are all that an idle fleet costs.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 /// Calls at one time on one connection of an agent.
 const STREAMS_MAX: u32 = 256;
 /// What an agent may send ahead: a full batch in a few round trips, and not a MiB for each of thousands.
@@ -198,6 +201,7 @@ impl ClientListeners {
         let limits = GrpcLimits {
             max_concurrent_streams: STREAMS_MAX,
             flow_control_window_bytes: HTTP2_WINDOW_BYTES,
+            keep_alive_interval: KEEP_ALIVE_INTERVAL,
             connections: ConnectionLimits {
                 max_connection_age: Some(CONNECTION_AGE),
                 max_request_bytes_per_connection: REQUEST_BYTES_MAX,

@@ -32,7 +32,7 @@ use crate::state::{State, StatePosition};
 pub type ServerStream =
     std::pin::Pin<Box<dyn Stream<Item = Result<wire::ServerMessage, Status>> + Send>>;
 
-/// When an agent with too many streams may try again: those that were lost have ended by then.
+/// When an agent with too many streams may retry. The keep-alive ends lost streams within two such delays.
 const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub fn serve_push_stream(
