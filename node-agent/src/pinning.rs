@@ -199,6 +199,13 @@ impl PinnedTrustDomainKey {
             tracing::warn!(%server, error, "no statement that helps");
             CallFailure::ServerUnavailable
         };
+        let now = self.host.clock.now();
+        let has_had_bundle = trust.is_usable(now) || trust.expired_at(now).is_some();
+        let servers = if has_had_bundle {
+            servers.clone()
+        } else {
+            servers.for_enrolment()
+        };
         if let Err(error) = servers.call_any(ask, judge).await {
             // A server that is down must not hide that the others have another key: only a person can help then.
             let other = by_other_key.into_inner();

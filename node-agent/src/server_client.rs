@@ -80,6 +80,8 @@ pub struct ServerClient {
     placement_changed: LoopWaker,
     move_requested: LoopWaker,
     metrics: Arc<Metrics>,
+    /// See [`ServerClient::for_enrolment`].
+    is_enrolling: bool,
 }
 
 impl std::fmt::Debug for ServerClient {
@@ -133,6 +135,7 @@ impl ServerClient {
             placement_changed: LoopWaker::new(),
             move_requested: LoopWaker::new(),
             metrics,
+            is_enrolling: false,
         }
     }
 
@@ -251,6 +254,18 @@ impl ServerClient {
         });
     }
 
+    /// Returns a handle whose calls wait much longer for a silent server before they try another.
+    ///
+    /// During a mass enrolment, a server that has queued the connection cannot be told from a frozen one. Each hedge
+    /// would add a handshake to the load, until none completes in time. An agent without an SVID can wait.
+    #[must_use]
+    pub fn for_enrolment(&self) -> Self {
+        Self {
+            is_enrolling: true,
+            ..self.clone()
+        }
+    }
+
     /// Our own service on a server.
     #[must_use]
     pub fn agent_client(&self, address: &Address) -> AgentClient<Channel> {
@@ -284,7 +299,10 @@ impl ServerClient {
         E: From<Status>,
     {
         let patience = self.with(|known| known.response_times);
-        let waits = patience.delays(Arc::clone(&self.entropy));
+        let mut waits = patience.delays(Arc::clone(&self.entropy));
+        if self.is_enrolling {
+            waits.lengthen();
+        }
         let (servers, postponement) = (self.addresses_in_order(), waits.postponement());
         let (first, has_fallback) = (servers.first().cloned(), servers.len() > 1);
         let observe = |server: &Address, seen| self.observe(server, seen, first.as_ref());

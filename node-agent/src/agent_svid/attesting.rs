@@ -63,14 +63,13 @@ impl AgentSvidManager {
         if !attestor.can_reattest() {
             self.check_not_denied(&evidence)?;
         }
-        let key = match key {
-            Some(key) => key,
-            None => self.store.next_key(None)?,
+        let (key, servers) = match key {
+            Some(key) => (key, self.servers.clone()),
+            None => (self.store.next_key(None)?, self.servers.for_enrolment()),
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();
-        let chain = self
-            .servers
-            .call(|address| attest(attestor, self.servers.channel(&address), key.csr.clone()));
+        let chain =
+            servers.call(|address| attest(attestor, servers.channel(&address), key.csr.clone()));
         match chain.await {
             Ok(chain) => self.verify_issued_chain(chain, key, evidence),
             // Never final: the evidence may be accepted later, and ending the agent would take its workloads' SVIDs

@@ -221,6 +221,18 @@ async fn a_frozen_server_is_skipped_by_calls_and_stream_and_preferred_again_when
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_enrolling_agent_waits_for_a_silent_server_and_still_skips_it_in_time() {
+    let mut cluster = Cluster::new(&[('a', 1), ('b', 300), ('c', 80)]).await;
+    sleep(SURVEY_DELAY_MAX).await;
+    cluster.servers[&'a'].is_frozen.store(true, SeqCst);
+    cluster.client = cluster.client.for_enrolment();
+    let started = Instant::now();
+    assert_ne!(cluster.commit().await, address('a'));
+    assert!(started.elapsed() >= Duration::from_secs(10));
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_to_a_distant_or_overloaded_cluster_are_sent_once() {
     let cluster = Cluster::new(&[('a', 300), ('b', 300), ('c', 300)]).await;
     let commit_times = [1_200, 300, 3_500, 600, 1_200, 3_500, 3_500, 3_500, 6_000];

@@ -98,6 +98,11 @@ impl Drop for HedgeHold<'_> {
 }
 
 impl HedgeDelays {
+    /// Waits for each server as long as for one that is known to be alive.
+    pub(super) const fn lengthen(&mut self) {
+        self.step = RESPONSIVE_DELAY_MAX;
+    }
+
     pub(super) fn postponement(&self) -> HedgePostponement {
         self.postponement.clone()
     }
