@@ -59,9 +59,9 @@ oldestKubelet: ""
 # it. Releases that were installed without this do not begin with it when they are upgraded.
 podIdentities: true
 
-# What the pods of servers and agents request, and may use at most.
+# Requests and limits of server and agent pods. The servers' defaults suit 1,000 agents: see docs/guides/topologies.md.
 serverResources:
-  requests: {cpu: 100m, memory: 128Mi}
+  requests: {cpu: 250m, memory: 256Mi}
 agentResources:
   requests: {cpu: 50m, memory: 64Mi}
 
