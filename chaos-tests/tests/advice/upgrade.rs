@@ -22,7 +22,14 @@ fn an_upgrade_is_finished_by_what_is_advised_on_the_way() {
     let machine = Machine::at(cluster.directory());
     let mut started = Vec::new();
     for name in daemons {
-        machine.is_rid_of("quorum");
+        // An old server cannot test a commit, so the finding is not "ok" while that one responds.
+        wait::wait_until("all servers answer", WAIT_MAX, || {
+            let findings = machine.findings();
+            let quorum = findings.iter().find(|one| one["id"] == "quorum")?;
+            let what = quorum["what"].as_str()?;
+            let is_untested = quorum["severity"] == "info" && what.contains("not tested");
+            (quorum["severity"] == "ok" || is_untested).then_some(())
+        });
         if name == "server-2" {
             let advice = machine.is_told("upgrade", "info");
             assert!(advice.starts_with("upgrade them"), "{advice}");
