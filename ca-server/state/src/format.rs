@@ -8,7 +8,7 @@
 pub const FORMAT_FIRST: u32 = 1;
 
 /// The newest format that this build understands. `docs/upgrading.md` says what each one adds.
-pub const FORMAT_NEWEST: u32 = 6;
+pub const FORMAT_NEWEST: u32 = 7;
 
 /// From this format on a parent or alias that has expired authorises nothing.
 pub(super) const FORMAT_PARENT_EXPIRY: u32 = 2;
@@ -36,3 +36,7 @@ pub const FORMAT_WITHDRAWALS: u32 = 5;
 pub const FORMAT_NON_VOTERS: u32 = 6;
 /// From this format on servers store audit leaves in compressed blocks.
 pub const FORMAT_COMPACT_AUDIT_LOG: u32 = 6;
+
+/// From this format on `apply()` enforces the privilege model: limited principals, approvals that are counted when they are used,
+/// and join tokens that can be revoked.
+pub const FORMAT_GUARDS: u32 = 7;
