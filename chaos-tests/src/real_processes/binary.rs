@@ -5,10 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Path of a `mintmark` binary built from the present sources, in the profile of the test.
+/// Path of a `mintmark` binary built from the present sources, in the profile of the test. Set `TESTED_BINARY` to test
+/// another one, such as a release build.
 pub fn mintmark_binary() -> &'static PathBuf {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
+        if let Some(path) = std::env::var_os("TESTED_BINARY") {
+            return path.into();
+        }
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut cargo = cargo(&sources);
         // With a test among the targets, cargo gives libraries the features that they have in
