@@ -126,6 +126,10 @@ const A_TOKEN_OUTLIVED_ITS_KEY: u64 = 4415;
 /// answers once more before it ends the stream (`ca_server::request::stream_caller`).
 const A_STREAM_ENDED_BEFORE_IT_TOLD_OF_A_REVOCATION: u64 = 1008;
 
+/// Seed 118: a server token was created just after a compromised server was removed. Its pin was that of the key being
+/// replaced, so the new server could never join. Now the token waits for the new key (`ca_server::cluster::admission`).
+const A_TOKEN_HAD_THE_PIN_OF_A_REPLACED_KEY: u64 = 118;
+
 /// Each in a process of its own, as where it was found: the history of a seed is another one behind
 /// those of others.
 #[test]
@@ -159,6 +163,7 @@ fn pinned_seeds_hold_every_property() {
         A_LATE_RENEWAL_LOCKED_AN_AGENT_OUT,
         A_TOKEN_OUTLIVED_ITS_KEY,
         A_STREAM_ENDED_BEFORE_IT_TOLD_OF_A_REVOCATION,
+        A_TOKEN_HAD_THE_PIN_OF_A_REPLACED_KEY,
     ]);
     let next = || seeds.lock().unwrap().pop();
     let run_some = || {

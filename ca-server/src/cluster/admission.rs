@@ -27,13 +27,13 @@ use mintmark_vault::wrap::{VaultPublicKey, WrapContext};
 use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{
-    FORMAT_FIRST, FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS, State, is_valid_name_or_address,
-};
+use crate::state::{FORMAT_FIRST, FORMAT_WITHDRAWALS, State, is_valid_name_or_address};
 
 /// Longest and shortest life of a server token.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(600);
+/// How long a request for a token waits for the trust-domain key to be rotated.
+const KEY_ROTATION_WAIT_MAX: Duration = Duration::from_secs(4);
 /// Length of a store's incarnation.
 const INCARNATION_LENGTH: usize = 16;
 /// Longest token that is looked at.
@@ -50,10 +50,6 @@ pub async fn create_server_token(
     request: &wire::CreateServerTokenRequest,
 ) -> Result<wire::CreateServerTokenResponse, ApiError> {
     let non_voter = request.non_voter;
-    if non_voter {
-        // A leader of an older release would promote the server.
-        guard.check_cluster_format(FORMAT_NON_VOTERS)?;
-    }
     let ttl = match request.ttl_seconds {
         0 => TOKEN_TTL_DEFAULT,
         seconds => Duration::from_secs(seconds),
@@ -69,8 +65,9 @@ pub async fn create_server_token(
         ttl_seconds,
         non_voter,
     });
+    // Before an approval is used up.
+    let (alias, _) = settled_server_identity(guard).await?;
     let actor = guard.authorize_once(actor, asked_for).await?;
-    let (alias, pin) = guard.consensus.read(server_identity)?;
     let token = draw_token(&*guard.host.entropy);
     let now = guard.host.clock.now();
     let expires_at_ms = now.saturating_add(ttl).unix_millis();
@@ -90,12 +87,34 @@ pub async fn create_server_token(
     guard
         .propose(actor, command::Body::CreateJoinToken(body), None)
         .await?;
+    // Only now has a server that lagged applied everything before the token.
+    let (_, pin) = settled_server_identity(guard).await?;
     Ok(wire::CreateServerTokenResponse {
         token,
         pin,
         expires_at_ms,
         non_voter,
     })
+}
+
+/// Returns the servers' SPIFFE ID and the pin, after a pending rotation of the trust-domain key. The old pin would stop
+/// working within seconds, and until then a compromised server could use its key to collect the token.
+async fn settled_server_identity(guard: &RequestGuard) -> Result<(SpiffeId, Vec<u8>), ApiError> {
+    let mut position = guard.consensus.watch_position();
+    let settled = async {
+        while guard.consensus.read(State::is_pin_about_to_change) {
+            position.changed().await.ok()?;
+        }
+        Some(())
+    };
+    let limit = guard.consensus.extend_timeout(KEY_ROTATION_WAIT_MAX);
+    match tokio::time::timeout(limit, settled).await {
+        Ok(Some(())) => guard.consensus.read(server_identity),
+        _ => Err(ApiError::NotReady(
+            "the trust-domain key is being rotated, which changes the pin. The rotation waits for every server: start or \
+             remove those that `mintmark cluster status` shows as unreachable",
+        )),
+    }
 }
 
 fn server_identity(state: &State) -> Result<(SpiffeId, Vec<u8>), ApiError> {

@@ -8,13 +8,16 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, ConfirmTrustDomainKey, Refusal, RemoveServer, ReplaceTrustDomainKey,
 };
 use mintmark_proto::mintmark::state::v1::{AttestedNode, KeyChange, Server, TrustDomainKey};
 
 use super::State;
+use super::after_restore::{AfterRestore, Withdrawal};
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::data_key::next_data_key_step;
 use super::event::Event;
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
@@ -192,6 +195,14 @@ impl State {
         self.keys.may_be_exposed || self.keys.change.is_some() || self.servers().any(is_leaving)
     }
 
+    /// Returns true if the trust-domain key is possibly compromised and the servers have yet to switch to the next one.
+    #[must_use]
+    pub fn is_pin_about_to_change(&self) -> bool {
+        let is_prepared = self.keys.change.as_ref().is_some_and(|one| !one.switched);
+        let is_due = self.keys.may_be_exposed || self.servers().any(|server| server.compromised);
+        is_prepared || (is_due && self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT)
+    }
+
     /// Returns the rotation in progress, if any.
     #[must_use]
     pub fn trust_domain_key_change(&self) -> Option<&KeyChange> {
@@ -226,5 +237,53 @@ impl State {
     pub fn agents_pinning_a_key(&self) -> impl Iterator<Item = &AttestedNode> {
         self.agent_records()
             .filter(|node| !node.banned && !node.configured_pin.is_empty())
+    }
+}
+
+impl ReplicatedCommand for ReplaceTrustDomainKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::TrustDomainKeyReplacement]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "trust-domain-key.prepare",
+            "trust-domain-key".to_owned(),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.replace_trust_domain_key(context, self)
+    }
+}
+
+impl ReplicatedCommand for ConfirmTrustDomainKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "trust-domain-key.confirm",
+            format!("server/{}", self.node_id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.confirm_trust_domain_key(context, self)
     }
 }

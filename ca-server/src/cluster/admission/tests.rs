@@ -5,7 +5,7 @@ use std::path::Path;
 
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use mintmark_proto::mintmark::raft::v1::RaiseFormat;
+use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RemoveServer};
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
 use mintmark_runtime::kubernetes::KubernetesAccess;
 use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
@@ -124,4 +124,27 @@ async fn a_pod_joins_under_its_own_name_only_and_not_while_the_server_of_that_na
     let second = cluster.join(14, "ca-server-0", "ca-server-0").await;
     assert!(second.unwrap_err().contains("still runs"));
     assert_eq!(consensus.read(|state| state.servers().count()), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_token_carries_the_pin_of_a_key_that_is_about_to_be_replaced() {
+    let cluster = PodCluster::new().await;
+    let guard = &cluster.server.context.guard;
+    let request = wire::CreateServerTokenRequest::default();
+    let create = || create_server_token(guard, Actor::server(guard.consensus.node_id()), &request);
+    create().await.unwrap();
+
+    let node_id = cluster
+        .join(11, "ca-server-1", "ca-server-1")
+        .await
+        .unwrap();
+    let removal = RemoveServer {
+        node_id,
+        compromised: true,
+    };
+    cluster
+        .server
+        .apply(command::Body::RemoveServer(removal))
+        .await;
+    assert!(matches!(create().await, Err(ApiError::NotReady(_))));
 }
