@@ -5,7 +5,6 @@
 //!
 //! Not here: the services (`api`), and the decision itself (`policy`).
 
-pub mod action_description;
 pub mod admin_socket_uses;
 pub mod approval;
 pub mod caller;
@@ -32,6 +31,7 @@ use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::host::Host;
 use tonic::Request;
 
+use self::consistency::Consistency;
 use self::error::ApiError;
 use self::query_limiter::{CallerQueryLimiter, QuerySlot};
 use self::rate_limits::RateLimiters;
@@ -118,16 +118,24 @@ impl RequestGuard {
     ) -> impl Future<Output = Result<(Caller, Permit), ApiError>> + Send + use<'a, T> {
         // The request itself is not kept: a stream in it need not be shared between threads.
         let info = request.extensions().get::<ConnectionInfo>().cloned();
-        async move { self.permit_peer(info, action).await }
+        let consistency = Consistency::requested_by(request.metadata());
+        async move { self.permit_peer(info, action, consistency).await }
     }
 
     async fn permit_peer(
         &self,
         info: Option<ConnectionInfo>,
         action: Action,
+        consistency: Consistency,
     ) -> Result<(Caller, Permit), ApiError> {
         let mut caller = self.peer(info.as_ref());
         let mut decided = policy::decide(&caller, action);
+        if let Ok(permit) = &decided
+            && self.catch_up(consistency, &caller, permit).await?
+        {
+            caller = self.peer(info.as_ref());
+            decided = policy::decide(&caller, action);
+        }
         if decided.as_ref().is_ok_and(Permit::is_granted_by_role)
             && self
                 .consensus
@@ -383,14 +391,14 @@ impl RequestGuard {
             .await
             .map_err(|error| match error {
                 ProposeError::Overloaded => self.admission.shed(1).into(),
-                error => ApiError::Propose(error),
+                error => ApiError::from(error),
             })?;
         check_accepted(&proposed.result)?;
         Ok(proposed)
     }
 
-    /// Whether the cluster has this format. What a newer one adds must not even be proposed before: servers of the last
-    /// release would not understand it.
+    /// Checks the cluster's format early, for handlers whose lookups would otherwise fail first with a misleading
+    /// error. Safety does not depend on it: `Consensus::propose` checks every command.
     ///
     /// # Errors
     /// [`ApiError::Refused`], with what to do.

@@ -62,7 +62,6 @@ impl wire::agent_server::Agent for AgentService {
         request: Request<wire::CountAgentsRequest>,
     ) -> Result<Response<wire::CountAgentsResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::CountAgents).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let filter = AgentFilter::from_count_request(request.get_ref().filter.as_ref())?;
         let mut count = 0_usize;
         self.find(&caller, &permit, None, |nodes| {
@@ -80,7 +79,6 @@ impl wire::agent_server::Agent for AgentService {
         request: Request<wire::ListAgentsRequest>,
     ) -> Result<Response<wire::ListAgentsResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::ListAgents).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let filter = AgentFilter::from_list_request(request.filter.as_ref())?;
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
@@ -112,7 +110,6 @@ impl wire::agent_server::Agent for AgentService {
         request: Request<wire::GetAgentRequest>,
     ) -> Result<Response<types::Agent>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::GetAgent).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let id = self.agent_id(request.id.as_ref())?;
         let mask = request.output_mask.as_ref();

@@ -54,7 +54,6 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .guard
             .authorize(&request, Action::GetApprovalRule)
             .await?;
-        self.guard.wait_until_fresh(&request).await?;
         let now = self.guard.host.clock.now();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let rule = |state: &State| {
@@ -90,7 +89,6 @@ impl wire::approvals_server::Approvals for ApprovalService {
         request: Request<wire::ListRequestsRequest>,
     ) -> Result<Response<wire::ListRequestsResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::ListRequests).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let asked = request.get_ref();
         let page = PageRequest::from_wire(asked.page_size, &asked.page_token)?;
         let listed = self.guard.read_with_query_slot(&caller, |state| {
@@ -115,7 +113,6 @@ impl wire::approvals_server::Approvals for ApprovalService {
         request: Request<wire::GetRequestRequest>,
     ) -> Result<Response<wire::GetRequestResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::GetRequest).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let id = parse_id(&request.get_ref().id)?;
         let found = self.guard.consensus.read(|state| {
             let request = state.action_request(&id)?;
@@ -240,7 +237,6 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .guard
             .authorize(&request, Action::ListAuthenticators)
             .await?;
-        self.guard.wait_until_fresh(&request).await?;
         let listed = self.guard.read_with_query_slot(&caller, |state| {
             let oversees = permit
                 .permitted_scopes(state, Permission::ReadClusterWide)
@@ -282,7 +278,6 @@ impl wire::approvals_server::Approvals for ApprovalService {
         request: Request<wire::GetPolicyRequest>,
     ) -> Result<Response<wire::GetPolicyResponse>, Status> {
         let _permit = self.guard.authorize(&request, Action::GetPolicy).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let policy = Some(self.guard.consensus.read(|state| state.policy().clone()));
         Ok(Response::new(wire::GetPolicyResponse { policy }))
     }

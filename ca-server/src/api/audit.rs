@@ -73,7 +73,6 @@ impl wire::audit_server::Audit for AuditService {
         request: Request<wire::GetLogInfoRequest>,
     ) -> Result<Response<wire::LogInfo>, Status> {
         let _permit = self.guard.authorize(&request, Action::GetLogInfo).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let info = self.guard.consensus.read(log_info)?;
         Ok(Response::new(info))
     }
@@ -83,7 +82,6 @@ impl wire::audit_server::Audit for AuditService {
         request: Request<wire::TailRequest>,
     ) -> Result<Response<TailStream>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::TailAudit).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let mut follower = StreamCaller::from_request(&request, Action::TailAudit);
         let wire::TailRequest {
             start,
@@ -123,11 +121,10 @@ impl wire::audit_server::Audit for AuditService {
         &self,
         request: Request<wire::GetCheckpointRequest>,
     ) -> Result<Response<wire::GetCheckpointResponse>, Status> {
-        let (caller, _) = self
+        let _permit = self
             .guard
             .authorize(&request, Action::GetCheckpoint)
             .await?;
-        self.guard.wait_until_fresh_for(&caller, &request).await?;
         let last = self
             .guard
             .consensus
@@ -143,11 +140,10 @@ impl wire::audit_server::Audit for AuditService {
         &self,
         request: Request<wire::GetInclusionProofRequest>,
     ) -> Result<Response<wire::GetInclusionProofResponse>, Status> {
-        let (caller, _) = self
+        let _permit = self
             .guard
             .authorize(&request, Action::GetInclusionProof)
             .await?;
-        self.guard.wait_until_fresh_for(&caller, &request).await?;
         let wire::GetInclusionProofRequest {
             leaf_index,
             tree_size,
@@ -194,7 +190,6 @@ impl wire::audit_server::Audit for AuditService {
         request: Request<wire::SearchRequest>,
     ) -> Result<Response<SearchStream>, Status> {
         let _permit = self.guard.authorize(&request, Action::SearchAudit).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let follower = StreamCaller::from_request(&request, Action::SearchAudit);
         let asked = request.into_inner();
         let limit = match usize::try_from(asked.limit) {

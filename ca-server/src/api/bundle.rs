@@ -126,7 +126,6 @@ impl wire::bundle_server::Bundle for BundleService {
         request: Request<wire::ListFederatedBundlesRequest>,
     ) -> Result<Response<wire::ListFederatedBundlesResponse>, Status> {
         let _permit = self.0.authorize(&request, Action::CountBundles).await?;
-        self.0.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let mask = request.output_mask.as_ref();
@@ -152,7 +151,6 @@ impl wire::bundle_server::Bundle for BundleService {
             .0
             .authorize(&request, Action::GetFederatedBundle)
             .await?;
-        self.0.wait_until_fresh(&request).await?;
         if permit.agent().is_some() {
             // If this server is stale, the agent keeps its bundle and tries another server.
             self.0.check_fresh()?;

@@ -8,6 +8,7 @@
 
 mod agents;
 pub(super) mod backup;
+mod join_tokens;
 mod lookup;
 mod responses;
 
@@ -20,7 +21,7 @@ use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
-use mintmark_proto::mintmark::raft::v1::{RevokeAuthority, TaintAuthority, command};
+use mintmark_proto::mintmark::raft::v1::{RevokeAuthority, RevokeJoinToken, TaintAuthority, command};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_runtime::hardening::open_files_max;
 use mintmark_vault::keyring::Keyring;
@@ -135,6 +136,33 @@ impl wire::cluster_server::Cluster for ClusterService {
         Ok(Response::new(made))
     }
 
+    async fn list_join_tokens(
+        &self,
+        request: Request<wire::ListJoinTokensRequest>,
+    ) -> Result<Response<wire::ListJoinTokensResponse>, Status> {
+        let action = Action::ListJoinTokens;
+        let (caller, permit) = self.guard.authorize(&request, action).await?;
+        let page = join_tokens::list(&self.guard, &caller, &permit, request.get_ref()).await?;
+        Ok(Response::new(page))
+    }
+
+    async fn revoke_join_token(
+        &self,
+        request: Request<wire::RevokeJoinTokenRequest>,
+    ) -> Result<Response<wire::RevokeJoinTokenResponse>, Status> {
+        let action = Action::RevokeJoinToken;
+        let (_, permit) = self.guard.authorize(&request, action).await?;
+        let key = parse_idempotency_key(&request)?;
+        let token_sha256 = request.into_inner().token_sha256;
+        if token_sha256.len() != 32 {
+            Err(ApiError::invalid("token_sha256", "must have 32 bytes"))?;
+        }
+        let body = command::Body::RevokeJoinToken(RevokeJoinToken { token_sha256 });
+        let actor = permit.actor().clone();
+        self.guard.propose(actor, body, key).await?;
+        Ok(Response::new(wire::RevokeJoinTokenResponse {}))
+    }
+
     async fn remove_server(
         &self,
         request: Request<wire::RemoveServerRequest>,
@@ -196,7 +224,6 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::ListAuthorities)
             .await?;
-        self.guard.wait_until_fresh(&request).await?;
         let now = self.guard.host.clock.now();
         let list = |state: &State| responses::list_authorities(state, now);
         Ok(Response::new(
@@ -342,7 +369,6 @@ impl wire::cluster_server::Cluster for ClusterService {
     ) -> Result<Response<wire::FindEntriesResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::FindEntries).await?;
         let search = EntrySearch::from_wire(request.get_ref())?;
-        self.guard.wait_until_fresh(&request).await?;
         let found = search.run(&self.guard, &caller, &permit).await;
         Ok(Response::new(found))
     }
@@ -352,7 +378,6 @@ impl wire::cluster_server::Cluster for ClusterService {
         request: Request<wire::ListExpiringRequest>,
     ) -> Result<Response<wire::ListExpiringResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::ListExpiring).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let asked = request.get_ref();
         let items = lookup::list_expiring(&self.guard, &caller, &permit, asked).await;
         Ok(Response::new(wire::ListExpiringResponse { items }))

@@ -117,7 +117,6 @@ impl wire::compliance_server::Compliance for ComplianceService {
             .guard
             .authorize(&request, Action::ListIncidents)
             .await?;
-        self.guard.wait_until_fresh(&request).await?;
         let number = request.get_ref().number;
         let is_asked = |one: &&Incident| number == 0 || one.number == number;
         let incidents = self.guard.read_with_query_slot(&caller, |state| {

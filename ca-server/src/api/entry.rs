@@ -53,7 +53,6 @@ impl wire::entry_server::Entry for EntryService {
         request: Request<wire::CountEntriesRequest>,
     ) -> Result<Response<wire::CountEntriesResponse>, Status> {
         let (caller, permit) = self.0.authorize(&request, Action::CountEntries).await?;
-        self.0.wait_until_fresh(&request).await?;
         let filter = EntryFilter::from_count_request(request.get_ref().filter.as_ref())?;
         let mut count = 0_usize;
         self.find(&caller, &permit, &filter, None, |_, found| {
@@ -70,7 +69,6 @@ impl wire::entry_server::Entry for EntryService {
         request: Request<wire::ListEntriesRequest>,
     ) -> Result<Response<wire::ListEntriesResponse>, Status> {
         let (caller, permit) = self.0.authorize(&request, Action::ListEntries).await?;
-        self.0.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let filter = EntryFilter::from_list_request(request.filter.as_ref())?;
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
@@ -102,7 +100,6 @@ impl wire::entry_server::Entry for EntryService {
         request: Request<wire::GetEntryRequest>,
     ) -> Result<Response<types::Entry>, Status> {
         let (_, permit) = self.0.authorize(&request, Action::GetEntry).await?;
-        self.0.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let id = parse_id(&request.id)?;
         let mask = request.output_mask.as_ref();

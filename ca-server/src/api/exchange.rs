@@ -79,7 +79,6 @@ impl wire::exchange_server::Exchange for ExchangeService {
     ) -> Result<Response<wire::PutIssuerResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::PutIssuer).await?;
         let key = parse_idempotency_key(&request)?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let wire::PutIssuerRequest { issuer, replace } = request.into_inner();
         let issuer = self.complete_issuer(issuer.unwrap_or_default())?;
         let body = command::Body::PutTokenIssuer(PutTokenIssuer {
@@ -105,7 +104,6 @@ impl wire::exchange_server::Exchange for ExchangeService {
     ) -> Result<Response<wire::RemoveIssuerResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::RemoveIssuer).await?;
         let key = parse_idempotency_key(&request)?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let name = request.into_inner().name;
         let body = command::Body::RemoveTokenIssuer(RemoveTokenIssuer { name });
         self.guard
@@ -119,7 +117,6 @@ impl wire::exchange_server::Exchange for ExchangeService {
         request: Request<wire::ListIssuersRequest>,
     ) -> Result<Response<wire::ListIssuersResponse>, Status> {
         let _permit = self.guard.authorize(&request, Action::ListIssuers).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let all = |state: &State| state.token_issuers().map(Into::into).collect();
         let issuers = self.guard.consensus.read(all);
         Ok(Response::new(wire::ListIssuersResponse {
@@ -149,7 +146,6 @@ impl wire::exchange_server::Exchange for ExchangeService {
             .guard
             .authorize(&request, Action::ListDelegations)
             .await?;
-        self.guard.wait_until_fresh(&request).await?;
         let delegations = self.delegations_of(&permit);
         Ok(Response::new(wire::ListDelegationsResponse { delegations }))
     }

@@ -2,8 +2,10 @@
 //!
 //! Relationships are created through SPIRE's API (`trust_domain`, `bundle`).
 
-use mintmark_identity::federation::BundleEndpoint;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::federation::{BundleEndpoint, EndpointProfile};
 use mintmark_proto::mintmark::federation::v1 as wire;
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{parse_foreign_domain, remove_federation};
@@ -58,9 +60,9 @@ impl wire::federation_server::Federation for FederationService {
     ) -> Result<Response<wire::ListDomainsResponse>, Status> {
         let action = Action::ListFederatedDomains;
         let (caller, _) = self.guard.authorize(&request, action).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
+        let now = self.guard.host.clock.now();
         let listed = self.guard.read_with_query_slot(&caller, |state| {
             let domains = state.federated_domains();
             let (domains, next_page_token) =
@@ -69,6 +71,7 @@ impl wire::federation_server::Federation for FederationService {
             wire::ListDomainsResponse {
                 domains: domains.collect(),
                 next_page_token,
+                own_bundle: Some(own_bundle(state, self.bundle_endpoint.as_ref(), now)),
             }
         });
         Ok(Response::new(listed.await))
@@ -88,6 +91,17 @@ impl wire::federation_server::Federation for FederationService {
     }
 }
 
+fn own_bundle(state: &State, endpoint: Option<&BundleEndpoint>, now: Timestamp) -> wire::OwnBundle {
+    let active = state.active_authority(AuthorityKind::X509);
+    let delay = active.and_then(|active| state.partner_lead_time(active, now));
+    wire::OwnBundle {
+        pollers: state.bundle_pollers(now).cloned().collect(),
+        activation_delay_seconds: delay.unwrap_or_default().as_secs(),
+        has_stable_anchor: endpoint.is_some_and(|one| one.profile == EndpointProfile::HttpsWeb)
+            || active.is_some_and(|active| !active.upstream_chain.is_empty()),
+    }
+}
+
 fn show(domain: &FederatedTrustDomain, state: &State) -> wire::Domain {
     let (record, bundle) = (domain.record(), domain.bundle());
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
@@ -104,6 +118,7 @@ fn show(domain: &FederatedTrustDomain, state: &State) -> wire::Domain {
         problem: record.problem.clone(),
         failing_since_ms: record.failing_since_ms,
         entries: entries.count() as u64,
+        dropped_keys: domain.dropped_keys().cloned().collect(),
     }
 }
 
@@ -111,7 +126,7 @@ fn show(domain: &FederatedTrustDomain, state: &State) -> wire::Domain {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_identity::federation::{EndpointProfile, EndpointUrl};
+    use mintmark_identity::federation::EndpointUrl;
     use mintmark_proto::mintmark::federation::v1::federation_server::Federation as _;
     use tonic::Code;
 

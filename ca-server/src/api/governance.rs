@@ -42,7 +42,6 @@ impl wire::governance_server::Governance for GovernanceService {
         request: Request<wire::GetStatusRequest>,
     ) -> Result<Response<wire::GetStatusResponse>, Status> {
         let (caller, _) = self.0.authorize(&request, Action::GetGovernance).await?;
-        self.0.wait_until_fresh(&request).await?;
         let now = self.0.host.clock.now();
         let status = self
             .0
@@ -83,7 +82,6 @@ impl wire::governance_server::Governance for GovernanceService {
         request: Request<wire::ListGrantsRequest>,
     ) -> Result<Response<wire::ListGrantsResponse>, Status> {
         let (caller, _) = self.0.authorize(&request, Action::ListGrants).await?;
-        self.0.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let looked = self.0.read_with_query_slot(&caller, |state| {
@@ -114,7 +112,6 @@ impl wire::governance_server::Governance for GovernanceService {
         request: Request<wire::ListOperatorsRequest>,
     ) -> Result<Response<wire::ListOperatorsResponse>, Status> {
         let (caller, _) = self.0.authorize(&request, Action::ListOperators).await?;
-        self.0.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let now = self.0.host.clock.now();

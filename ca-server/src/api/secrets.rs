@@ -51,7 +51,6 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::CreateSecretRequest>,
     ) -> Result<Response<wire::CreateSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::CreateSecret).await?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let asked = request.into_inner();
         let name = parse_name(&asked.name)?;
         let value = self.seal(&name, 1, asked.value)?;
@@ -99,7 +98,6 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::DeleteSecretRequest>,
     ) -> Result<Response<wire::DeleteSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::DeleteSecret).await?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let key = parse_idempotency_key(&request)?;
         let name = request.into_inner().name;
         let body = command::Body::DeleteSecret(DeleteSecret { name });
@@ -114,7 +112,6 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::ListSecretsRequest>,
     ) -> Result<Response<wire::ListSecretsResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::ListSecrets).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let secrets = self.guard.read_with_query_slot(&caller, |state| {
             permit.view(state).secrets().map(Into::into).collect()
         });
@@ -242,7 +239,6 @@ impl SecretsService {
         change: ChangeSecretAccess,
         key: Option<[u8; 16]>,
     ) -> Result<wire::Secret, ApiError> {
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let name = parse_name(&change.name)?;
         let body = command::Body::ChangeSecretAccess(change);
         self.guard.propose(actor.clone(), body, key).await?;

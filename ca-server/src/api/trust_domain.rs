@@ -48,7 +48,6 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
     ) -> Result<Response<wire::ListFederationRelationshipsResponse>, Status> {
         let action = Action::ListFederationRelationships;
         let _permit = self.guard.authorize(&request, action).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let mask = request.output_mask.as_ref();
@@ -71,7 +70,6 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
     ) -> Result<Response<types::FederationRelationship>, Status> {
         let action = Action::GetFederationRelationship;
         let _permit = self.guard.authorize(&request, action).await?;
-        self.guard.wait_until_fresh(&request).await?;
         let request = request.get_ref();
         let shown = self.shown(&request.trust_domain, request.output_mask.as_ref())?;
         Ok(Response::new(shown))

@@ -1,71 +1,64 @@
 //! Read consistency levels.
 //!
-//! A linearizable read reflects every write that was acknowledged before it began, or fails. By default, reads are
-//! served from this server's applied state, as SPIRE's clients expect. Decisions that grant access are made in the log
-//! instead.
+//! A linearizable read reflects every write that was acknowledged before it began, or fails. That includes the writes
+//! that change the caller's own roles. By default, reads are served from this server's applied state, as SPIRE's clients
+//! expect. Decisions that grant access are made in the log instead.
 
-use mintmark_runtime::grpc::ConnectionInfo;
-use tonic::Request;
+use tonic::metadata::MetadataMap;
 
 use super::RequestGuard;
 use super::error::ApiError;
-use crate::policy::{self, Action, Caller, CallerIdentity};
+use crate::policy::{self, Action, Caller, Permit};
 
 /// Request metadata that selects the consistency level: `local` (the default) or `linearizable`.
 pub const CONSISTENCY_HEADER: &str = "mintmark-consistency";
 
-impl RequestGuard {
-    /// Like `wait_until_fresh`, for public methods. A linearizable read costs a quorum round trip, so it is
-    /// rate-limited for callers that are not operators.
-    ///
-    /// # Errors
-    /// As for [`Self::wait_until_fresh`], or if the caller is rate-limited.
-    pub async fn wait_until_fresh_for<T: Sync>(
-        &self,
-        caller: &Caller,
-        request: &Request<T>,
-    ) -> Result<(), ApiError> {
-        let is_operator = policy::decide(caller, Action::GetLogInfo).is_ok();
-        if !is_operator && request.metadata().contains_key(CONSISTENCY_HEADER) {
-            self.rate_limit_report(caller)?;
-        }
-        self.wait_until_fresh(request).await
-    }
+/// The consistency level that a request asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Consistency {
+    Local,
+    Linearizable,
+    /// Reported only to callers that are authorized.
+    Unknown,
+}
 
-    /// Waits until this server can serve the request at the requested consistency level.
+impl Consistency {
+    pub(super) fn requested_by(metadata: &MetadataMap) -> Self {
+        match metadata.get(CONSISTENCY_HEADER) {
+            None => Self::Local,
+            Some(value) if value == "local" => Self::Local,
+            Some(value) if value == "linearizable" => Self::Linearizable,
+            Some(_) => Self::Unknown,
+        }
+    }
+}
+
+impl RequestGuard {
+    /// Waits until this server's state has the requested consistency. Returns true if the state may have changed, so
+    /// that the caller must be authorized again.
     ///
-    /// # Errors
-    /// If no quorum confirms a linearizable read, the caller was suspended meanwhile, or the level is unknown.
-    pub async fn wait_until_fresh<T: Sync>(&self, request: &Request<T>) -> Result<(), ApiError> {
-        match request.metadata().get(CONSISTENCY_HEADER) {
-            None => Ok(()),
-            Some(value) if value == "local" => Ok(()),
-            Some(value) if value == "linearizable" => {
-                let connection = request.extensions().get::<ConnectionInfo>();
-                let had_grants = has_grants(&self.peer(connection));
-                let read = self.consensus.read_index().await;
-                read.map_err(|_| ApiError::StaleState)?;
-                // The caller was authorized against the older state, and may have been suspended in the part that it lacked.
-                if had_grants && !has_grants(&self.peer(connection)) {
-                    return Err(ApiError::StaleState);
+    /// A linearizable read costs a quorum round trip, so it is rate-limited for callers that are not operators.
+    pub(super) async fn catch_up(
+        &self,
+        consistency: Consistency,
+        caller: &Caller,
+        permit: &Permit,
+    ) -> Result<bool, ApiError> {
+        match consistency {
+            Consistency::Local => Ok(false),
+            Consistency::Linearizable => {
+                if !permit.is_granted_by_role()
+                    && policy::decide(caller, Action::GetLogInfo).is_err()
+                {
+                    self.rate_limit_report(caller)?;
                 }
-                Ok(())
+                let read = self.consensus.read_index().await;
+                read.map(|()| true).map_err(|_| ApiError::StaleState)
             }
-            Some(_) => Err(ApiError::invalid(
+            Consistency::Unknown => Err(ApiError::invalid(
                 CONSISTENCY_HEADER,
                 "is neither local nor linearizable",
             )),
         }
     }
-}
-
-/// Whether the caller's granted roles apply. They do not for an operator who is suspended or signed out.
-fn has_grants(caller: &Caller) -> bool {
-    matches!(
-        caller.identity(),
-        CallerIdentity::Svid {
-            scoped_roles: Some(Ok(_)),
-            ..
-        }
-    )
 }
