@@ -15,7 +15,7 @@ use axum::{Json, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::StatusCode;
-use mintmark_identity::approval::{RequestId, short_action_code};
+use mintmark_identity::approval::RequestId;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::webauthn::{
@@ -31,10 +31,10 @@ use serde::Deserialize;
 use tonic::{Code, Status};
 
 use crate::policy::Caller;
-use crate::request::action_description::describe_action;
 use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 use crate::state::State;
+use crate::state::describe_action;
 use crate::status_page::html::HtmlWriter;
 use crate::status_page::{content_security_policy, to_page_response};
 
@@ -195,19 +195,15 @@ async fn show_request(
         reason => reason,
     };
     let until = Timestamp::from_unix_millis(request.expires_at_ms).to_string();
-    let code = short_action_code(&action);
     for (name, value) in [
         ("Asked by", request.requester.as_str()),
         ("Reason", reason),
         ("Expires", until.as_str()),
-        ("Code", code.as_str()),
     ] {
         html.markup("<dt>").markup(name).markup("</dt><dd>");
         html.untruncated_text(value).markup("</dd>");
     }
-    html.markup(
-        "</dl><p>If you opened this page from a terminal, compare the code with the one there.</p>",
-    );
+    html.markup("</dl>");
     end(&mut html, "Approve");
     Ok(pages.respond(html))
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mintmark_identity::validity::{DurationText, RequestedTtls, TtlError, TtlPolicy};
+use mintmark_identity::validity::{RequestedTtls, TtlError, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::{ChangeSettingsRequest, TextList};
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, Refusal, command};
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
@@ -17,16 +17,13 @@ use crate::config::Config;
 use crate::config::checked::check_issuer;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::FORMAT_WITHDRAWALS;
+pub use crate::state::{RETENTION_FOREVER, to_key_values};
 
 /// The CLI command that shows and changes the settings.
 const COMMAND: &str = "mintmark cluster settings";
 
-const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// Default lifetime of the long-lived JWT keys used with external services.
 const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
-/// The retention value for events that are never erased.
-pub const RETENTION_FOREVER: &str = "forever";
 
 /// Requested settings; `None` leaves a setting unchanged.
 #[derive(Debug, Clone, Default)]
@@ -233,10 +230,6 @@ pub async fn update_settings(
     if after == before {
         return Ok((before, after));
     }
-    if after.jwt_key() != JwtKey::ShortLived {
-        // Servers of the previous release would ignore this setting.
-        guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
-    }
     let body = command::Body::ChangeSettings(ChangeSettings {
         settings: Some(after.clone()),
         expected_revision: before.revision,
@@ -244,60 +237,6 @@ pub async fn update_settings(
     guard.propose(actor, body, None).await?;
     let revision = before.revision.saturating_add(1);
     Ok((before, Settings { revision, ..after }))
-}
-
-/// Lists all settings as keys and values in configuration file syntax. The audit settings have no equivalent in the
-/// file.
-#[must_use]
-pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
-    let provider = settings.provider.clone().unwrap_or_default();
-    let duration = |seconds| DurationText(Duration::from_secs(seconds)).to_string();
-    let kept = |seconds: u64| match seconds {
-        0 => RETENTION_FOREVER.to_owned(),
-        seconds if seconds.is_multiple_of(DAY_SECONDS) => format!("{}d", seconds / DAY_SECONDS),
-        seconds => duration(seconds),
-    };
-    let jwt_key = match settings.jwt_key() {
-        JwtKey::ShortLived => "",
-        JwtKey::Es256 => "es256",
-        JwtKey::Rs256 => "rs256",
-    };
-    let jwt_key_life = match settings.jwt_key_life_seconds {
-        0 => String::new(),
-        seconds => kept(seconds),
-    };
-    let pq = match settings.pq() {
-        PqMode::Off => "off",
-        PqMode::Hybrid => "hybrid",
-    };
-    [
-        ("ttl.ca", duration(settings.ca_ttl_seconds)),
-        ("ttl.x509_svid", duration(settings.x509_svid_ttl_seconds)),
-        ("ttl.jwt_svid", duration(settings.jwt_svid_ttl_seconds)),
-        ("ttl.agent_svid", duration(settings.agent_svid_ttl_seconds)),
-        ("settings.pq", pq.to_owned()),
-        ("settings.jwt_issuer", settings.jwt_issuer.clone()),
-        ("settings.jwt_key", jwt_key.to_owned()),
-        ("settings.jwt_key_life", jwt_key_life),
-        ("settings.development", settings.development.to_string()),
-        (
-            "audit.keep_issuances",
-            kept(settings.keep_issuances_seconds),
-        ),
-        ("audit.keep_denials", kept(settings.keep_denials_seconds)),
-        ("audit.keep_changes", kept(settings.keep_changes_seconds)),
-        ("oidc.issuer", provider.issuer),
-        ("oidc.client_id", provider.client_id),
-        ("oidc.groups_claim", provider.groups_claim),
-        (
-            "oidc.second_factor_acr",
-            provider.second_factor_acr.join(","),
-        ),
-        (
-            "oidc.second_factor_amr",
-            provider.second_factor_amr.join(","),
-        ),
-    ]
 }
 
 /// A setting whose value differs between two versions.

@@ -8,19 +8,18 @@ use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::role::{OperatorRole, ScopedRole};
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 use mintmark_identity::validity::Validity;
+use mintmark_proto::mintmark::raft::v1::Refusal;
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{Command, Refusal};
 
 use mintmark_proto::mintmark::state::v1::Entry;
-use prost::Message as _;
-use prost::encoding::{WireType, encode_key};
 
 use super::permit::CallerRights;
 use super::*;
 use crate::state::testing::{
     TestCluster, admin_actor, entry, local_actor, operator_actor, unidentified_actor,
 };
+use crate::state::{Needs, every_command, required_permission};
 
 const AGENT: &str = "spiffe://example.org/spire/agent/join_token/a";
 
@@ -288,10 +287,13 @@ const RIGHTS: &[(&str, &str)] = &[
     ("mintmark.audit.GetTile", "ASU"),
     ("mintmark.cluster.Join", "public"),
     ("mintmark.cluster.CreateServerToken", "-"),
+    ("mintmark.cluster.ListJoinTokens", "ASTDU"),
+    ("mintmark.cluster.RevokeJoinToken", "AST"),
     ("mintmark.cluster.RemoveServer", "-"),
     ("mintmark.cluster.FinishUpgrade", "-"),
     ("mintmark.cluster.CreateBackup", "-"),
     ("mintmark.cluster.ConfirmRestore", "-"),
+    ("mintmark.cluster.PreviewRestore", "A"),
     ("mintmark.cluster.ChangeSettings", "-"),
     ("mintmark.cluster.ChangeWitnesses", "-"),
     ("mintmark.cluster.GetStatus", "ASU"),
@@ -525,17 +527,6 @@ fn an_operator_who_is_not_accepted_hears_why() {
     }
 }
 
-/// A command of each kind, without content.
-fn every_command() -> Vec<Body> {
-    let empty = |field: u32| {
-        let mut bytes = Vec::new();
-        encode_key(field, WireType::LengthDelimited, &mut bytes);
-        bytes.push(0);
-        Command::decode(&*bytes).unwrap().body
-    };
-    (10..1_000).filter_map(empty).collect()
-}
-
 /// The request by which people send a command. All others come from agents and jobs.
 fn asked_by(body: &Body) -> Option<Action> {
     Some(match body {
@@ -543,6 +534,7 @@ fn asked_by(body: &Body) -> Option<Action> {
         Body::UpdateEntries(_) => Action::BatchUpdateEntry,
         Body::DeleteEntries(_) => Action::BatchDeleteEntry,
         Body::CreateJoinToken(_) => Action::CreateJoinToken,
+        Body::RevokeJoinToken(_) => Action::RevokeJoinToken,
         Body::BanAgent(_) => Action::BanAgent,
         Body::EvictAgent(_) => Action::DeleteAgent,
         Body::IssueBatch(_) => Action::MintX509Svid,
@@ -619,6 +611,23 @@ fn the_state_takes_from_admins_and_operators_what_the_api_offers_them_and_nothin
         let for_roles = action.is_some_and(|action| action.permission().is_some());
         assert_eq!(is_taken(operator_actor(1)), for_roles, "{body:?}");
         assert!(is_taken(local_actor()), "{body:?}");
+    }
+}
+
+#[test]
+fn each_rpc_needs_the_permission_that_its_command_declares() {
+    // Any RPC can open a request, which needs the permission of its action.
+    let is_direct = |body: &Body| !matches!(body, Body::OpenRequest(_));
+    for body in every_command().into_iter().filter(is_direct) {
+        let declared = match required_permission(&body) {
+            Needs::NoRole => None,
+            Needs::InAnyScope(permission) | Needs::Everywhere(permission) => Some(permission),
+        };
+        assert_eq!(
+            asked_by(&body).and_then(Action::permission),
+            declared,
+            "{body:?}"
+        );
     }
 }
 

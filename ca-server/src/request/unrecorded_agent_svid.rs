@@ -18,7 +18,7 @@ use rustls_pki_types::CertificateDer;
 use super::error::ApiError;
 use super::{RequestGuard, caller};
 use crate::policy::{AccessDenied, AgentDenial};
-use crate::state::{FORMAT_EPOCHS, State, UnknownAgentAction};
+use crate::state::{FORMAT_EPOCHS, FORMAT_WITHDRAWALS, State, UnknownAgentAction};
 
 /// Maximum number of certificates in an SVID's chain.
 const CHAIN_MAX: usize = 4;
@@ -158,11 +158,15 @@ impl RequestGuard {
 
     async fn hold(&self, lost: UnrecordedAgentSvid) -> Result<bool, ApiError> {
         let by_server = Actor::server(self.consensus.node_id());
+        let (issued_at_ms, not_after_ms) = match self.consensus.read(State::format_version) {
+            ..FORMAT_WITHDRAWALS => (0, 0),
+            _ => (lost.0.issued_at_ms, lost.0.not_after_ms),
+        };
         let body = command::Body::HoldIssuing(HoldIssuing {
             agent_id: lost.0.agent_id,
             serial: lost.0.serial,
-            issued_at_ms: lost.0.issued_at_ms,
-            not_after_ms: lost.0.not_after_ms,
+            issued_at_ms,
+            not_after_ms,
         });
         match self.propose(by_server, body, None).await {
             // The SVID has just been replicated from another server, so it is known now.

@@ -7,6 +7,8 @@
 //! never acknowledges a bundle that does not exist yet.
 //! Not here: evidence (verified before the command was made), issuance.
 
+mod commands;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,7 +27,9 @@ use mintmark_proto::mintmark::state::v1::AttestedNode;
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::event::Event;
-use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
+use super::format::{
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS,
+};
 use super::join_tokens::join_token_hash;
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
@@ -344,12 +348,28 @@ impl State {
         let node = Some(record.clone());
         // With its join token it could attest again.
         self.tokens.expire_for_agent(&agent, context.now);
-        let subject = body.agent_id.clone();
-        self.append_leaf(context, leaf_with_subject(context, "agent.ban", subject));
+        let leaf = Leaf {
+            attestation: self.banned_certificate(&agent),
+            ..leaf_with_subject(context, "agent.ban", body.agent_id.clone())
+        };
+        self.append_leaf(context, leaf);
         context.emit(Event::AgentBanned(agent));
         Ok(CommandResult {
             node,
             ..CommandResult::default()
+        })
+    }
+
+    /// A ban also covers the agent's certificate under any other ID. The leaf names it, so that a restore can do the same.
+    fn banned_certificate(&self, agent: &SpiffeId) -> Option<Attestation> {
+        let node = self.nodes.get(agent);
+        let node = node.filter(|_| self.format_version() >= FORMAT_GUARDS)?;
+        let mut selectors = node.selectors.iter();
+        let certificate = selectors.find(|one| is_certificate_selector(one))?;
+        Some(Attestation {
+            method: node.record.attestation_type.clone(),
+            shown: vec![certificate.to_string()],
+            ..Attestation::default()
         })
     }
 
@@ -365,7 +385,7 @@ impl State {
         // Before the record goes, because the path is a secret again after it.
         let subject = body.agent_id.clone();
         self.append_leaf(context, leaf_with_subject(context, "agent.evict", subject));
-        self.delete_token_aliases(context, &agent);
+        self.delete_token_aliases(context, &agent, "agent.evict");
         self.tokens.expire_for_agent(&agent, context.now);
         self.log_agent_change(&agent, None);
         let node = self.nodes.remove(&agent).map(|node| node.record);

@@ -3,6 +3,8 @@
 //! Revoking a key also removes its operator, so existing sessions lose their roles. Signing in under a key's ID
 //! requires that key. The rules for a single key are in `mintmark_identity::api_key`, and `ca-server` verifies secrets.
 
+mod commands;
+
 use std::collections::BTreeMap;
 
 use mintmark_identity::api_key::{API_KEY_SELECTOR_KIND, ApiKey, ApiKeyError, HashedSecret};

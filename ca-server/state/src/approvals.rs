@@ -3,15 +3,17 @@
 //! Without a rule, no action needs approval. A rule requires at least one approval or a delay, so that a remote
 //! operator cannot perform a critical action immediately. Requests do not carry over into a new epoch.
 //!
-//! `critical` classifies commands, `requests` opens requests, `signatures` checks approvals, and `execution` carries
+//! `critical` decides which commands need approval, `requests` opens requests, `signatures` checks approvals, and `execution` carries
 //! out approved actions.
 
 mod authenticators;
+mod commands;
 mod critical;
 mod execution;
 mod policy;
 mod requests;
 mod signatures;
+pub(super) mod text;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,13 +36,14 @@ use prost::Message as _;
 
 pub(super) use self::authenticators::authenticator_leaf_subject;
 pub use self::authenticators::{AUTHENTICATORS_MAX, AUTHENTICATORS_PER_OPERATOR_MAX};
-pub use self::critical::{CommandClass, command_class};
 pub use self::policy::POLICY_BYTES_MAX;
+pub(super) use self::requests::ELEVATION_MAX;
 pub use self::requests::{ACTION_BYTES_MAX, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_REQUESTER_MAX};
+pub use self::text::{describe_action, describe_rule};
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::command::refused_command_leaf;
+use super::command::described;
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
@@ -219,6 +222,26 @@ impl State {
         }
     }
 
+    /// Voids the pending requests whose actions match.
+    pub(super) fn void_requests_for(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        matches: impl Fn(&Body) -> bool,
+    ) {
+        let mut voided = Vec::new();
+        for (id, request) in &mut self.approvals.requests {
+            if is_pending(request)
+                && decode_action(&request.action).is_some_and(|one| matches(&one))
+            {
+                end(request, RequestState::Void, context.now);
+                voided.push(*id);
+            }
+        }
+        for id in voided {
+            self.append_request_leaf(context, "request.void", &id, |_| {});
+        }
+    }
+
     pub(super) fn change_approval_rule(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -292,7 +315,7 @@ impl State {
             return 0;
         };
         let asked_for = decode_action(&request.action);
-        let leaf = asked_for.map(|body| refused_command_leaf(context, &body));
+        let leaf = asked_for.map(|body| described(&body).audit_event(context));
         let leaf = leaf.unwrap_or_default();
         let mut change = ApprovalChange {
             request: request.id.clone(),
@@ -401,6 +424,7 @@ impl State {
             reason: &request.reason,
             expires_at: Timestamp::from_unix_millis(request.expires_at_ms),
             action: &request.action,
+            changes: &request.changes,
         };
         statement.sha256()
     }

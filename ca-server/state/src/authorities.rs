@@ -6,6 +6,8 @@
 //! leaves the bundle only after it has been replaced. `acknowledgements` defines who must acknowledge a bundle before
 //! activation.
 
+mod commands;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

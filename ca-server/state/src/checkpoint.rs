@@ -3,12 +3,16 @@
 //! An accepted checkpoint is signed by the log's key, is larger than the previous one, and has the root that the tree
 //! had at its size. Each one therefore extends all earlier ones. Cosignatures are handled in `witnesses`.
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal, SignCheckpoint};
 use mintmark_proto::mintmark::state::v1::Checkpoint;
 
 use super::State;
-use super::apply_context::{ApplyContext, parse_sha256};
+use super::after_restore::AfterRestore;
+use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::event::Event;
+use super::format::FORMAT_FIRST;
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
@@ -56,5 +60,26 @@ impl State {
             return Err(CommandRefusal::invalid("the note is about another tree"));
         }
         Ok(())
+    }
+}
+
+impl ReplicatedCommand for SignCheckpoint {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let size = self.checkpoint.as_ref().map_or(0, |signed| signed.size);
+        leaf_with_subject(context, "checkpoint.sign", format!("size/{size}"))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.sign_checkpoint(context, self)
     }
 }

@@ -6,13 +6,16 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, DropDataKeys, Refusal, ReplaceDataKey, ResealVaultRecords,
 };
 use mintmark_proto::mintmark::state::v1::Server;
 
 use super::State;
+use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::event::Event;
 use super::format::FORMAT_AUTHORITY_REPLACEMENT;
 use super::refusals::{CommandRefusal, Decision};
@@ -193,5 +196,69 @@ impl State {
         self.append_leaf(context, leaf_with_subject(context, "vault.drop", subject));
         context.emit(Event::VaultChanged);
         Ok(CommandResult::default())
+    }
+}
+
+impl ReplicatedCommand for ReplaceDataKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "vault.rekey", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.replace_data_key(context, self)
+    }
+}
+
+impl ReplicatedCommand for ResealVaultRecords {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "vault.reseal", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.reseal_vault_records(context, self)
+    }
+}
+
+impl ReplicatedCommand for DropDataKeys {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_AUTHORITY_REPLACEMENT,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "vault.drop",
+            format!("data-key/{}", self.before_version),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.drop_data_keys(context, self)
     }
 }

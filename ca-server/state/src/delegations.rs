@@ -4,6 +4,8 @@
 //! that role or with their session. A restore ends all sessions, so it cannot revive an ended delegation. `issuance`
 //! authorizes the workload's own identity.
 
+mod commands;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

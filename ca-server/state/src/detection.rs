@@ -14,7 +14,9 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordFindings, Withhold
 use mintmark_proto::mintmark::state::v1 as wire;
 
 use super::State;
+use super::after_restore::{AfterRestore, Withdrawal};
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::format::FORMAT_WITHDRAWALS;
 use super::operators::operator_leaf_subject;
 use super::refusals::{CommandRefusal, Decision};
@@ -170,5 +172,49 @@ impl State {
     #[must_use]
     pub fn operator_locked_out_until(&self, id: &OperatorId, now: Timestamp) -> Option<Timestamp> {
         self.detection.locked_out_until(id, now)
+    }
+}
+
+impl ReplicatedCommand for RecordFindings {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "detection.record", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_findings(context, self)
+    }
+}
+
+impl ReplicatedCommand for WithholdAccess {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::OperatorLockout]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "operator.withhold",
+            operator_leaf_subject(&self.operator_id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.withhold_access(context, self)
     }
 }

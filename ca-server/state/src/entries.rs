@@ -8,6 +8,8 @@
 //! took its id.
 //! Not here: which agent may serve an entry (`authorization`).
 
+mod commands;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

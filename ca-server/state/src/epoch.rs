@@ -6,13 +6,18 @@
 //! results, does not outlive its epoch, and agents denied during the lost period are not readmitted. The state itself
 //! is restored by `ca_server::restore`.
 
+mod commands;
+
 use std::collections::BTreeSet;
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::x509pop::is_certificate_selector;
+use mintmark_proto::convert::ids::selectors_to_state;
 use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, NoteBackup, Refusal,
+    AdoptAgent, BanAgent, BeginEpoch, CommandResult, HoldIssuing, LostBan, NoteBackup, Refusal,
 };
 use mintmark_proto::mintmark::state::v1::{
     AttestedNode, AuthorityState, FormerServer, Hold, Rebirth, Server,
@@ -25,7 +30,7 @@ use super::apply_context::{
 };
 use super::bundles::TrustDomainBundle;
 use super::event::Event;
-use super::format::{FORMAT_EPOCHS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_WITHDRAWALS};
 use super::issuance::SERIAL_LENGTH;
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use super::servers::{check_server, first_id_of_epoch};
@@ -114,6 +119,7 @@ impl State {
         }
         self.check_vault_record(&record)?;
         let only_server = self.check_only_server(context, body)?;
+        let bans = self.check_lost_bans(&body.bans)?;
         let Some(cluster) = &mut self.cluster else {
             return Err(not_initialized_refusal());
         };
@@ -144,8 +150,55 @@ impl State {
             ..leaf_with_subject(context, "cluster.epoch", format!("epoch/{}", body.epoch))
         };
         self.append_leaf(context, leaf);
+        for (agent, certificate) in bans {
+            self.restore_ban(context, &agent, certificate)?;
+        }
         context.emit(Event::Initialized);
         Ok(CommandResult::default())
+    }
+
+    fn check_lost_bans(&self, bans: &[LostBan]) -> Decision<Vec<(SpiffeId, Option<Selector>)>> {
+        if !bans.is_empty() {
+            self.check_format(FORMAT_GUARDS)?;
+        }
+        if bans.len() > EPOCH_DENIED_AGENTS_MAX {
+            return Err(CommandRefusal::too_many_denied_agents(
+                EPOCH_DENIED_AGENTS_MAX,
+            ));
+        }
+        let parse = |ban: &LostBan| {
+            let certificate = ban.certificate_selector.parse::<Selector>().ok();
+            let certificate = certificate.filter(is_certificate_selector);
+            if certificate.is_none() && !ban.certificate_selector.is_empty() {
+                return Err(CommandRefusal::invalid(
+                    "a ban has a selector that is not a certificate's",
+                ));
+            }
+            Ok((self.parse_agent_id(&ban.agent_id)?, certificate))
+        };
+        bans.iter().map(parse).collect()
+    }
+
+    /// Stores a banned record even if the agent is unknown: an eviction alone would let it attest again.
+    fn restore_ban(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        agent: &SpiffeId,
+        certificate: Option<Selector>,
+    ) -> Decision<CommandResult> {
+        let known = self.nodes.get(agent).cloned();
+        let mut node = known.unwrap_or_else(|| unknown_agent(agent, context.now));
+        if let Some(certificate) = certificate {
+            // The agent may have attested with a newer certificate since.
+            node.selectors.retain(|one| !is_certificate_selector(one));
+            node.selectors.insert(certificate);
+            node.record.selectors = selectors_to_state(&node.selectors);
+        }
+        self.log_agent_change(agent, Some(&node.selectors));
+        self.nodes.put(agent.clone(), node);
+        self.use_joined_id_in_entries(context, agent);
+        let agent_id = agent.to_string();
+        self.ban_agent(context, &BanAgent { agent_id })
     }
 
     fn check_epoch(&self, context: &ApplyContext<'_>, body: &BeginEpoch) -> Decision<Rebirth> {
@@ -198,7 +251,12 @@ impl State {
         let unknown = withdrawn
             .iter()
             .filter(|id| self.authorities.get(id).is_none());
-        let unknown: BTreeSet<&String> = unknown.collect();
+        let mut unknown: BTreeSet<&String> = unknown.collect();
+        // A foreign authority could otherwise be imported again after the next epoch.
+        if self.format_version() >= FORMAT_GUARDS {
+            let last = self.epochs.rebirth.iter();
+            unknown.extend(last.flat_map(|last| &last.denied_authorities));
+        }
         unknown.into_iter().cloned().collect()
     }
 

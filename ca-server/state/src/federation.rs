@@ -2,7 +2,10 @@
 //!
 //! A federated bundle is only served to workloads and grants no access to this cluster; it is never part of
 //! [`State::cluster_authorities`]. Only an operator can replace a bundle with an older one, or re-create a federation
-//! that an operator has ended. `ca-server` fetches bundles, and `fanout` distributes them to agents.
+//! that an operator has ended. Keys that would break workloads are stored but never served, however the bundle arrived.
+//! `ca-server` fetches bundles, and `fanout` distributes them to agents.
+
+mod commands;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +20,16 @@ use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, PutFederation, RecordBundleFetch, Refusal, RemoveFederation,
 };
-use mintmark_proto::mintmark::state::v1::{EndedFederation, FederatedDomain, Snapshot};
+use mintmark_proto::mintmark::state::v1::{
+    BundlePollers, EndedFederation, FederatedDomain, Snapshot,
+};
 use sha2::{Digest as _, Sha256};
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::{Event, StatePosition};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::partner_authorities::authority_hashes;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of federated trust domains.
@@ -38,6 +44,8 @@ const ENDED_FEDERATIONS_MAX: usize = 1_000;
 const MANAGER_MAX: usize = 256;
 /// Maximum length of a stored fetch error.
 const PROBLEM_MAX: usize = 300;
+/// Maximum number of skipped keys that are reported for one bundle, and likewise of unportable ones.
+const REPORTED_KEYS_MAX: usize = 8;
 
 /// A federated trust domain.
 #[derive(Debug, Clone, PartialEq)]
@@ -45,7 +53,41 @@ pub struct FederatedTrustDomain {
     trust_domain: TrustDomain,
     record: FederatedDomain,
     endpoint: Option<BundleEndpoint>,
-    bundle: Option<Arc<Bundle>>,
+    bundle: Option<FederatedBundle>,
+}
+
+/// A partner's bundle as stored, and the part of it that workloads receive.
+#[derive(Debug, Clone, PartialEq)]
+struct FederatedBundle {
+    stored: Arc<Bundle>,
+    served: Arc<Bundle>,
+    unportable_keys: Vec<String>,
+}
+
+impl From<Bundle> for FederatedBundle {
+    fn from(bundle: Bundle) -> Self {
+        let mut served = bundle.clone();
+        let removed = served.remove_unportable_keys();
+        let stored = Arc::new(bundle);
+        let reported = removed.iter().take(REPORTED_KEYS_MAX);
+        Self {
+            served: match removed.is_empty() {
+                true => Arc::clone(&stored),
+                false => Arc::new(served),
+            },
+            stored,
+            unportable_keys: reported.map(ToString::to_string).collect(),
+        }
+    }
+}
+
+/// Truncates a report of skipped keys to what the state stores.
+#[must_use]
+pub fn limit_skipped_keys(skipped_keys: &[String]) -> Vec<String> {
+    let reported = skipped_keys.iter().take(REPORTED_KEYS_MAX);
+    reported
+        .map(|key| key.chars().take(PROBLEM_MAX).collect())
+        .collect()
 }
 
 impl FederatedTrustDomain {
@@ -82,10 +124,28 @@ impl FederatedTrustDomain {
         self.endpoint.as_ref()
     }
 
-    /// Returns the latest bundle, if there is one yet.
+    /// Returns the latest bundle as workloads receive it, if there is one yet.
     #[must_use]
-    pub const fn bundle(&self) -> Option<&Arc<Bundle>> {
-        self.bundle.as_ref()
+    pub fn bundle(&self) -> Option<&Arc<Bundle>> {
+        self.bundle.as_ref().map(|bundle| &bundle.served)
+    }
+
+    /// Returns the latest bundle, including the keys that workloads do not receive.
+    #[must_use]
+    pub fn stored_bundle(&self) -> Option<&Arc<Bundle>> {
+        self.bundle.as_ref().map(|bundle| &bundle.stored)
+    }
+
+    /// Describes the partner's keys that workloads do not receive, each with the reason.
+    pub fn dropped_keys(&self) -> impl Iterator<Item = &String> {
+        let unportable = self.bundle.iter().flat_map(|one| &one.unportable_keys);
+        self.record.skipped_keys.iter().chain(unportable)
+    }
+
+    /// Returns true if the stored bundle has a sequence number, and `offered` has a lower one or none.
+    #[must_use]
+    pub fn supersedes(&self, offered: &Bundle) -> bool {
+        offered.sequence < self.bundle().and_then(|bundle| bundle.sequence)
     }
 
     /// Returns the full stored record.
@@ -109,6 +169,7 @@ pub(super) struct FederatedDomains {
     by_name: BTreeMap<TrustDomain, FederatedTrustDomain>,
     /// When an operator ended each former federation.
     ended: BTreeMap<TrustDomain, Timestamp>,
+    pub(super) pollers: BundlePollers,
 }
 
 impl FederatedDomains {
@@ -122,6 +183,11 @@ impl FederatedDomains {
             at_ms: at.unix_millis(),
         });
         ended.collect()
+    }
+
+    /// Returns `None` while nothing is recorded, which keeps the snapshots of older formats unchanged.
+    pub(super) fn pollers_record(&self) -> Option<BundlePollers> {
+        (self.pollers != BundlePollers::default()).then(|| self.pollers.clone())
     }
 
     /// Restores the federations from a snapshot, or returns `None` if they are invalid.
@@ -138,6 +204,7 @@ impl FederatedDomains {
         Some(Self {
             by_name: domains.collect::<Option<_>>()?,
             ended: ended.collect::<Option<_>>()?,
+            pollers: snapshot.bundle_pollers.clone().unwrap_or_default(),
         })
     }
 
@@ -212,7 +279,7 @@ impl FederatedDomains {
     }
 }
 
-fn parse_bundle(domain: &TrustDomain, document: &[u8]) -> Decision<Option<Arc<Bundle>>> {
+fn parse_bundle(domain: &TrustDomain, document: &[u8]) -> Decision<Option<FederatedBundle>> {
     if document.is_empty() {
         return Ok(None);
     }
@@ -270,13 +337,17 @@ impl State {
         // Earlier failures predate this change.
         next.record.problem.clear();
         next.record.failing_since_ms = 0;
+        // A resource keeps its initial bundle forever, and repeats it with every change to its endpoint.
+        let keeps_newer = !body.managed_by.is_empty() && self.format_version() >= FORMAT_GUARDS;
+        let bundle = bundle.filter(|bundle| !(keeps_newer && next.supersedes(&bundle.stored)));
         if bundle.is_some() && next.record.bundle != body.bundle {
             next.bundle = bundle;
+            next.record.skipped_keys.clear();
             next.record.bundle.clone_from(&body.bundle);
             next.record.bundle_changed_at_ms = context.now.unix_millis();
             context.emit(Event::FederatedBundleChanged(domain.clone()));
         }
-        let leaf = federation_leaf(context, action, &next, &[]);
+        let leaf = federation_leaf(context, self.format_version(), action, &next, &[]);
         self.federation.ended.remove(&domain);
         self.federation.by_name.insert(domain, next);
         self.append_leaf(context, leaf);
@@ -364,11 +435,17 @@ impl State {
         record.problem.clear();
         record.failing_since_ms = 0;
         record.fetched_at_ms = context.now.unix_millis();
+        let has_guards = self.format_version() >= FORMAT_GUARDS;
+        if has_guards {
+            record.skipped_keys = limit_skipped_keys(&body.skipped_keys);
+        }
         if let Some(bundle) = parse_bundle(&domain, &body.bundle)?
             && record.bundle != body.bundle
         {
-            let freshness = BundleFreshness::compare(known.bundle().map(Arc::as_ref), &bundle);
-            if freshness == BundleFreshness::Older {
+            let stored = known.stored_bundle().map(Arc::as_ref);
+            let freshness = BundleFreshness::compare(stored, &bundle.stored);
+            // The proposer gives an unnumbered bundle the stored number, so one without a number lost a race.
+            if freshness == BundleFreshness::Older || has_guards && known.supersedes(&bundle.stored) {
                 return Err(overtaken("a newer bundle is known"));
             }
             let size = body.bundle.len();
@@ -377,7 +454,8 @@ impl State {
             record.bundle_changed_at_ms = context.now.unix_millis();
             next.bundle = Some(bundle);
             context.emit(Event::FederatedBundleChanged(domain.clone()));
-            let leaf = federation_leaf(context, "federation.refresh", &next, &body.redirects);
+            let (format, action) = (self.format_version(), "federation.refresh");
+            let leaf = federation_leaf(context, format, action, &next, &body.redirects);
             self.append_leaf(context, leaf);
         }
         self.federation.by_name.insert(domain, next);
@@ -387,6 +465,7 @@ impl State {
 
 fn federation_leaf(
     context: &ApplyContext<'_>,
+    format: u32,
     action: &str,
     domain: &FederatedTrustDomain,
     redirects: &[String],
@@ -402,6 +481,10 @@ fn federation_leaf(
             document => Sha256::digest(document).to_vec(),
         },
         redirects: redirects.to_vec(),
+        authority_hashes: match &domain.bundle {
+            Some(bundle) if format >= super::format::FORMAT_GUARDS => authority_hashes(bundle),
+            _ => Vec::new(),
+        },
     };
     Leaf {
         federation: Some(change),
@@ -428,11 +511,14 @@ impl State {
         self.federated_domain(domain)?.bundle()
     }
 
-    /// Returns the stored bundle document, which is cheaper than serializing the bundle for each agent.
+    /// Returns the bundle document for agents. It is usually the stored one, which saves serializing it for each agent.
     #[must_use]
     pub fn federated_bundle_document(&self, domain: &TrustDomain) -> Vec<u8> {
         let known = self.federated_domain(domain);
-        known.map_or_else(Vec::new, |known| known.record.bundle.clone())
+        known.map_or_else(Vec::new, |known| match &known.bundle {
+            Some(bundle) if !bundle.unportable_keys.is_empty() => bundle.served.to_document(),
+            _ => known.record.bundle.clone(),
+        })
     }
 
     /// Returns the revision that a fetch is based on: the last operator change to this federation or to the one that

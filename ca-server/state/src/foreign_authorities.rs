@@ -3,6 +3,8 @@
 //! Workloads trust them, but the cluster itself does not. A revoked one cannot be added again, even from a bundle that
 //! still contains it, and none outlives its certificate or key. The bundles of other trust domains are in `federation`.
 
+mod commands;
+
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};

@@ -4,6 +4,8 @@
 //! so servers of two builds decide alike while a cluster is upgraded.
 //! Not here: raising it (`format_upgrade`), and knowing what every server understands (`cluster::format`).
 
+use mintmark_proto::mintmark::state::v1::{Authority, Server};
+
 /// The format of the first release.
 pub const FORMAT_FIRST: u32 = 1;
 
@@ -40,3 +42,37 @@ pub const FORMAT_COMPACT_AUDIT_LOG: u32 = 6;
 /// From this format on `apply()` enforces the privilege model: limited principals, approvals that are counted when they are used,
 /// and join tokens that can be revoked.
 pub const FORMAT_GUARDS: u32 = 7;
+
+/// Returns the first format that has every field set in these authorities.
+pub(super) fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {
+    let format = |one: &Authority| {
+        let taint = (
+            one.tainted_sequence,
+            one.tainted_at_ms,
+            one.taint_spread_seconds,
+        );
+        if !one.imported_from.is_empty() {
+            FORMAT_GUARDS
+        } else if one.foreign || one.last_pod_svid_not_after_ms != 0 {
+            FORMAT_WITHDRAWALS
+        } else if !one.upstream_chain.is_empty() || taint != (0, 0, 0) {
+            FORMAT_EPOCHS
+        } else {
+            FORMAT_FIRST
+        }
+    };
+    authorities
+        .into_iter()
+        .map(format)
+        .max()
+        .unwrap_or(FORMAT_FIRST)
+}
+
+/// Returns the first format that has every field set in this server's record.
+pub(super) fn server_format(server: Option<&Server>) -> u32 {
+    match server {
+        Some(server) if server.non_voter => FORMAT_NON_VOTERS,
+        Some(server) if server.compromised => FORMAT_AUTHORITY_REPLACEMENT,
+        _ => FORMAT_FIRST,
+    }
+}

@@ -4,10 +4,14 @@
 //! Always holds: it only rises.
 //! Not here: what each format adds (`format`).
 
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RaiseFormat};
 
 use super::State;
+use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use super::format::{FORMAT_FIRST, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
@@ -55,5 +59,55 @@ impl State {
             leaf_with_subject(context, "cluster.format", subject),
         );
         Ok(CommandResult::default())
+    }
+}
+
+impl ReplicatedCommand for RaiseFormat {
+    fn rules(&self) -> Rules<'_> {
+        // `ca_server::cluster::format` checks that every server understands the new format.
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "cluster.format", format!("format/{}", self.format))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.raise_format(context, self)
+    }
+}
+
+impl ReviewedCommand for RaiseFormat {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(vec![format!(
+            "finish the upgrade to format {}: older servers cannot run any more",
+            self.format
+        )])
     }
 }

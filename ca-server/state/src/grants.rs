@@ -4,6 +4,8 @@
 //! last admin grant, so an operator cannot lock everyone out. Roles are enforced in `rights`, and sign-ins are recorded
 //! in `operators`.
 
+mod commands;
+
 use std::collections::BTreeMap;
 
 use mintmark_identity::clock::Timestamp;

@@ -6,13 +6,16 @@
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{ChangeIncident, CommandResult, OpenIncident};
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty, IncidentNote, Incidents};
 
 use super::State;
+use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use super::audit::actor_text;
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -260,5 +263,49 @@ impl State {
                 ))
             })
         })
+    }
+}
+
+impl ReplicatedCommand for OpenIncident {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "incident.open", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.open_incident(context, self)
+    }
+}
+
+impl ReplicatedCommand for ChangeIncident {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "incident.change",
+            incident_leaf_subject(self.number),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_incident(context, self)
     }
 }

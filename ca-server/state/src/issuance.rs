@@ -8,6 +8,8 @@
 //! are decided one after the other, so two in one batch see each other.
 //! Not here: building and signing what was accepted.
 
+mod commands;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_identity::clock::Timestamp;
@@ -22,6 +24,7 @@ use mintmark_proto::mintmark::raft::v1::intent::{
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Intent, IssueBatch, ItemResult, Refusal};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 
+pub use self::commands::intent_format;
 use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
 use super::authorities::millis;

@@ -1,13 +1,13 @@
-//! Join tokens: each for exactly one key.
+//! Creates, consumes and expires join tokens. `revocation` revokes them.
 //!
-//! Responsible for: making tokens, binding them to the key that consumes them,
-//! and ending them.
-//! Always holds: only the SHA-256 of a token is known here; the key that
-//! consumed a token never changes; a token ends when its agent is banned or evicted, and an
-//! unused one also when the role of the operator who made it no longer covers its alias.
-//! Not here: what a token looks like, and who may ask for one.
+//! The state holds only a token's SHA-256, and a consumed token stays bound to one key. A token expires when its agent is
+//! banned or evicted. An unused one also stops working when its creator's role no longer covers its alias.
+
+mod commands;
+mod revocation;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
@@ -55,6 +55,13 @@ impl JoinTokens {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &JoinToken> {
         self.by_hash.values()
+    }
+
+    /// Iterates over the tokens whose hashes are greater than `after`, ordered by hash.
+    fn iter_after(&self, after: Option<&[u8; 32]>) -> impl Iterator<Item = &JoinToken> + use<'_> {
+        let from = after.map_or(Bound::Unbounded, |hash| Bound::Excluded(*hash));
+        let tokens = self.by_hash.range((from, Bound::Unbounded));
+        tokens.map(|(_, token)| token)
     }
 
     /// Tokens that nobody has used, the nearest end first.
@@ -305,9 +312,18 @@ impl State {
         Ok(token)
     }
 
-    /// Whether a token is for a server: it then has the servers' ID as alias,
-    /// and no agent can use it.
-    pub(super) fn is_server_token(&self, token: &JoinToken) -> bool {
+    /// Iterates over the join tokens whose hashes are greater than `after`, ordered by hash. Expired tokens remain until
+    /// they are pruned.
+    pub fn join_tokens_after(
+        &self,
+        after: Option<&[u8; 32]>,
+    ) -> impl Iterator<Item = &JoinToken> + use<'_> {
+        self.tokens.iter_after(after)
+    }
+
+    /// Returns true if the token admits a server. Its alias is then the servers' ID, and no agent can use it.
+    #[must_use]
+    pub fn is_server_token(&self, token: &JoinToken) -> bool {
         SpiffeId::parse(&token.alias_spiffe_id).is_ok_and(|id| id.is_server())
     }
 
@@ -327,12 +343,12 @@ impl State {
         (first_use && !alias.is_empty()).then(|| alias_entry(agent, &alias, &hash))
     }
 
-    /// Deletes the entries that alias this agent alone, as SPIRE does when a
-    /// join-token agent is evicted: those that ask for its ID and nothing else.
+    /// Deletes the entries that alias only this agent, as SPIRE does when a join token agent is evicted.
     pub(super) fn delete_token_aliases(
         &mut self,
         context: &mut ApplyContext<'_>,
         agent: &SpiffeId,
+        reason: &str,
     ) {
         if join_token_hash(agent).is_none() {
             return;
@@ -346,7 +362,7 @@ impl State {
         let aliases = self.entries.with_selector(&own).filter(is_alias);
         let ids: Vec<EntryId> = aliases.map(|entry| entry.id.clone()).collect();
         for id in ids {
-            self.delete_entry(context, id.as_str(), "agent.evict");
+            self.delete_entry(context, id.as_str(), reason);
         }
     }
 }

@@ -10,6 +10,7 @@
 
 mod acknowledgements;
 mod affected_agents;
+mod after_restore;
 mod agents;
 mod api_keys;
 mod apply_context;
@@ -18,12 +19,14 @@ mod audit;
 mod authorities;
 mod authority_lifetime;
 mod authorization;
+mod bundle_pollers;
 mod bundles;
 mod change_log;
 mod checkpoint;
 mod command;
 mod data_key;
 mod delegations;
+mod denials;
 mod detection;
 mod entries;
 mod entry_delta;
@@ -46,9 +49,11 @@ mod lost_authorities;
 mod multimap;
 mod node_names;
 mod operators;
+mod partner_authorities;
 mod pending_agents;
 mod pods;
 mod precheck;
+mod pruning;
 mod refusals;
 mod replacement;
 mod replacement_progress;
@@ -87,20 +92,25 @@ use sha2::{Digest as _, Sha256};
 
 pub use acknowledgements::missing_acknowledgements;
 pub use affected_agents::{AffectedAgents, Urgency};
+pub use after_restore::{AfterRestore, Withdrawal};
 pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_OFFLINE_MAX};
 pub use api_keys::{API_KEYS_MAX, api_key_selector};
 pub use apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 pub use approvals::{
     ACTION_BYTES_MAX, APPROVAL_DELAY_RANGE, APPROVALS_MAX, AUTHENTICATORS_MAX,
-    AUTHENTICATORS_PER_OPERATOR_MAX, CommandClass, EMERGENCY_CONFIRMATION_TIMEOUT,
-    OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_REQUESTER_MAX, POLICY_BYTES_MAX, REQUEST_TTL,
-    command_class, decode_action, encode_action,
+    AUTHENTICATORS_PER_OPERATOR_MAX, EMERGENCY_CONFIRMATION_TIMEOUT, OPEN_REQUESTS_MAX,
+    OPEN_REQUESTS_PER_REQUESTER_MAX, POLICY_BYTES_MAX, REQUEST_TTL, decode_action, describe_action,
+    describe_rule, encode_action,
 };
 pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
 pub use authorities::authority_kind_name;
 pub use authority_lifetime::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
 pub use authorization::ENTRY_DEPTH_MAX;
-pub use command::{COMMAND_VERSION, is_known_command};
+pub use bundle_pollers::BUNDLE_POLLERS_MAX;
+pub use command::{
+    COMMAND_VERSION, Needs, accepts_admin_svid, after_restore, command_name, every_command,
+    is_known_command, min_format, required_permission,
+};
 pub use data_key::{DataKeyStep, RESEALED_RECORDS_MAX};
 pub use delegations::{DELEGATED_TOKEN_TTL_MAX, DELEGATIONS_PER_PERSON_MAX};
 pub use detection::{FINDINGS_MAX, LOCKOUT_DURATION, LOCKOUTS_MAX};
@@ -110,7 +120,9 @@ pub use epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
 pub use event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
 pub use evictions::EVICTIONS_MAX;
 pub use explain::NearMatch;
-pub use federation::{FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain};
+pub use federation::{
+    FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys,
+};
 pub use foreign_authorities::FOREIGN_AUTHORITIES_MAX;
 pub use format::{
     FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
@@ -119,13 +131,14 @@ pub use format::{
 };
 pub use grants::GRANTS_MAX;
 pub use incidents::{INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty};
-pub use issuance::INTENT_BATCH_MAX;
+pub use issuance::{INTENT_BATCH_MAX, intent_format};
 pub use join_tokens::{
     AGENT_ID_SELECTOR, JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
 };
 pub use jwt_keys::JWT_KEY_LEAD_TIME;
 pub use node_names::{NAMESAKES_MAX, NodeNameConflict};
 pub use operators::OPERATORS_MAX;
+pub use partner_authorities::with_authorities_among;
 pub use pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use pods::ScheduledPod;
 pub use refusals::{newer_format_needed_message, refusal_code};
@@ -135,6 +148,7 @@ pub use rights::TRIAL_ENTRY_TTL_MAX;
 pub use secrets::SECRETS_MAX;
 pub use servers::{SERVERS_MAX, is_valid_name_or_address};
 pub use sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
+pub use settings::{RETENTION_FOREVER, to_key_values};
 pub use snapshot::SnapshotError;
 pub use token_exchanges::{
     EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
@@ -146,6 +160,7 @@ pub use witnesses::{
 
 use apply_context::ApplyContext;
 use change_log::ChangeLog;
+use command::described;
 use event::History;
 use refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
@@ -320,18 +335,18 @@ impl State {
         };
         let decided = remembered.and_then(|key| {
             context.approval = self.find_approval(context, body)?;
-            self.check_actor(context, body)?;
+            self.check_rules(context, body)?;
             self.check_policy_was_evaluated(context, body)?;
             Ok(key)
         });
         let (key, decided) = match decided {
-            Ok(key) => (key, self.dispatch(context, body)),
+            Ok(key) => (key, described(body).apply(self, context)),
             Err(refused) => (None, Err(refused)),
         };
         let result = decided.unwrap_or_else(|refused| {
             // Before there is a cluster there is no log that could show it.
             if self.cluster.is_some() {
-                let leaf = command::refused_command_leaf(context, body);
+                let leaf = described(body).audit_event(context);
                 self.append_denial(context, leaf, &refused);
             }
             refused.into_command_result()

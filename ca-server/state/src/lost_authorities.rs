@@ -8,15 +8,18 @@
 //! `ca_server::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Rebirth};
 
 use super::State;
+use super::after_restore::AfterRestore;
 use super::agents::RESUME_OFFLINE_MAX;
-use super::apply_context::ApplyContext;
+use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::authorities::{check_new_authority, is_in_bundle};
 use super::bundles::check_bundle_authority;
-use super::format::FORMAT_WITHDRAWALS;
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use super::format::{FORMAT_WITHDRAWALS, authorities_format};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of authorities per command. A bundle has only a few of each kind.
@@ -122,5 +125,26 @@ impl State {
             && !self.authorities.iter().any(is_same)
             && check_new_authority(candidate).is_ok()
             && check_bundle_authority(candidate).is_ok()
+    }
+}
+
+impl ReplicatedCommand for AdoptAuthorities {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS.max(authorities_format(&self.authorities)),
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let first = self.authorities.first().map_or("", |one| &one.id);
+        leaf_with_subject(context, "authority.adopt", first.to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.adopt_authorities(context, self)
     }
 }

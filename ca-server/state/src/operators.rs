@@ -3,6 +3,8 @@
 //! Signing in requires a matching grant and is refused while the operator is suspended. A suspension lasts until an
 //! admin lifts it. `ca-server` authenticates sign-ins, and `rights` enforces roles.
 
+mod commands;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -4,6 +4,8 @@
 //! completes it. It takes no steps itself but makes them due in `rotation`; `replacement_progress` reports its
 //! progress.
 
+mod commands;
+
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;

@@ -3,10 +3,14 @@
 //! The hash is in the leaf's subject, so the leaf alone is enough for that. The log does not vouch for a report's
 //! contents.
 
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordReport};
 
 use super::State;
+use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::format::FORMAT_WITHDRAWALS;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -36,4 +40,24 @@ impl State {
 #[must_use]
 pub fn report_leaf_subject(report: &RecordReport) -> String {
     format!("report/{}/{}", report.kind, hex::encode(&report.sha256))
+}
+
+impl ReplicatedCommand for RecordReport {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Read),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "report.create", report_leaf_subject(self))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_report(context, self)
+    }
 }

@@ -15,7 +15,6 @@ use mintmark_identity::permitted_scopes::{PermittedScopes, ScopedRoles};
 use mintmark_identity::role::{Permission, ScopedRole};
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor::Kind};
 
 use super::State;
@@ -98,60 +97,6 @@ impl State {
             |_| ScopedRoles::default(),
             |id| self.roles_by_svid(&id, key.as_ref(), now),
         )
-    }
-
-    /// Checks that the roles allow this kind of command at all. The entries in a command are checked individually
-    /// later.
-    pub(super) fn check_roles(roles: &ScopedRoles, body: &Body) -> Decision<()> {
-        let (act, anywhere) = match body {
-            Body::CreateEntries(_) | Body::CreateDelegation(_) => {
-                (Permission::RegisterTemporarily, true)
-            }
-            Body::UpdateEntries(_) | Body::CreateJoinToken(_) => (Permission::Register, true),
-            Body::DeleteEntries(_) | Body::DeleteSecret(_) => (Permission::Unregister, true),
-            Body::CreateSecret(_) | Body::UpdateSecret(_) => (Permission::Register, true),
-            Body::ChangeSecretAccess(body) if body.allow => (Permission::Register, true),
-            Body::ChangeSecretAccess(_) => (Permission::Unregister, true),
-            Body::BanAgent(_) | Body::EvictAgent(_) | Body::EndGrant(_) => {
-                (Permission::RevokeAccess, false)
-            }
-            Body::SetOperatorState(body) if body.suspended => (Permission::RevokeAccess, false),
-            Body::RevokeApiKey(_)
-            | Body::RemoveTokenIssuer(_)
-            | Body::RemoveFederation(_)
-            | Body::OpenIncident(_)
-            | Body::ChangeIncident(_) => (Permission::RevokeAccess, false),
-            Body::RecordReport(_) | Body::EndDelegation(_) => (Permission::Read, true),
-            Body::SetOperatorState(_)
-            | Body::PutGrant(_)
-            | Body::ConfirmGrant(_)
-            | Body::IssueBatch(_)
-            | Body::CreateApiKey(_)
-            | Body::RotateApiKey(_)
-            | Body::EraseOperatorName(_)
-            | Body::PutTokenIssuer(_)
-            | Body::PutFederation(_)
-            | Body::AppendAuthorities(_)
-            | Body::ChangeApprovalRule(_)
-            | Body::ChangePolicy(_) => (Permission::GrantPrivileges, false),
-            Body::ApproveAction(_) | Body::AddAuthenticator(_) => (Permission::Approve, false),
-            // Ownership is checked against the request or the authenticator.
-            Body::OpenRequest(_) | Body::DenyAction(_) | Body::WithdrawAuthenticator(_) => {
-                (Permission::Read, true)
-            }
-            _ => {
-                return Err(CommandRefusal::new(
-                    Refusal::OutOfRole,
-                    "no role allows this",
-                ));
-            }
-        };
-        let reach = roles.scopes_for(act);
-        if reach.is_everywhere() || (anywhere && !reach.is_nowhere()) {
-            return Ok(());
-        }
-        let detail = "the caller has no role that allows this";
-        Err(CommandRefusal::new(Refusal::OutOfRole, detail))
     }
 
     /// Rejects an identity that is reserved for operators. Only entries that predate the reservation can have one.

@@ -5,6 +5,8 @@
 //! same name inherits nothing. Each secret has one value, which cannot be substituted by another. `mintmark_vault`
 //! encrypts values, and the agent attests workloads.
 
+mod commands;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_identity::clock::Timestamp;

@@ -7,6 +7,8 @@
 //! then its vote may be needed to let it go.
 //! Not here: Raft membership, which the consensus layer keeps.
 
+mod commands;
+
 use std::collections::BTreeMap;
 
 use mintmark_identity::clock::Timestamp;
@@ -256,6 +258,9 @@ impl State {
         server.leaving = true;
         server.issuing = false;
         server.compromised = body.compromised;
+        if body.compromised {
+            self.record_authority_compromise(context.now);
+        }
         // Its token would admit the same key again.
         self.tokens
             .expire_consumed_by(&format!("server/{id}"), context.now);
@@ -280,6 +285,9 @@ impl State {
             let known = self.wrapped_data_key(id).map_or(0, |key| key.version);
             self.vault.exposed_data_key_version = self.vault.exposed_data_key_version.max(known);
             self.keys.may_be_exposed |= is_compromised;
+        }
+        if is_compromised {
+            self.record_authority_compromise(context.now);
         }
         if self.vault.remove_wrapped_keys(id) {
             context.emit(Event::VaultChanged);

@@ -10,15 +10,19 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::operator::{Operator, OperatorId};
+use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::intent::OperatorSubject;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, EndSession, EraseOperatorName, Intent, RecordSocketUse,
 };
 
 use super::State;
+use super::after_restore::{AfterRestore, Withdrawal};
 use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::format::FORMAT_WITHDRAWALS;
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::operators::operator_leaf_subject;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -148,5 +152,73 @@ impl State {
         for name in gone {
             self.vault.remove_record(&name);
         }
+    }
+}
+
+impl ReplicatedCommand for EndSession {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Operator(&self.id)],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::EndsWithEpoch,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "operator.sign-out",
+            operator_leaf_subject(&self.id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.end_session(context, self)
+    }
+}
+
+impl ReplicatedCommand for EraseOperatorName {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::OperatorNameErasure]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "operator.erase-name",
+            operator_leaf_subject(&self.id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.erase_operator_name(context, self)
+    }
+}
+
+impl ReplicatedCommand for RecordSocketUse {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "private-socket.read", self.action.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_admin_socket_use(context, self)
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A cluster is initialised only once, and its TTLs are always consistent with each other.
 
+mod commands;
+mod key_values;
+
 use std::time::Duration;
 
 use mintmark_identity::trust_domain::TrustDomain;
@@ -14,6 +17,7 @@ use mintmark_proto::mintmark::state::v1::{
 };
 use mintmark_tlog::note::NoteVerifier;
 
+pub use self::key_values::{RETENTION_FOREVER, to_key_values};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::authorities::Authorities;

@@ -4,6 +4,8 @@
 //! a restore, any token that may have been exchanged in the lost period is rejected. `ca-server` verifies tokens, and
 //! the rules for entries are in `mintmark_identity::token_issuer`.
 
+mod commands;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -52,6 +52,7 @@ impl State {
         } else {
             return Err(CommandRefusal::no_server(id));
         }
+        self.record_authority_compromise(context.now);
         let leaf = leaf_with_subject(context, "server.compromise", format!("server/{id}"));
         self.append_leaf(context, leaf);
         context.emit(Event::ServersChanged);

@@ -4,13 +4,16 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, PutVaultRecord, Refusal, WrapDataKey};
 use mintmark_proto::mintmark::state::v1::{VaultRecord, WrappedDataKey};
 
 use super::State;
+use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use super::event::Event;
-use super::format::FORMAT_AUTHORITY_REPLACEMENT;
+use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum length of a record's name.
@@ -181,4 +184,46 @@ pub(super) fn check_wrapped_key(key: &WrappedDataKey) -> Decision<()> {
         ));
     }
     Ok(())
+}
+
+impl ReplicatedCommand for WrapDataKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let id = self.key.as_ref().map_or(0, |key| key.node_id);
+        leaf_with_subject(context, "vault.wrap", format!("server/{id}"))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.wrap_data_key(context, self)
+    }
+}
+
+impl ReplicatedCommand for PutVaultRecord {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let name = self.record.as_ref().map_or("", |record| &record.name);
+        leaf_with_subject(context, "vault.put", name.to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.put_vault_record(context, self)
+    }
 }

@@ -4,6 +4,8 @@
 //! Command time determines whether the quorum is missing, so all replicas agree. `mintmark_audit::witnesses` contacts
 //! the witnesses.
 
+mod commands;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! `mintmark governance`: enables operator roles and configures approvals.
 
-use ca_server::request::action_description::describe_rule;
+use ca_server::state::describe_rule;
 use clap::{Args, Subcommand};
 use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_identity::role::OperatorRole;

@@ -10,9 +10,9 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use ca_server::code;
-use ca_server::request::action_description::describe_action;
+use ca_server::state::describe_action;
 use clap::{Args, Subcommand};
-use mintmark_identity::approval::{ActionStatement, RequestId, short_action_code, sign_approval};
+use mintmark_identity::approval::{ActionStatement, RequestId, sign_approval};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::role::OperatorRole;
@@ -329,13 +329,14 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
     let request = found.request.unwrap_or_default();
     let cluster = found.context.unwrap_or_default();
     let action = words(&request)?;
-    let action_sha256 = statement(&request, &cluster)?.sha256();
     if args.authenticator || found.demands_authenticators {
-        return approve_in_browser(&found.page, &request, &action_sha256, args, context).await;
+        return approve_in_browser(&found.page, &request, &action, args, context).await;
     }
+    let action_sha256 = statement(&request, &cluster)?.sha256();
     if !args.yes {
         let requester = requester::describe_requester(&request, context).await;
-        print_note(&question(&requester, &request, &action));
+        let summary = summary(&requester, &request, &action);
+        print_note(&format!("{summary}\n\nDo you approve it? [y/N]"));
         check_consent()?;
     }
     let mut answer = send_approval(&request.id, &action_sha256, context).await;
@@ -362,16 +363,17 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
 async fn approve_in_browser(
     page: &str,
     request: &ActionRequest,
-    action_sha256: &[u8; 32],
+    action: &[String],
     args: &ApproveArgs,
     context: &Context,
 ) -> Result<(), Failure> {
     if page.is_empty() {
         return Err(no_signing_page_error());
     }
-    let code = short_action_code(action_sha256);
+    let requester = requester::describe_requester(request, context).await;
+    let summary = summary(&requester, request, action);
     print_note(&format!(
-        "Approve it on the page below, with your authenticator. The page has to show the code {code}."
+        "{summary}\n\nTo approve it, use your authenticator on the page below."
     ));
     open_or_print_url(&format!("{page}/approve/{}", request.id), !args.no_browser);
     let own = signed_in_identity(context)?.svid.spiffe_id().to_string();
@@ -412,10 +414,11 @@ fn statement<'a>(
         reason: &request.reason,
         expires_at: Timestamp::from_unix_millis(request.expires_at_ms),
         action: &request.action,
+        changes: &request.changes,
     })
 }
 
-fn question(requester: &str, request: &ActionRequest, action: &[String]) -> String {
+fn summary(requester: &str, request: &ActionRequest, action: &[String]) -> String {
     let reason = match request.reason.as_str() {
         "" => "no reason given".to_owned(),
         reason => format!("reason: {}", to_one_line(reason)),
@@ -425,7 +428,7 @@ fn question(requester: &str, request: &ActionRequest, action: &[String]) -> Stri
         _ => "did this without approval, and asks you to confirm it",
     };
     format!(
-        "{requester} {what}:\n\n  {}\n\n{reason}\n\nDo you approve it? [y/N]",
+        "{requester} {what}:\n\n  {}\n\n{reason}",
         action.join("\n  ")
     )
 }

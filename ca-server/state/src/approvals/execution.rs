@@ -22,7 +22,7 @@ use prost::Message as _;
 
 use super::super::State;
 use super::super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, UsedApproval};
-use super::super::command::refused_command_leaf;
+use super::super::command::described;
 use super::super::refusals::{CommandRefusal, Decision, to_stored_result};
 use super::{decode_action, end};
 
@@ -101,9 +101,9 @@ impl State {
                 request: *id,
                 is_used_up: true,
             });
-            let decided = state.dispatch(context, action);
+            let decided = described(action).apply(state, context);
             decided.unwrap_or_else(|refused| {
-                let leaf = refused_command_leaf(context, action);
+                let leaf = described(action).audit_event(context);
                 state.append_denial(context, leaf, &refused);
                 refused.into_command_result()
             })

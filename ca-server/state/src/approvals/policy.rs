@@ -8,9 +8,7 @@
 
 use std::cell::OnceCell;
 
-use mintmark_identity::approval::RequestId;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::Grant;
 use mintmark_identity::permitted_scopes::ScopedRoles;
 use mintmark_proto::mintmark::approval::v1::Policy;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -21,11 +19,9 @@ use mintmark_proto::mintmark::raft::v1::{Actor, ChangePolicy, CommandResult};
 use super::super::State;
 use super::super::apply_context::{ApplyContext, leaf_with_subject};
 use super::super::audit::{DECISION_ACCEPTED, actor_text};
-use super::super::command::refused_command_leaf;
+use super::super::command::{described, reviewed};
 use super::super::format::FORMAT_WITHDRAWALS;
-use super::super::grants::grant_leaf;
 use super::super::refusals::{CommandRefusal, Decision};
-use super::{CommandClass, command_class, decode_action};
 
 /// Maximum size of a policy in bytes. It must fit into an approval request.
 pub const POLICY_BYTES_MAX: usize = 24 * 1024;
@@ -79,31 +75,12 @@ impl State {
     #[must_use]
     pub fn is_subject_to_policy(&self, actor: &Actor, body: &Body) -> bool {
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
-        is_remote && !self.approvals.policy.text.is_empty() && self.grants_anything(body)
+        is_remote && !self.approvals.policy.text.is_empty() && self.is_governed_by_policy(body)
     }
 
-    /// Returns true if a command grants any kind of access.
-    pub(super) fn grants_anything(&self, body: &Body) -> bool {
-        match body {
-            Body::OpenRequest(request) => {
-                let is_known = |id: RequestId| self.approvals.requests.contains_key(&id);
-                !request.id.parse().is_ok_and(is_known)
-                    && decode_action(&request.action).is_some_and(|one| self.grants_anything(&one))
-            }
-            Body::TaintAuthority(_)
-            | Body::RevokeAuthority(_)
-            | Body::ReplaceAuthorities(_)
-            | Body::ControlReplacement(_)
-            | Body::RemoveServer(_)
-            | Body::ChangePolicy(_) => false,
-            Body::SetOperatorState(_) | Body::PutGrant(_) | Body::IssueBatch(_) => {
-                self.is_critical(body)
-            }
-            body => matches!(
-                command_class(body),
-                CommandClass::Critical | CommandClass::CriticalIfPrivileged
-            ),
-        }
+    /// Returns true if a site policy applies to this command when a remote actor sends it.
+    pub(super) fn is_governed_by_policy(&self, body: &Body) -> bool {
+        reviewed(body).is_some_and(|command| command.is_governed_by_policy(self))
     }
 
     /// Predicts the audit leaves of a command, as far as possible without applying it. They are the input to the
@@ -122,33 +99,10 @@ impl State {
             leaves: Vec::new(),
             events: Vec::new(),
         };
-        let mut leaves = match body {
-            Body::CreateEntries(body) => {
-                let entries = body.entries.iter();
-                let leaf = |entry| self.entry_change_leaf(&context, "entry.create", entry);
-                entries.map(leaf).collect()
-            }
-            Body::UpdateEntries(body) => {
-                let entries = body.updates.iter().filter_map(|one| one.entry.as_ref());
-                let leaf = |entry| self.entry_change_leaf(&context, "entry.update", entry);
-                entries.map(leaf).collect()
-            }
-            Body::PutGrant(body) => {
-                let grant = body.grant.as_ref();
-                let grant = grant.and_then(|one| Grant::try_from(one).ok());
-                let leaf = grant.map(|new| {
-                    let action = match self.grant(&new.id) {
-                        Some(_) => "grant.update",
-                        None => "grant.create",
-                    };
-                    grant_leaf(&context, action, &new)
-                });
-                leaf.into_iter().collect()
-            }
-            _ => Vec::new(),
-        };
+        let input = reviewed(body).map(|command| command.policy_input(self, &context));
+        let mut leaves = input.unwrap_or_default();
         if leaves.is_empty() {
-            leaves.push(refused_command_leaf(&context, body));
+            leaves.push(described(body).audit_event(&context));
         }
         for leaf in &mut leaves {
             leaf.time_ms = now.unix_millis();

@@ -21,9 +21,9 @@ use mintmark_proto::mintmark::raft::v1::{
 
 use super::super::State;
 use super::super::apply_context::ApplyContext;
+use super::super::command::{accepts_admin_svid, required_permission, reviewed};
 use super::super::format::FORMAT_WITHDRAWALS;
 use super::super::refusals::{CommandRefusal, Decision};
-use super::critical::is_allowed_in_emergency;
 use super::{EMERGENCY_CONFIRMATION_TIMEOUT, REQUEST_TTL, decode_action, end, is_person};
 
 /// Maximum size of a requested action in bytes.
@@ -35,7 +35,7 @@ pub const OPEN_REQUESTS_PER_REQUESTER_MAX: usize = 20;
 /// Maximum length of a reason in bytes.
 const REASON_MAX: usize = 256;
 /// Maximum duration of a role that is requested by an operator who cannot grant it.
-const ELEVATION_MAX: Duration = Duration::from_hours(24);
+pub(crate) const ELEVATION_MAX: Duration = Duration::from_hours(24);
 
 impl State {
     pub(in super::super) fn open_request(
@@ -164,7 +164,7 @@ impl State {
                     one.action,
                     Some(Allowed::Mint(_) | Allowed::JoinNode(_) | Allowed::RotateKey(_))
                 ),
-                action => super::super::command::is_admin_command(action),
+                action => accepts_admin_svid(action),
             };
             return match is_offered && self.is_admin(now, &actor.spiffe_id) {
                 true => Ok(false),
@@ -192,7 +192,7 @@ impl State {
                     Body::AllowOnce(_) => &token,
                     action => action,
                 };
-                Self::check_roles(&roles, action).map(|()| false)
+                required_permission(action).check(&roles).map(|()| false)
             }
             _ => Err(CommandRefusal::not_for_requester()),
         }
@@ -201,21 +201,14 @@ impl State {
     /// An emergency has no approver, so the requester must have signed in as recently as an approver would.
     fn check_emergency(&self, context: &ApplyContext<'_>, request: &ActionRequest) -> Decision<()> {
         let action = decode_action(&request.action);
-        let latest = context.now.saturating_add(ELEVATION_MAX);
-        let ends_soon = |body: &PutGrant| {
-            let grant = body
-                .grant
-                .as_ref()
-                .and_then(|one| Grant::try_from(one).ok());
-            grant.is_some_and(|grant| grant.until.is_some_and(|end| end <= latest))
-        };
         let is_forbidden = self
             .approval_rule()
             .is_none_or(|rule| rule.forbids_emergencies);
         if is_forbidden || request.by_admins_only {
             return Err(CommandRefusal::emergencies_forbidden());
         }
-        if !action.is_some_and(|action| is_allowed_in_emergency(&action, ends_soon)) {
+        let action = action.as_ref().and_then(reviewed);
+        if !action.is_some_and(|action| action.is_allowed_in_emergency(context.now)) {
             return Err(CommandRefusal::not_for_emergencies());
         }
         let operator = self.approving_person(context.actor)?;

@@ -18,6 +18,7 @@ mod authorities;
 mod checkpoints;
 mod cluster;
 mod cluster_trust;
+mod commands;
 mod compliance;
 mod delegations;
 mod dependencies;

@@ -2,7 +2,7 @@
 //!
 //! `controls.toml` refers to queries by name. Every gap that a query reports includes a remedy.
 
-use ca_server::request::action_description::describe_rule;
+use ca_server::state::describe_rule;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::Grant;
 use mintmark_identity::role::OperatorRole;

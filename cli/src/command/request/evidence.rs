@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use ca_server::request::action_description::describe_action;
+use ca_server::state::describe_action;
 use mintmark_identity::approval::{ActionStatement, RequestId, verify_approval};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::webauthn::Assertion;
@@ -40,6 +40,9 @@ struct ExportedRequest {
     expires_at_ms: i64,
     /// The encoded command.
     action: String,
+    /// The encoded before-and-after diff. Requests that were opened before format 7 have none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    changes: String,
     approvals: Vec<ExportedApproval>,
     /// Public key of the log, to be compared with the one obtained from the cluster's operators.
     log_key: String,
@@ -94,6 +97,7 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
         reason: request.reason,
         expires_at_ms: request.expires_at_ms,
         action: hex::encode(request.action),
+        changes: hex::encode(request.changes),
         approvals,
         log_key,
     };
@@ -156,6 +160,7 @@ impl ExportedRequest {
             return Err("it names another key of the log".to_owned());
         }
         let (cluster_id, action) = (decode_hex(&self.cluster_id)?, decode_hex(&self.action)?);
+        let changes = decode_hex(&self.changes)?;
         let request = self.request.parse::<RequestId>();
         let statement = ActionStatement {
             trust_domain: &self.trust_domain,
@@ -166,6 +171,7 @@ impl ExportedRequest {
             reason: &self.reason,
             expires_at: Timestamp::from_unix_millis(self.expires_at_ms),
             action: &action,
+            changes: &changes,
         };
         let words = describe_action(&action);
         let words = words.ok_or("this version does not know the action")?;

@@ -1,4 +1,4 @@
-//! Renders a critical action (`state::approvals`) as text, from the bytes that approvers sign.
+//! Renders a critical action as text, from the bytes that approvers sign.
 //!
 //! The text depends only on those bytes, and includes everything in them that affects the outcome. An action that this
 //! build does not know has no description, so it cannot be approved unread.
@@ -13,77 +13,24 @@ use mintmark_proto::mintmark::approval::v1::{
     ApprovalRule, ConfirmRestore, MintSvid, NewAuthenticator,
 };
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
-use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
 use mintmark_proto::mintmark::raft::v1::{
     ChangeApprovalRule, ChangeWitnesses, PutFederation, RemoveServer,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Entry, Settings};
 use sha2::{Digest as _, Sha256};
 
-use crate::cluster::settings::to_key_values;
-use crate::state::{authority_kind_name, decode_action, witness_mode_name};
+use super::decode_action;
+use crate::command::reviewed;
+use crate::{authority_kind_name, to_key_values, witness_mode_name};
 
 /// Describes an action as a summary line followed by one line per detail. Returns `None` if this build cannot interpret
 /// the bytes.
 #[must_use]
 pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
-    let only = |text: String| Some(vec![text]);
-    match decode_action(action)? {
-        Body::TaintAuthority(body) => only(format!(
-            "taint authority {}: it signs nothing more, and agents replace what it signed",
-            body.authority_id
-        )),
-        Body::RevokeAuthority(body) => only(format!(
-            "revoke authority {}: nothing that it signed is accepted any more",
-            body.authority_id
-        )),
-        Body::ReplaceAuthorities(body) => {
-            let what = kinds(body.kinds());
-            only(match body.keep_old {
-                false => format!("replace {what} with everything that they signed"),
-                true => format!("replace {what}, and let what they signed expire"),
-            })
-        }
-        Body::ControlReplacement(body) => only(match body.order() {
-            Order::Pause => "pause the replacement of authorities".to_owned(),
-            Order::Continue => "continue the replacement of authorities".to_owned(),
-            Order::Abort => "abort the replacement of authorities".to_owned(),
-            Order::Unspecified => return None,
-        }),
-        Body::RemoveServer(body) => only(remove_server(body)),
-        Body::ChangeSettings(body) => Some(settings(&body.settings?)),
-        Body::ChangeWitnesses(body) => Some(witnesses(&body)),
-        Body::ChangeApprovalRule(body) => Some(approval_rule(&body)),
-        Body::AddAuthenticator(body) => Some(new_authenticator(&body.authenticator?)),
-        Body::ChangePolicy(body) => Some(policy(&body.text)),
-        Body::RaiseFormat(body) => only(format!(
-            "finish the upgrade to format {}: older servers cannot run any more",
-            body.format
-        )),
-        Body::CreateEntries(body) => Some(entries("create entries", body.entries.iter())),
-        Body::UpdateEntries(body) => Some(entries(
-            "change entries to",
-            body.updates.iter().filter_map(|one| one.entry.as_ref()),
-        )),
-        Body::PutGrant(body) => only(grant(&Grant::try_from(&body.grant?).ok()?)),
-        Body::ConfirmGrant(body) => only(format!(
-            "let grant {} go on until {}, also if it has lapsed",
-            body.id,
-            Timestamp::from_unix_millis(body.review_by_ms)
-        )),
-        Body::SetOperatorState(body) if !body.suspended => {
-            only(format!("let the suspended operator {} back in", body.id))
-        }
-        Body::PutFederation(body) => Some(federation(&body)),
-        Body::AppendAuthorities(body) => Some(foreign_authorities(&body.authorities)),
-        Body::PutTokenIssuer(body) => Some(token_issuer(&body.issuer?, body.replace)),
-        Body::AllowOnce(body) => allowed(body.action?),
-        _ => None,
-    }
+    reviewed(&decode_action(action)?)?.approver_text()
 }
 
-fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
+pub(crate) fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
     let mut lines = vec![match &body.rule {
         None => "stop asking for approvals: one person can do everything again".to_owned(),
         Some(rule) => format!(
@@ -100,7 +47,7 @@ fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
     lines
 }
 
-fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
+pub(crate) fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
     let key = hex::encode(Sha256::digest(&new.public_key));
     vec![
         format!(
@@ -111,7 +58,7 @@ fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
     ]
 }
 
-fn policy(text: &str) -> Vec<String> {
+pub(crate) fn policy(text: &str) -> Vec<String> {
     if text.is_empty() {
         return vec!["use no policy any more: nothing is refused by rules of the site".to_owned()];
     }
@@ -142,7 +89,7 @@ fn duration(seconds: u64) -> String {
     DurationText(Duration::from_secs(seconds)).to_string()
 }
 
-fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
+pub(crate) fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
     let names: Vec<_> = kinds.map(authority_kind_name).collect();
     match names.is_empty() {
         true => "all authorities".to_owned(),
@@ -150,7 +97,7 @@ fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
     }
 }
 
-fn remove_server(body: RemoveServer) -> String {
+pub(crate) fn remove_server(body: RemoveServer) -> String {
     let RemoveServer {
         node_id,
         compromised,
@@ -163,7 +110,7 @@ fn remove_server(body: RemoveServer) -> String {
     }
 }
 
-fn settings(settings: &Settings) -> Vec<String> {
+pub(crate) fn settings(settings: &Settings) -> Vec<String> {
     let values = to_key_values(settings).into_iter();
     let values = values.filter(|(_, value)| !value.is_empty());
     let first = "change the settings of the cluster. All that are set then:".to_owned();
@@ -173,7 +120,7 @@ fn settings(settings: &Settings) -> Vec<String> {
         .collect()
 }
 
-fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
+pub(crate) fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
     let mut lines = vec!["change who cosigns the audit log:".to_owned()];
     if body.mode.is_some() {
         lines.push(format!("mode = {}", witness_mode_name(body.mode())));
@@ -188,7 +135,7 @@ fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
     lines
 }
 
-fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
+pub(crate) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
     let line = |entry: &Entry| {
         let marks = [(entry.admin, "admin"), (entry.downstream, "downstream")];
         let marks = marks.into_iter().filter(|(is_marked, _)| *is_marked);
@@ -214,7 +161,7 @@ fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<Stri
         .collect()
 }
 
-fn grant(grant: &Grant) -> String {
+pub(crate) fn grant(grant: &Grant) -> String {
     let who: Vec<_> = grant.who.iter().map(ToString::to_string).collect();
     let end = |word: &str, end: Option<Timestamp>| {
         end.map(|end| format!(", {word} {end}")).unwrap_or_default()
@@ -232,7 +179,7 @@ fn grant(grant: &Grant) -> String {
     )
 }
 
-fn federation(body: &PutFederation) -> Vec<String> {
+pub(crate) fn federation(body: &PutFederation) -> Vec<String> {
     let first = format!(
         "let workloads verify identities of trust domain {:?}, if their entry names it",
         body.trust_domain
@@ -254,7 +201,7 @@ fn federation(body: &PutFederation) -> Vec<String> {
 
 /// Identifies each authority by the hash of its certificate or key, because the creator of a certificate can choose its
 /// key identifier.
-fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
+pub(crate) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
     let first = "let workloads accept every identity that these authorities of others sign";
     let mut lines = vec![first.to_owned()];
     for authority in authorities {
@@ -269,7 +216,7 @@ fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
     lines
 }
 
-fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
+pub(crate) fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
     let instead = match replaces {
         true => ", instead of what that name stands for now",
         false => "",
@@ -303,7 +250,7 @@ fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
     lines
 }
 
-fn allowed(action: Allowed) -> Option<Vec<String>> {
+pub(crate) fn allowed(action: Allowed) -> Option<Vec<String>> {
     let only = |text: String| Some(vec![text]);
     match action {
         Allowed::Mint(mint) => Some(minted(&mint)),
@@ -400,22 +347,14 @@ fn minted(mint: &MintSvid) -> Vec<String> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use mintmark_proto::mintmark::raft::v1::command::Body;
+    use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
     use mintmark_proto::mintmark::raft::v1::{Command, PutGrant};
     use mintmark_proto::mintmark::state::v1::Role;
     use prost::Message as _;
 
     use super::*;
-    use crate::state::{CommandClass, command_class, encode_action};
-
-    /// Returns every command with empty contents.
-    fn commands() -> impl Iterator<Item = Body> {
-        (1_u32..2_048).filter_map(|field| {
-            let mut bytes = Vec::new();
-            prost::encoding::encode_varint(u64::from(field << 3 | 2), &mut bytes);
-            bytes.push(0);
-            Command::decode(bytes.as_slice()).ok()?.body
-        })
-    }
+    use crate::{encode_action, every_command};
 
     #[test]
     fn every_critical_command_can_be_explained() {
@@ -441,7 +380,7 @@ mod tests {
                 Body::AllowOnce(body)
             }
             Body::PutGrant(_) => Body::PutGrant(PutGrant {
-                grant: Some(crate::state::testing::grant(
+                grant: Some(crate::testing::grant(
                     1,
                     &["oidc:group:a"],
                     Role::Admin,
@@ -460,15 +399,16 @@ mod tests {
                     | Body::CreateJoinToken(_)
                     | Body::RotateApiKey(_)
                     | Body::IssueBatch(_)
+                    | Body::OpenRequest(_)
             )
         };
         let mut explained = 0;
-        for body in commands().filter(|body| !is_part(body)).map(filled) {
-            let class = command_class(&body);
-            let is_critical = !matches!(
-                class,
-                CommandClass::NoApprovalNeeded | CommandClass::Internal
-            );
+        for body in every_command()
+            .into_iter()
+            .filter(|body| !is_part(body))
+            .map(filled)
+        {
+            let is_critical = reviewed(&body).is_some();
             let words = describe_action(&encode_action(body.clone()));
             assert_eq!(words.is_some(), is_critical, "{body:?}");
             explained += usize::from(is_critical);

@@ -1,0 +1,78 @@
+//! What a restore does about a command that it lost.
+//!
+//! A restore must not be more permissive than the state that it replaces. Each command declares an [`AfterRestore`], and
+//! `ca_server::restore::denials` has one replay rule for each [`Withdrawal`].
+
+/// What a restore does about a command that was applied after the backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AfterRestore {
+    /// The command only grants access or records something, so losing it is safe.
+    TakesNothingAway,
+    /// What the command ends or uses up does not outlive an epoch anyway (see `begin_epoch`).
+    EndsWithEpoch,
+    /// The command can take access away, and these audit events say how.
+    Replayed(&'static [Withdrawal]),
+}
+
+macro_rules! withdrawals {
+    ($($name:ident = $action:literal,)*) => {
+        /// An audit event that can take access away.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Withdrawal {
+            $(#[doc = concat!("`", $action, "`")] $name,)*
+        }
+
+        impl Withdrawal {
+            /// Every withdrawal.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// Returns the event's audit action.
+            #[must_use]
+            pub const fn action(self) -> &'static str {
+                match self {
+                    $(Self::$name => $action,)*
+                }
+            }
+        }
+    };
+}
+
+withdrawals! {
+    AgentBan = "agent.ban",
+    AgentEviction = "agent.evict",
+    EntryDeletion = "entry.delete",
+    EntryUpdate = "entry.update",
+    AuthorityTaint = "authority.taint",
+    AuthorityRevocation = "authority.revoke",
+    GrantUpdate = "grant.update",
+    GrantEnd = "grant.end",
+    OperatorSuspension = "operator.suspend",
+    OperatorLockout = "operator.withhold",
+    OperatorNameErasure = "operator.erase-name",
+    AuthenticatorWithdrawal = "authenticator.withdraw",
+    KeyRotation = "key.rotate",
+    KeyRevocation = "key.revoke",
+    IssuerUpdate = "issuer.update",
+    IssuerRemoval = "issuer.remove",
+    ServerRemoval = "server.remove",
+    ServerCompromise = "server.compromise",
+    TrustDomainKeyReplacement = "trust-domain-key.prepare",
+    SettingsChange = "settings.change",
+    WitnessesChange = "witnesses.change",
+    ApprovalRuleChange = "approvals.change",
+    PolicyChange = "policy.change",
+    FederationUpdate = "federation.update",
+    FederationRefresh = "federation.refresh",
+    FederationRemoval = "federation.remove",
+    SecretRotation = "secret.rotate",
+    SecretDeletion = "secret.delete",
+    SecretWithdrawal = "secret.withdraw",
+}
+
+impl Withdrawal {
+    /// Returns the withdrawal that an accepted event with this action may be.
+    #[must_use]
+    pub fn of_action(action: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|one| one.action() == action)
+    }
+}

@@ -1,0 +1,145 @@
+//! Descriptions of the commands that attest, ban and evict agents, and record their acknowledgements.
+
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::acknowledge_bundle::Acknowledgement;
+use mintmark_proto::mintmark::raft::v1::{
+    AcknowledgeBundle, AttestNode, BanAgent, CommandResult, EvictAgent, RecordResume,
+};
+
+use super::attestation_leaf;
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_WITHDRAWALS};
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for AttestNode {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![
+                Sender::Server,
+                Sender::Agent(&self.agent_id),
+                Sender::Unauthenticated,
+            ],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::EndsWithEpoch,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        attestation_leaf(context, self)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.attest_node(context, self)
+    }
+}
+
+impl ReplicatedCommand for RecordResume {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![
+                Sender::Server,
+                Sender::Agent(&self.agent_id),
+                Sender::Unauthenticated,
+            ],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "agent.resume", self.agent_id.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_resume(context, self)
+    }
+}
+
+impl ReplicatedCommand for BanAgent {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::AgentBan]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "agent.ban", self.agent_id.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.ban_agent(context, self)
+    }
+}
+
+impl ReplicatedCommand for EvictAgent {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[
+                Withdrawal::AgentEviction,
+                Withdrawal::EntryDeletion,
+            ]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "agent.evict", self.agent_id.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.evict_agent(context, self)
+    }
+}
+
+impl ReplicatedCommand for AcknowledgeBundle {
+    fn rules(&self) -> Rules<'_> {
+        let senders = match self.acknowledgements.as_slice() {
+            [] => vec![Sender::Server, Sender::AnyAgent],
+            [first, rest @ ..] if rest.iter().all(|item| item.agent_id == first.agent_id) => {
+                vec![Sender::Server, Sender::Agent(&first.agent_id)]
+            }
+            _ => vec![Sender::Server],
+        };
+        let formats = self.acknowledgements.iter().map(acknowledgement_format);
+        Rules {
+            min_format: formats.max().unwrap_or(FORMAT_FIRST),
+            senders,
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "bundle.acknowledge", String::new())
+    }
+
+    fn apply(&self, state: &mut State, _: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.acknowledge_bundle(self)
+    }
+}
+
+fn acknowledgement_format(item: &Acknowledgement) -> u32 {
+    if !item.host.is_empty() {
+        FORMAT_WITHDRAWALS
+    } else if item.replaced_sequence != 0 || !item.configured_pin.is_empty() {
+        FORMAT_AUTHORITY_REPLACEMENT
+    } else {
+        FORMAT_FIRST
+    }
+}

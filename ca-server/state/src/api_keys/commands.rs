@@ -1,0 +1,102 @@
+//! Descriptions of the commands that manage API keys.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey};
+
+use super::api_key_leaf_subject;
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::FORMAT_GRANTS;
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for CreateApiKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let id = self.key.as_ref().map_or("", |key| &key.id);
+        leaf_with_subject(context, "key.create", api_key_leaf_subject(id))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.create_api_key(context, self)
+    }
+}
+
+impl ReplicatedCommand for RotateApiKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::KeyRotation]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "key.rotate", api_key_leaf_subject(&self.id))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.rotate_api_key(context, self)
+    }
+}
+
+impl ReviewedCommand for RotateApiKey {
+    fn is_critical(&self, state: &State) -> bool {
+        state.is_key_with_role(&self.id)
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // Requested through `AllowOnce`, which has the text.
+        None
+    }
+}
+
+impl ReplicatedCommand for RevokeApiKey {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::KeyRevocation]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "key.revoke", api_key_leaf_subject(&self.id))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.revoke_api_key(context, self)
+    }
+}

@@ -1,0 +1,355 @@
+//! Descriptions of the commands that request, approve and govern critical actions.
+
+use mintmark_identity::approval::RequestId;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::approval::v1::AllowOnce;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{
+    AddAuthenticator, ApproveAction, ChangeApprovalRule, ChangePolicy, CommandResult, DenyAction,
+    OpenRequest, WithdrawAuthenticator,
+};
+use prost::Message as _;
+
+use super::{
+    audit_action_and_subject, authenticator_leaf_subject, decode_action, request_leaf_subject, text,
+};
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, described};
+use crate::format::{FORMAT_GUARDS, FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
+use crate::refusals::{CommandRefusal, Decision};
+
+impl ReplicatedCommand for ChangeApprovalRule {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::ApprovalRuleChange]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "approvals.change", "approvals".to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_approval_rule(context, self)
+    }
+}
+
+impl ReviewedCommand for ChangeApprovalRule {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        let rule = state.approval_rule().copied().unwrap_or_default();
+        let mut bytes = rule.encode_to_vec();
+        bytes.extend(state.approvals.page.as_bytes());
+        Ok(bytes)
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::approval_rule(self))
+    }
+}
+
+impl ReplicatedCommand for OpenRequest {
+    fn rules(&self) -> Rules<'_> {
+        let action_format = match decode_action(&self.action) {
+            // Every release refuses these, and nested requests must not cause unbounded recursion.
+            None | Some(Body::OpenRequest(_)) => FORMAT_WITHDRAWALS,
+            Some(action) => described(&action).rules().min_format,
+        };
+        Rules {
+            min_format: action_format.max(FORMAT_WITHDRAWALS),
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Read),
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "request.open", request_leaf_subject(&self.id))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.open_request(context, self)
+    }
+}
+
+impl ReviewedCommand for OpenRequest {
+    fn is_critical(&self, _: &State) -> bool {
+        false
+    }
+
+    fn is_governed_by_policy(&self, state: &State) -> bool {
+        let is_known = |id: RequestId| state.approvals.requests.contains_key(&id);
+        !self.id.parse().is_ok_and(is_known)
+            && decode_action(&self.action).is_some_and(|one| state.is_governed_by_policy(&one))
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // A request is never the action of another request.
+        None
+    }
+}
+
+impl ReplicatedCommand for ApproveAction {
+    fn rules(&self) -> Rules<'_> {
+        let senders = match self.assertion {
+            // The authenticator identifies its owner.
+            Some(_) => vec![Sender::Server, Sender::Unauthenticated],
+            None => vec![Sender::Server],
+        };
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders,
+            permission: Needs::Everywhere(Permission::Approve),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "request.approve", request_leaf_subject(&self.id))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.approve_action(context, self)
+    }
+}
+
+impl ReplicatedCommand for DenyAction {
+    fn rules(&self) -> Rules<'_> {
+        // `deny_action` checks that the request is the caller's own, or that the caller may approve.
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Read),
+            review: Review::Exempt,
+            after_restore: AfterRestore::EndsWithEpoch,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "request.deny", request_leaf_subject(&self.id))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.deny_action(context, self)
+    }
+}
+
+impl ReplicatedCommand for AllowOnce {
+    fn rules(&self) -> Rules<'_> {
+        let min_format = match &self.action {
+            Some(Allowed::AdmitServer(server)) if server.non_voter => FORMAT_NON_VOTERS,
+            Some(Allowed::RotateKey(key)) if (key.life_seconds, key.overlap_seconds) != (0, 0) => {
+                FORMAT_GUARDS
+            }
+            _ => FORMAT_WITHDRAWALS,
+        };
+        Rules {
+            min_format,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let (action, subject) = audit_action_and_subject(self);
+        leaf_with_subject(context, action, subject.to_owned())
+    }
+
+    fn apply(&self, _: &mut State, _: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        Err(CommandRefusal::invalid("this stands in requests only"))
+    }
+}
+
+impl ReviewedCommand for AllowOnce {
+    fn is_critical(&self, state: &State) -> bool {
+        match &self.action {
+            Some(Allowed::JoinNode(token)) => {
+                state.token_gives_power(&token.alias_spiffe_id, &token.token_sha256)
+            }
+            Some(Allowed::RotateKey(key)) => state.is_key_with_role(&key.id),
+            _ => true,
+        }
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        matches!(
+            self.action,
+            Some(Allowed::Mint(_) | Allowed::ConfirmRestore(_) | Allowed::PrepareAuthority(_))
+        )
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        text::allowed(self.action.clone()?)
+    }
+}
+
+impl ReplicatedCommand for AddAuthenticator {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server],
+            permission: Needs::Everywhere(Permission::Approve),
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        // The ID is only determined when the command is applied.
+        leaf_with_subject(context, "authenticator.add", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.add_authenticator(context, self)
+    }
+}
+
+impl ReviewedCommand for AddAuthenticator {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        self.authenticator.as_ref().map(text::new_authenticator)
+    }
+}
+
+impl ReplicatedCommand for WithdrawAuthenticator {
+    fn rules(&self) -> Rules<'_> {
+        // `withdraw_authenticator` checks who owns the authenticator.
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Read),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::AuthenticatorWithdrawal]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "authenticator.withdraw",
+            authenticator_leaf_subject(&self.id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.withdraw_authenticator(context, self)
+    }
+}
+
+impl ReplicatedCommand for ChangePolicy {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::PolicyChange]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "policy.change", "policy".to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_policy(context, self)
+    }
+}
+
+impl ReviewedCommand for ChangePolicy {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        // A faulty policy must not block its own repair.
+        false
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        Ok(state.policy().revision.to_be_bytes().to_vec())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::policy(&self.text))
+    }
+}

@@ -1,0 +1,266 @@
+//! Descriptions of the commands that move an authority through its life cycle.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::{AuthorityChange, Leaf};
+use mintmark_proto::mintmark::raft::v1::{
+    ActivateAuthority, CommandResult, PrepareAuthority, ProveAuthority, PublishAuthority,
+    RetireAuthority, RevokeAuthority, TaintAuthority,
+};
+
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, authorities_format};
+use crate::refusals::{CommandRefusal, Decision};
+
+impl ReplicatedCommand for PrepareAuthority {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: authorities_format(&self.authority),
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let id = self
+            .authority
+            .as_ref()
+            .map_or("", |authority| &authority.id);
+        refused_authority_leaf(context, "authority.prepare", id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.prepare_authority(context, self)
+    }
+}
+
+impl ReviewedCommand for PrepareAuthority {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // Requested through `AllowOnce`, which has the text.
+        None
+    }
+}
+
+impl ReplicatedCommand for ProveAuthority {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        refused_authority_leaf(context, "authority.prove", &self.authority_id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.prove_authority(context, self)
+    }
+}
+
+impl ReplicatedCommand for PublishAuthority {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        refused_authority_leaf(context, "authority.publish", &self.authority_id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.publish_authority(context, self)
+    }
+}
+
+impl ReplicatedCommand for ActivateAuthority {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        refused_authority_leaf(context, "authority.activate", &self.authority_id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.activate_authority(context, self)
+    }
+}
+
+impl ReplicatedCommand for RetireAuthority {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        refused_authority_leaf(context, "authority.retire", &self.authority_id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.retire_authority(context, self)
+    }
+}
+
+impl ReplicatedCommand for TaintAuthority {
+    fn rules(&self) -> Rules<'_> {
+        let min_format = match self.spread_seconds {
+            0 => FORMAT_FIRST,
+            _ => FORMAT_AUTHORITY_REPLACEMENT,
+        };
+        Rules {
+            min_format,
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::AuthorityTaint]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        refused_authority_leaf(context, "authority.taint", &self.authority_id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.taint_authority(context, self)
+    }
+}
+
+impl ReviewedCommand for TaintAuthority {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        false
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        true
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        authority_status(state, &self.authority_id)
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(vec![format!(
+            "taint authority {}: it signs nothing more, and agents replace what it signed",
+            self.authority_id
+        )])
+    }
+}
+
+impl ReplicatedCommand for RevokeAuthority {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::AuthorityRevocation]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        refused_authority_leaf(context, "authority.revoke", &self.authority_id)
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.revoke_authority(context, self)
+    }
+}
+
+impl ReviewedCommand for RevokeAuthority {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        false
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        true
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        authority_status(state, &self.authority_id)
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(vec![format!(
+            "revoke authority {}: nothing that it signed is accepted any more",
+            self.authority_id
+        )])
+    }
+}
+
+fn refused_authority_leaf(context: &ApplyContext<'_>, action: &str, id: &str) -> Leaf {
+    Leaf {
+        authority: Some(AuthorityChange {
+            authority_id: id.to_owned(),
+            ..AuthorityChange::default()
+        }),
+        ..leaf_with_subject(context, action, id.to_owned())
+    }
+}
+
+fn authority_status(state: &State, id: &str) -> Decision<Vec<u8>> {
+    let authority = state
+        .authority(id)
+        .ok_or_else(CommandRefusal::no_authority)?;
+    let phase = u8::try_from(authority.state).unwrap_or_default();
+    Ok(vec![phase, authority.tainted.into()])
+}

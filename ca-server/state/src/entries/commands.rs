@@ -1,0 +1,141 @@
+//! Descriptions of the commands that change registration entries.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::EntryId;
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{
+    CommandResult, CreateEntries, DeleteEntries, UpdateEntries,
+};
+use mintmark_proto::mintmark::state::v1::Entry;
+
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::approvals::text;
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::FORMAT_FIRST;
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for CreateEntries {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::RegisterTemporarily),
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "entry.create", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.create_entries(context, self)
+    }
+}
+
+impl ReviewedCommand for CreateEntries {
+    fn is_critical(&self, state: &State) -> bool {
+        state.gives_power_by(self.entries.iter())
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, state: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        let leaf = |entry| state.entry_change_leaf(context, "entry.create", entry);
+        self.entries.iter().map(leaf).collect()
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::entries("create entries", self.entries.iter()))
+    }
+}
+
+impl ReplicatedCommand for UpdateEntries {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Register),
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::EntryUpdate]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "entry.update", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.update_entries(context, self)
+    }
+}
+
+impl ReviewedCommand for UpdateEntries {
+    fn is_critical(&self, state: &State) -> bool {
+        state.gives_power_by(updated_entries(self))
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        let revisions = self.updates.iter().map(|update| {
+            let id = update.entry.as_ref().map_or("", |entry| &entry.id);
+            let old = EntryId::parse(id).ok().and_then(|id| state.entry(&id));
+            old.map_or(0, |entry| entry.revision)
+        });
+        Ok(revisions.flat_map(u64::to_be_bytes).collect())
+    }
+
+    fn policy_input(&self, state: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        let leaf = |entry| state.entry_change_leaf(context, "entry.update", entry);
+        updated_entries(self).map(leaf).collect()
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::entries("change entries to", updated_entries(self)))
+    }
+}
+
+impl ReplicatedCommand for DeleteEntries {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Unregister),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::EntryDeletion]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "entry.delete", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.delete_entries(context, self)
+    }
+}
+
+fn updated_entries(command: &UpdateEntries) -> impl Iterator<Item = &Entry> {
+    command.updates.iter().filter_map(|one| one.entry.as_ref())
+}

@@ -1,0 +1,156 @@
+//! Descriptions of the commands that back up and restore a cluster.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{
+    AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, NoteBackup,
+};
+
+use crate::State;
+use crate::after_restore::AfterRestore;
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_WITHDRAWALS, server_format};
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for BeginEpoch {
+    fn rules(&self) -> Rules<'_> {
+        let min_format = match self.bans.is_empty() {
+            true => FORMAT_EPOCHS,
+            false => FORMAT_GUARDS,
+        };
+        Rules {
+            min_format: min_format.max(server_format(self.only_server.as_ref())),
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "cluster.epoch", format!("epoch/{}", self.epoch))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.begin_epoch(context, self)
+    }
+}
+
+impl ReviewedCommand for BeginEpoch {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // Requested through `AllowOnce`, which has the text.
+        None
+    }
+}
+
+impl ReplicatedCommand for HoldIssuing {
+    fn rules(&self) -> Rules<'_> {
+        let min_format = match (self.issued_at_ms, self.not_after_ms) {
+            (0, 0) => FORMAT_EPOCHS,
+            _ => FORMAT_WITHDRAWALS,
+        };
+        Rules {
+            min_format,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "cluster.hold", self.agent_id.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.hold_issuing(context, self)
+    }
+}
+
+impl ReplicatedCommand for AdoptAgent {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_EPOCHS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "agent.adopt", self.agent_id.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.adopt_agent(context, self)
+    }
+}
+
+impl ReplicatedCommand for NoteBackup {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_EPOCHS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "backup.create", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_backup(context, self)
+    }
+}
+
+impl ReviewedCommand for NoteBackup {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // Requested through `AllowOnce`, which has the text.
+        None
+    }
+}

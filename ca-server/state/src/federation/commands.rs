@@ -1,0 +1,129 @@
+//! Descriptions of the commands that manage federated trust domains.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{
+    CommandResult, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,
+};
+
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::approvals::text;
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for PutFederation {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::FederationUpdate]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "federation.update", self.trust_domain.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.put_federation(context, self)
+    }
+}
+
+impl ReviewedCommand for PutFederation {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        // A federation that was removed in the meantime must stay removed.
+        let mut domains = state.federated_domains();
+        let is_known = domains.any(|one| one.trust_domain().as_str() == self.trust_domain);
+        Ok(vec![u8::from(is_known)])
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::federation(self))
+    }
+}
+
+impl ReplicatedCommand for RemoveFederation {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::FederationRemoval]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "federation.remove", self.trust_domain.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.remove_federation(context, self)
+    }
+}
+
+impl ReplicatedCommand for RecordBundleFetch {
+    fn rules(&self) -> Rules<'_> {
+        let min_format = match self.skipped_keys.is_empty() {
+            true => FORMAT_WITHDRAWALS,
+            false => FORMAT_GUARDS,
+        };
+        Rules {
+            min_format,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::FederationRefresh]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "federation.refresh", self.trust_domain.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_bundle_fetch(context, self)
+    }
+}
+
+impl ReplicatedCommand for RecordBundlePoll {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GUARDS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "federation.poll", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_bundle_poll(context, self)
+    }
+}

@@ -1,0 +1,61 @@
+//! Descriptions of the commands that add foreign authorities to the trust bundle.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
+
+use crate::State;
+use crate::after_restore::AfterRestore;
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::approvals::text;
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::{FORMAT_WITHDRAWALS, authorities_format};
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for AppendAuthorities {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITHDRAWALS.max(authorities_format(&self.authorities)),
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let first = self.authorities.first().map_or("", |one| &one.id);
+        leaf_with_subject(context, "authority.append", first.to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.append_authorities(context, self)
+    }
+}
+
+impl ReviewedCommand for AppendAuthorities {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::foreign_authorities(&self.authorities))
+    }
+}

@@ -1,0 +1,86 @@
+//! Descriptions of the commands that record issuances.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::intent::Subject;
+use mintmark_proto::mintmark::raft::v1::{CommandResult, Intent, IssueBatch};
+
+use crate::State;
+use crate::after_restore::AfterRestore;
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::{FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for IssueBatch {
+    fn rules(&self) -> Rules<'_> {
+        let formats = self.intents.iter().map(intent_format);
+        // Each intent is authorized individually.
+        Rules {
+            min_format: formats.max().unwrap_or(FORMAT_FIRST),
+            senders: vec![
+                Sender::Server,
+                Sender::Admin,
+                Sender::AnyAgent,
+                Sender::Unauthenticated,
+            ],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "svid.issue", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.issue_batch(context, self)
+    }
+}
+
+impl ReviewedCommand for IssueBatch {
+    fn is_critical(&self, _: &State) -> bool {
+        let mut intents = self.intents.iter();
+        intents.any(|intent| matches!(intent.subject, Some(Subject::AdminMint(_))))
+    }
+
+    fn is_governed_by_policy(&self, state: &State) -> bool {
+        self.is_critical(state)
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // Requested through `AllowOnce`, which has the text.
+        None
+    }
+}
+
+/// Returns the first format in which the intent may be written to the log.
+#[must_use]
+pub fn intent_format(intent: &Intent) -> u32 {
+    let subject_format = match intent.subject {
+        None
+        | Some(
+            Subject::Entry(_) | Subject::Agent(_) | Subject::Server(_) | Subject::AdminMint(_),
+        ) => FORMAT_FIRST,
+        Some(Subject::Operator(_)) => FORMAT_GRANTS,
+        Some(Subject::Token(_) | Subject::Pod(_)) => FORMAT_WITHDRAWALS,
+    };
+    match intent.on_behalf_of.is_empty() {
+        true => subject_format,
+        false => subject_format.max(FORMAT_WITHDRAWALS),
+    }
+}

@@ -1,0 +1,94 @@
+//! Descriptions of the commands that initialize the cluster and change its settings.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{ChangeSettings, CommandResult, InitializeCluster};
+use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
+
+use super::keeps_for_a_time;
+use crate::State;
+use crate::after_restore::{AfterRestore, Withdrawal};
+use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::approvals::text;
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use crate::refusals::Decision;
+
+impl ReplicatedCommand for InitializeCluster {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::FoundingServer],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "cluster.initialize", self.trust_domain.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.initialize_cluster(context, self)
+    }
+}
+
+impl ReplicatedCommand for ChangeSettings {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: self.settings.as_ref().map_or(FORMAT_FIRST, settings_format),
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::SettingsChange]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "settings.change", "settings".to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_settings(context, self)
+    }
+}
+
+impl ReviewedCommand for ChangeSettings {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        Ok(state.require_settings()?.revision.to_be_bytes().to_vec())
+    }
+
+    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
+        vec![self.audit_event(context)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        self.settings.as_ref().map(text::settings)
+    }
+}
+
+/// Returns the first format that has all of these settings.
+fn settings_format(settings: &Settings) -> u32 {
+    if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
+        FORMAT_WITHDRAWALS
+    } else if settings.provider.is_some() {
+        FORMAT_GRANTS
+    } else if keeps_for_a_time(settings) {
+        FORMAT_AUDIT_ERASURE
+    } else {
+        FORMAT_FIRST
+    }
+}

@@ -1,0 +1,64 @@
+//! Renders the cluster-wide settings in configuration file syntax.
+
+use std::time::Duration;
+
+use mintmark_identity::validity::DurationText;
+use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
+
+const DAY_SECONDS: u64 = 24 * 60 * 60;
+/// The retention value for events that are never erased.
+pub const RETENTION_FOREVER: &str = "forever";
+
+/// Lists all settings as keys and values in configuration file syntax. The audit settings have no equivalent in the
+/// file.
+#[must_use]
+pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
+    let provider = settings.provider.clone().unwrap_or_default();
+    let duration = |seconds| DurationText(Duration::from_secs(seconds)).to_string();
+    let kept = |seconds: u64| match seconds {
+        0 => RETENTION_FOREVER.to_owned(),
+        seconds if seconds.is_multiple_of(DAY_SECONDS) => format!("{}d", seconds / DAY_SECONDS),
+        seconds => duration(seconds),
+    };
+    let jwt_key = match settings.jwt_key() {
+        JwtKey::ShortLived => "",
+        JwtKey::Es256 => "es256",
+        JwtKey::Rs256 => "rs256",
+    };
+    let jwt_key_life = match settings.jwt_key_life_seconds {
+        0 => String::new(),
+        seconds => kept(seconds),
+    };
+    let pq = match settings.pq() {
+        PqMode::Off => "off",
+        PqMode::Hybrid => "hybrid",
+    };
+    [
+        ("ttl.ca", duration(settings.ca_ttl_seconds)),
+        ("ttl.x509_svid", duration(settings.x509_svid_ttl_seconds)),
+        ("ttl.jwt_svid", duration(settings.jwt_svid_ttl_seconds)),
+        ("ttl.agent_svid", duration(settings.agent_svid_ttl_seconds)),
+        ("settings.pq", pq.to_owned()),
+        ("settings.jwt_issuer", settings.jwt_issuer.clone()),
+        ("settings.jwt_key", jwt_key.to_owned()),
+        ("settings.jwt_key_life", jwt_key_life),
+        ("settings.development", settings.development.to_string()),
+        (
+            "audit.keep_issuances",
+            kept(settings.keep_issuances_seconds),
+        ),
+        ("audit.keep_denials", kept(settings.keep_denials_seconds)),
+        ("audit.keep_changes", kept(settings.keep_changes_seconds)),
+        ("oidc.issuer", provider.issuer),
+        ("oidc.client_id", provider.client_id),
+        ("oidc.groups_claim", provider.groups_claim),
+        (
+            "oidc.second_factor_acr",
+            provider.second_factor_acr.join(","),
+        ),
+        (
+            "oidc.second_factor_amr",
+            provider.second_factor_amr.join(","),
+        ),
+    ]
+}
