@@ -1,8 +1,7 @@
-//! Which members have seen an agent.
+//! Queries which members have seen an agent.
 //!
-//! Responsible for: answering other members from what this one has seen, and asking them. Always holds: nobody is asked
-//! before an operator asks, so agents that come and go cost nothing here; a member that is slow or of an older release only
-//! leaves a gap. Not here: seeing agents (`ca_server::fanout`).
+//! Members are queried only at an operator's request, so agent churn costs nothing here. A slow or older member only
+//! leaves a gap in the result.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -17,28 +16,26 @@ use super::peers::{Lane, PeerClients};
 use super::status::StatusWatch;
 use super::type_config::NodeId;
 
-/// Most agents in one question.
+/// Maximum number of agents per query.
 pub const AGENTS_PER_QUERY_MAX: usize = 500;
-/// Longest that an answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What this server itself knows of agents.
+/// This server's local record of agent activity.
 pub trait AgentPresenceSource: Send + Sync + std::fmt::Debug {
-    /// Of these agents, those that it has seen.
+    /// Returns the last sighting of each of `agents` that this server has seen.
     fn agent_presence(&self, agents: &[String]) -> Vec<AgentSight>;
 }
 
-/// Asks and answers. A clone shares everything.
+/// Sends and serves agent presence queries. Clones share state.
 #[derive(Clone)]
 pub struct AgentPresenceCollector {
     pub peers: PeerClients,
     pub status: StatusWatch,
-    /// Set once the server has streams.
+    /// Set once the server is serving agent streams.
     pub local_source: Arc<OnceLock<Arc<dyn AgentPresenceSource>>>,
 }
 
 impl AgentPresenceCollector {
-    /// Nobody has seen anything yet.
     #[must_use]
     pub fn new(peers: PeerClients, status: StatusWatch) -> Self {
         let own = Arc::default();
@@ -49,7 +46,6 @@ impl AgentPresenceCollector {
         }
     }
 
-    /// What this member has seen.
     #[must_use]
     pub fn local_presence(&self, agents: &[String]) -> Vec<AgentSight> {
         let asked = agents.get(..AGENTS_PER_QUERY_MAX).unwrap_or(agents);
@@ -58,7 +54,7 @@ impl AgentPresenceCollector {
             .map_or_else(Vec::new, |own| own.agent_presence(asked))
     }
 
-    /// What all members have seen, and those that do not say.
+    /// Returns the sightings from all members, and the members that did not respond.
     pub async fn collect_from_members(
         &self,
         agents: &[String],

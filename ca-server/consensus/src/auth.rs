@@ -1,8 +1,6 @@
-//! Who may speak as which member.
+//! The interface through which consensus authenticates members by their certificates.
 //!
-//! Responsible for: the seam to peer certificates. Always holds: a call is looked at
-//! only if [`PeerAuth::authorize`] says that its certificate is that member's. Not here:
-//! how certificates are made and verified.
+//! A call is processed only if [`PeerAuth::authorize`] confirms that the certificate belongs to the claimed member.
 
 use std::fmt;
 
@@ -11,29 +9,27 @@ use rustls_pki_types::CertificateDer;
 
 use super::type_config::NodeId;
 
-/// Knows the members' certificates.
+/// Verifies member certificates and provides TLS configuration for peer connections.
 pub trait PeerAuth: Send + Sync + fmt::Debug {
-    /// True if who presented these certificates (leaf first, accepted by the TLS
-    /// verifier, none without TLS) is this member and has not been removed.
+    /// Returns true if `certificates` belong to `node` and it has not been removed. The chain is leaf first, has
+    /// already passed the TLS verifier, and is empty without TLS.
     fn authorize(&self, node: NodeId, certificates: &[CertificateDer<'static>]) -> bool;
 
-    /// True if the list of members has this one already. Who keeps no list knows everybody.
+    /// Returns true if `node` is on the member list. Without a list, every node is known.
     fn is_known_member(&self, _node: NodeId) -> bool {
         true
     }
 
-    /// True if this was a member once and was removed, which is forever. Who keeps no list of members
-    /// knows of nobody.
+    /// Returns true if `node` was removed, which is permanent. Always false without a member list.
     fn was_removed(&self, _node: NodeId) -> bool {
         false
     }
 
-    /// Rises when this member presents another certificate or trusts other keys. Connections are then made again.
+    /// Increases when this member's certificate or trusted keys change, which triggers reconnection.
     fn credentials_version(&self) -> u64 {
         0
     }
 
-    /// TLS for connections to this member, whose verifier accepts nobody else; `None`
-    /// for plain text, which only a test may answer.
+    /// Returns a TLS configuration that accepts only `node` as the server. `None` means plaintext, for tests only.
     fn client_tls(&self, node: NodeId) -> Option<ClientConfigSource>;
 }

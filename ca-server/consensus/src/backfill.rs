@@ -1,11 +1,8 @@
-//! Audit leaves that a snapshot did not bring, or that the disk gave back damaged.
+//! Fetches missing or damaged audit leaves from other members, for example after a snapshot is installed.
 //!
-//! Responsible for: fetching them from other members and hashing them up to the root of
-//! the replicated state. Always holds: nobody reads fetched leaves before the whole tree
-//! below them hashes to that root, except members that look for a lost leaf everywhere and
-//! verify it themselves; if it does not, all that was fetched goes and another member is
-//! asked. Not here: keeping leaves (`crate::store::leaves`), and those that nobody has
-//! ([`super::lost_leaves`]).
+//! Fetched leaves are unreadable until the whole tree hashes to the root in the replicated state. The exception is a
+//! member searching for a lost leaf, which verifies it itself. On a mismatch, all fetched leaves are discarded and
+//! another member is tried. [`super::lost_leaves`] handles leaves that no member has.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -28,17 +25,17 @@ use crate::store::StoreError;
 use crate::store::erased::{is_lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
 
-/// Leaves of one call.
+/// Maximum number of leaves per call.
 pub const FETCH_LEAVES_MAX: u64 = 4096;
-/// Bytes of one message of leaves.
+/// Maximum size of one message of leaves.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
-/// Time for a call, and again for each message of the answer.
+/// Timeout for the call, and for each message of the response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often it is looked whether something is missing, and the pause after a failure.
+/// Interval between checks for missing leaves, and the delay after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Damaged leaves that are looked for at once.
+/// Maximum number of damaged leaves to locate in one scan.
 const DAMAGED_LEAVES_MAX: u32 = 1000;
-/// Leaves that are hashed between two reads.
+/// Bytes of leaves to read and hash at a time.
 const HASH_BYTES: usize = 1024 * 1024;
 
 /// Why a round of backfill ended early.
@@ -61,13 +58,13 @@ enum BackfillError {
 }
 
 impl BackfillError {
-    /// Whether the member says that it lacks some of the leaves too.
+    /// Returns true if the peer reported that it also lacks some of the leaves.
     fn is_absence(&self) -> bool {
         matches!(self, Self::Stream(status) if status.code() == Code::OutOfRange)
     }
 }
 
-/// Fills the gaps of the leaf store whenever there are any.
+/// Background task that fills gaps in the leaf store.
 pub struct LeafBackfill<S> {
     pub machine: StateMachine<S>,
     pub peers: PeerClients,
@@ -77,7 +74,6 @@ pub struct LeafBackfill<S> {
 }
 
 impl<S: ReplicatedState> LeafBackfill<S> {
-    /// Runs until it is stopped.
     pub async fn run(mut self) {
         let mut position = self.machine.watch_position();
         let stop = self.stop.clone();
@@ -86,15 +82,15 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             turn = turn.wrapping_add(1);
             match stop.run_until_cancelled(self.round(turn)).await {
                 Some(false) => {}
-                // More may be lost.
+                // More leaves may be lost.
                 Some(true) => continue,
                 None => return,
             }
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = self.stop.cancelled() => return,
-                // A new snapshot shows as a change of position; changes while something
-                // is missing are no reason to ask the failing member again.
+                // A new snapshot changes the position. Ignore changes while leaves are missing, so that a failing
+                // member is not retried early.
                 changed = position.changed(), if !self.is_due() => if changed.is_err() { return },
             }
         }
@@ -108,7 +104,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         !self.leaves().is_complete()
     }
 
-    /// Returns whether lost leaves were replaced. What was filled may not be all; it is looked at again.
+    /// Returns true if lost leaves were replaced, in which case the caller should check for further gaps.
     async fn round(&mut self, turn: usize) -> bool {
         let gap = match self.is_due() {
             true => self.fill(turn).await,
@@ -117,13 +113,13 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         self.lost.update(gap.as_ref()).await
     }
 
-    /// Asks one member after the other, until nothing is missing. Returns what still is.
+    /// Tries each member in turn until the store is complete. Returns the leaves still missing.
     async fn fill(&self, turn: usize) -> Option<MissingLeaves> {
         let is_overdue = self.lost.is_gap_overdue();
         let members = self.members(turn);
         let first_missing = || self.leaves().first_missing_range().map(|(start, _)| start);
         let mut lacking = Vec::new();
-        // What was fetched in an earlier life needs nobody but is still to be verified.
+        // Leaves fetched before a restart need no peer, but must still be verified.
         let asked = std::iter::once(None).chain(members.iter().map(Some));
         for member in asked {
             match self.fill_from(member).await {
@@ -145,7 +141,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let unreachable_members = members.iter().filter(|member| !has_answered(member));
         let status = self.status.get();
         Some(MissingLeaves {
-            // Of those after it, the others have said nothing.
+            // The peers have reported nothing about later leaves.
             leaves: match members.is_empty() {
                 true => start..end,
                 false => start..start.saturating_add(1),
@@ -153,8 +149,8 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             unreachable_members: unreachable_members
                 .map(|member| member.address.clone())
                 .collect(),
-            // Not certain if some were asked only for an earlier leaf, or only for verified copies, or are not
-            // members yet and were not asked.
+            // Loss is uncertain if a member was asked only for an earlier leaf or for verified copies, or if a joining
+            // member was not asked.
             is_certainly_lost: is_overdue
                 && status.is_membership_applied
                 && !status.is_joint_consensus
@@ -169,7 +165,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             let wanted = end.saturating_sub(start).min(limit);
             match self.fetch(member, start, wanted).await {
                 Ok(()) => limit = limit.saturating_mul(2).min(FETCH_LEAVES_MAX),
-                // It refuses a range in which it lacks any leaf, and may have the others.
+                // The peer rejects a range if it lacks any leaf in it, but may have the rest.
                 Err(error) if error.is_absence() && wanted > 1 => limit = wanted / 2,
                 Err(error) => return Err(error),
             }
@@ -181,7 +177,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         verified
     }
 
-    /// The others. Each is the first in its turn, so that a broken one does not hold us up.
+    /// Returns the other members, rotated by `turn` so that a faulty one cannot block progress.
     fn members(&self, turn: usize) -> Vec<RemoteMember> {
         let status = self.status.get();
         let own = self.peers.sessions().own_instance().node_id;
@@ -204,7 +200,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let request = || pb::FetchLeavesRequest {
             start,
             limit,
-            // Two members may each lack what the other one could not verify without it.
+            // Two members may each hold leaves that they cannot verify without the other's.
             unverified: self.lost.is_gap_overdue(),
         };
         let mut answer = self
@@ -238,7 +234,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         Ok(())
     }
 
-    /// Hashes all leaves, own ones too, up to a root of the state.
+    /// Hashes all leaves, local and fetched, and compares the root with the state's.
     async fn verify(&self) -> Result<(), BackfillError> {
         let (size, root) = self
             .machine
@@ -280,7 +276,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         Ok(())
     }
 
-    /// Reads on after a damaged leaf, so that what else is damaged is fetched before all is hashed again.
+    /// Scans past a damaged leaf, so that all damage is repaired before the tree is hashed again.
     async fn find_damage(&self, start: u64, size: u64) {
         let (mut next, mut found) = (start, 0);
         while next < size && found < DAMAGED_LEAVES_MAX {

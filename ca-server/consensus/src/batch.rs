@@ -1,10 +1,7 @@
-//! What one log entry carries: the commands that were waiting when it was written.
+//! The payload of a log entry: an encoded `CommandBatch`, shared by storage, replication and apply.
 //!
-//! Responsible for: the payload of an entry, encoded once and shared by disk, wire and
-//! apply. openraft 0.9 syncs the log once per entry and one entry at a time, so
-//! commands share entries, or a cluster could not take more commands than its disk
-//! takes syncs. Always holds: the bytes are an encoded `CommandBatch`. Not here: who
-//! gathers the batch ([`super::propose`]), what commands do (`mintmark_state`).
+//! openraft 0.9 syncs the log once per entry, one entry at a time. Without batching, command throughput would be
+//! limited to the disk's sync rate. [`super::propose`] assembles the batches.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,14 +11,14 @@ use mintmark_proto::mintmark::raft::v1 as pb;
 use prost::Message;
 use tokio::sync::watch;
 
-/// How far the write of a batch has come on the server that proposed it.
+/// Progress of a batch's log write on the proposing server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteStage {
-    /// It stands in no log: a refusal now is final.
+    /// Not in any log yet, so a rejection is final.
     Waiting,
-    /// It was handed to the log, so it may be committed whatever the answer says.
+    /// Submitted to the log. It may commit regardless of the response.
     Appended,
-    /// It is durable here, and the next batch may follow.
+    /// Durable locally. The next batch may be submitted.
     Durable,
 }
 
@@ -34,7 +31,7 @@ pub struct LogBatch {
 }
 
 impl LogBatch {
-    /// A batch to propose, and the view of its write.
+    /// Creates a batch to propose, and a receiver for its write progress.
     #[must_use]
     pub fn for_proposal(commands: &pb::CommandBatch) -> (Self, watch::Receiver<WriteStage>) {
         let (stage, seen) = watch::channel(WriteStage::Waiting);
@@ -45,7 +42,7 @@ impl LogBatch {
         (batch, seen)
     }
 
-    /// A batch out of a log record or a peer's message.
+    /// Wraps a batch from a log record or a peer's message.
     #[must_use]
     pub fn from_encoded(encoded: impl Into<Bytes>) -> Self {
         Self {
@@ -54,21 +51,20 @@ impl LogBatch {
         }
     }
 
-    /// The encoded `CommandBatch`.
     #[must_use]
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// The commands in order.
+    /// Decodes the commands, in order.
     ///
     /// # Errors
-    /// When the bytes are not a `CommandBatch`; a leader never writes such.
+    /// Fails if the bytes are not a `CommandBatch`, which a correct leader never writes.
     pub fn decode(&self) -> Result<Vec<pb::Command>, prost::DecodeError> {
         pb::CommandBatch::decode(self.encoded.clone()).map(|batch| batch.commands)
     }
 
-    /// Notes progress of the write. Stages only go forward.
+    /// Advances the write stage. It never moves backward.
     pub fn set_stage(&self, stage: WriteStage) {
         if let Some(sender) = &self.stage {
             sender.send_if_modified(|now| {
@@ -94,7 +90,6 @@ impl PartialEq for LogBatch {
     }
 }
 
-/// One result per command of a batch, in order; none for entries without commands. A
-/// command that was void has no result.
+/// One result per command, in order; empty for entries without commands. A voided command has `None`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct BatchResults(pub Vec<Option<pb::CommandResult>>);

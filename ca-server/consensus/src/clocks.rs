@@ -1,10 +1,10 @@
-//! How far this server's clock is from the voters'.
+//! Measures this server's clock skew from the voters' median, which determines whether it may propose, campaign and
+//! sign. [`super::compare`] collects the readings.
 //!
-//! Responsible for: readings of the other members' clocks, the voters' median, and whether this server
-//! may propose, campaign and sign by it. Always holds: a jump of the own clock is seen at the next look,
-//! without a message, because readings are carried forward by monotonic time, sleep included; no verdict
-//! without readings of a majority; the bound errs to the lenient side by half of the round trip that a reading
-//! took, and by no more. Not here: taking the readings ([`super::compare`]), and what is refused.
+//! - Readings are extrapolated with monotonic time, including suspend, so the next check detects a local clock jump
+//!   without any message.
+//! - There is no verdict without readings from a majority.
+//! - The limit is relaxed by half of a reading's round-trip time, and no more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,29 +17,29 @@ use tokio::sync::watch;
 
 use super::type_config::NodeId;
 
-/// How far from the voters' median a server may be that takes part in issuance.
+/// Maximum skew from the voters' median at which a server may take part in issuance.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
-/// How near it has to come again, and for how long, before it takes part once more: a clock that
-/// hovers at the bound would otherwise come and go with every reading.
+/// A skewed server recovers after staying within this limit for `RECOVERY_TIME`. The hysteresis keeps a clock near the
+/// limit from flapping.
 const RECOVERED_SKEW_MAX: Duration = Duration::from_secs(4);
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// How long a reading counts. Quartz drifts by 100 ppm: 0.06 s in this time. Readings of a server that has ended
-/// still count, so that the two that are left of three know which of them is wrong.
+/// How long a reading stays valid. Quartz drifts by 100 ppm, or 0.06 s in this time. Readings from a stopped server
+/// still count, so that the remaining two of three servers can determine which clock is wrong.
 const READING_AGE_MAX: Duration = Duration::from_secs(600);
-/// A worse reading does not replace a better one that is younger than this.
+/// A less precise reading does not replace a more precise one younger than this.
 const FRESH_READING_AGE_MAX: Duration = Duration::from_secs(5);
 /// Longest gap between reading the monotonic clock and the wall clock.
 const READ_GAP_MAX: Duration = Duration::from_millis(100);
 
-/// What is known of this server's clock.
+/// The result of comparing this server's clock with the voters'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClockState {
     /// Not compared with a majority of the voters yet.
     #[default]
     Unknown,
-    /// Near enough to the voters' median.
+    /// Within the skew limit.
     Good(ClockOffset),
-    /// Too far from it: this server neither proposes, campaigns nor signs.
+    /// Beyond the skew limit. This server does not propose, campaign or sign.
     Skewed(ClockOffset),
 }
 
@@ -48,7 +48,6 @@ pub enum ClockState {
 pub struct ClockOffset(pub i64);
 
 impl ClockOffset {
-    /// In seconds.
     #[must_use]
     pub fn as_secs_f64(self) -> f64 {
         let seconds = self.distance().as_secs_f64();
@@ -78,7 +77,7 @@ impl ClockState {
         matches!(self, Self::Good(_))
     }
 
-    /// How far off, if it is too far.
+    /// Returns the offset if it exceeds the limit.
     #[must_use]
     pub fn skew(self) -> Option<ClockOffset> {
         match self {
@@ -92,7 +91,7 @@ impl ClockState {
     }
 }
 
-/// The clocks of all members, as seen from this one. A clone shares them.
+/// Clock readings of all members. Clones share state.
 #[derive(Clone)]
 pub struct MemberClocks(Arc<Shared>);
 
@@ -107,14 +106,13 @@ struct Inner {
     own_node_id: NodeId,
     voters: BTreeSet<NodeId>,
     readings: BTreeMap<NodeId, ClockReading>,
-    /// Whether every member was asked once. Before that, the first answer of two could be the wrong one.
+    /// Whether every member has been polled once. Until then, the only response may be from the wrong clock.
     asked_all: bool,
     skewed: Option<ClockOffset>,
-    /// Since when the clock is near enough again.
+    /// When the clock came back within the recovery limit.
     near_since: Option<BootInstant>,
 }
 
-/// What a member's clock showed.
 #[derive(Debug, Clone, Copy)]
 struct ClockReading {
     at: BootInstant,
@@ -123,7 +121,7 @@ struct ClockReading {
     error: Duration,
 }
 
-/// The voters' median, and how far it may be wrong.
+/// The voters' median time and its error bound.
 #[derive(Debug, Clone, Copy)]
 struct ClockMedian {
     wall_ms: i64,
@@ -131,7 +129,6 @@ struct ClockMedian {
 }
 
 impl MemberClocks {
-    /// Nothing is known yet.
     #[must_use]
     pub fn new(own_node_id: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
         Self(Arc::new(Shared {
@@ -148,7 +145,6 @@ impl MemberClocks {
         }))
     }
 
-    /// Takes over who votes.
     pub fn set_voters(&self, voters: BTreeSet<NodeId>) {
         let mut inner = self.lock();
         if inner.voters != voters {
@@ -158,19 +154,18 @@ impl MemberClocks {
         }
     }
 
-    /// Forgets former members.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut inner = self.lock();
         inner.readings.retain(|node, _| is_member(*node));
     }
 
-    /// The present, to note before asking for what [`Self::record_reading`] will be told.
+    /// Returns the current instant, to be passed to [`Self::record_reading`] as `sent_at`.
     #[must_use]
     pub fn now(&self) -> BootInstant {
         BootInstant::now(&*self.0.wall_clock)
     }
 
-    /// A member's clock showed `wall_ms` somewhere between `sent_at` and now.
+    /// Records that a member's clock read `wall_ms` at some point between `sent_at` and now.
     pub fn record_reading(&self, node: NodeId, sent_at: BootInstant, wall_ms: i64) {
         let now = self.now();
         let error = now.since(sent_at) / 2;
@@ -191,18 +186,18 @@ impl MemberClocks {
         self.check();
     }
 
-    /// Every member was asked, and answered or did not.
+    /// Records that every member has been polled, whether or not it responded.
     pub fn record_round_finished(&self) {
         self.lock().asked_all = true;
         self.check();
     }
 
-    /// Compares the clock now, and says whether it may be used.
+    /// Evaluates the local clock now.
     pub fn check(&self) -> ClockState {
         self.read_time().1
     }
 
-    /// The time, and whether it may be used. Both come from one reading, so that the clock cannot jump in between.
+    /// Returns the time and the clock state from a single reading, so that the clock cannot jump in between.
     pub fn read_time(&self) -> (Timestamp, ClockState) {
         let (now, own) = self.read_both_clocks();
         let state = self.lock().judge(now, own.unix_millis());
@@ -228,7 +223,7 @@ impl MemberClocks {
         }
     }
 
-    /// Whether a member's clock is near enough to the median for it to vote. False if not known.
+    /// Returns true if a member's clock is known to be close enough to the median for it to vote.
     #[must_use]
     pub fn may_vote(&self, node: NodeId) -> bool {
         let (now, own) = self.read_both_clocks();
@@ -240,7 +235,7 @@ impl MemberClocks {
         median.offset_of(shows.wall_ms).distance() <= bound(median.error.max(shows.error))
     }
 
-    /// Changes when a verdict does.
+    /// Notifies when the kind of clock state changes.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<ClockState> {
         self.0.state.subscribe()
@@ -252,13 +247,13 @@ impl MemberClocks {
     }
 }
 
-/// The bound for readings with this error.
+/// Returns the skew limit for readings with this error.
 fn bound(error: Duration) -> Duration {
     CLOCK_SKEW_MAX.saturating_add(error)
 }
 
 impl ClockReading {
-    /// What the clock shows now if nobody has set it since.
+    /// Extrapolates the reading to `now`, assuming that the clock has not been set since.
     fn carried_to(&self, now: BootInstant) -> ClockMedian {
         let wall_clock = Timestamp::from_unix_millis(self.wall_ms);
         ClockMedian {
@@ -267,7 +262,7 @@ impl ClockReading {
         }
     }
 
-    /// Whether a later, less exact reading says nothing new.
+    /// Returns true if a later reading is consistent with this one, within their errors.
     fn contains(&self, later: &Self) -> bool {
         let expected = self.carried_to(later.at).wall_ms;
         let moved = Duration::from_millis(expected.abs_diff(later.wall_ms));
@@ -294,8 +289,8 @@ impl Inner {
         young.then(|| reading.carried_to(now))
     }
 
-    /// The median of the voters whose clocks are known, if they are a majority. Of an even number, the
-    /// middle of the two in the middle: two clocks that contradict each other are both suspect.
+    /// Returns the median of the known voter clocks, if they form a majority. An even count uses the mean of the middle
+    /// two, so two clocks that disagree are both suspect.
     fn median(&self, now: BootInstant, own_ms: i64) -> Option<ClockMedian> {
         let shown = self
             .voters
@@ -317,13 +312,13 @@ impl Inner {
 
     fn judge(&mut self, now: BootInstant, own_ms: i64) -> ClockState {
         let Some(median) = self.median(now, own_ms) else {
-            // Silence proves nothing: a wrong clock stays wrong, and a good one has to be compared again.
+            // Without readings, a skewed clock stays skewed and a good one becomes unknown.
             self.near_since = None;
             return self.skewed.map_or(ClockState::Unknown, ClockState::Skewed);
         };
         let offset = median.offset_of(own_ms);
         let far = offset.distance() > bound(median.error);
-        // The first answer may come from the one server whose clock is wrong. Wait for the others.
+        // The first response may come from the one server whose clock is wrong. Wait for the others.
         if far && self.skewed.is_none() && !self.asked_all {
             return ClockState::Unknown;
         }

@@ -1,7 +1,4 @@
-//! How a member of the Raft group is set up.
-//!
-//! Responsible for: names, places and times. Always holds: the library's own bounds on
-//! these times. Not here: reading configuration files.
+//! Raft configuration: node identity, storage paths and timeouts. Timing is validated against openraft's limits.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -13,21 +10,19 @@ use openraft::{ConfigError, SnapshotPolicy};
 use super::type_config::NodeId;
 use crate::store::StorePaths;
 
-/// Time that the largest snapshot may take on its way to another member.
+/// Timeout for transferring the largest snapshot.
 pub const SNAPSHOT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// Marks a cluster among all clusters, whatever their trust domain.
+/// Uniquely identifies a cluster, regardless of its trust domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
-    /// From the bytes of a message.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// The raw bytes, as messages contain them.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -62,32 +57,30 @@ impl Default for RaftTiming {
     }
 }
 
-/// One member's part in the group.
+/// Configuration of one Raft member.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
     pub node_id: NodeId,
     pub cluster_id: ClusterId,
-    /// Where the other members reach this one, `host:port`.
+    /// The `host:port` at which other members reach this one.
     pub address: String,
-    /// Host of another member, if the configuration names one. It is tried when members are not where the log says.
+    /// Configured host of another member, tried when members are unreachable at the addresses in the log.
     pub fallback_member_host: Option<String>,
-    /// Folder of the stores.
+    /// Directory of the stores.
     pub folder: PathBuf,
-    /// Heartbeats and elections.
     pub timing: RaftTiming,
     /// Log entries between two snapshots.
     pub entries_per_snapshot: u64,
-    /// Entries that stay in the log although a snapshot holds them, so that a member
-    /// that was away for a moment needs no snapshot.
+    /// Entries retained after a snapshot, so that a briefly offline member can catch up from the log.
     pub entries_kept_after_snapshot: u64,
-    /// How long a proposal may take before its outcome is called unknown. Slow links extend it.
+    /// Time after which a proposal's outcome is reported as unknown. Extended on slow links.
     pub propose_timeout: Duration,
-    /// How long a read index may take. Slow links extend it.
+    /// Timeout for a read index. Extended on slow links.
     pub read_timeout: Duration,
 }
 
 impl RaftConfig {
-    /// Defaults for this member.
+    /// Creates a configuration with default settings.
     #[must_use]
     pub fn new(
         node_id: NodeId,
@@ -109,7 +102,7 @@ impl RaftConfig {
         }
     }
 
-    /// The same with a snapshot after this many entries, a tenth of which stay in the log.
+    /// Sets the snapshot interval in entries, a tenth of which are retained in the log.
     #[must_use]
     pub fn with_snapshots_every(self, entries: u64) -> Self {
         Self {
@@ -119,23 +112,21 @@ impl RaftConfig {
         }
     }
 
-    /// Where the files lie.
     #[must_use]
     pub fn paths(&self) -> StorePaths {
         StorePaths::new(&self.folder)
     }
 
-    /// The library's configuration.
     pub(super) fn to_openraft_config(&self) -> Result<Arc<openraft::Config>, Box<ConfigError>> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let config = openraft::Config {
             cluster_name: self.cluster_id.to_string(),
             heartbeat_interval: millis(self.timing.heartbeat),
-            // Unused, but the library requires it to lie between its neighbours.
+            // Unused, but openraft requires it to be between the heartbeat interval and the maximum.
             election_timeout_min: millis(self.timing.heartbeat).saturating_add(1),
             // The library rejects votes for this long after a leader's message. That must be over when a pre-vote is granted.
             election_timeout_max: millis(self.timing.election_timeout / 2),
-            // The sender bounds a snapshot by its length; this bounds nothing of ours.
+            // The sender derives the real timeout from the snapshot's size.
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT_MAX),
             max_payload_entries: ENTRIES_PER_MESSAGE,
             replication_lag_threshold: self.entries_per_snapshot.saturating_mul(2),
@@ -151,7 +142,7 @@ impl RaftConfig {
     }
 }
 
-/// Of the entries between two snapshots, the part that stays in the log.
+/// One in this many entries between two snapshots is retained in the log.
 const RETAINED_ENTRIES_DIVISOR: u64 = 10;
-/// Entries of one message; bytes are bounded by the log store.
+/// Maximum entries per message. The log store limits the size in bytes.
 const ENTRIES_PER_MESSAGE: u64 = 300;

@@ -1,9 +1,7 @@
-//! Between openraft's types and `mintmark.raft.v1`.
+//! All conversions between openraft's types and `mintmark.raft.v1`, for storage and the wire.
 //!
-//! Responsible for: the only conversions of consensus data to and from disk and wire.
-//! Always holds: what comes in is checked (a membership has a voter and every voter an
-//! address), so nothing from outside can make the library panic; what goes out can be
-//! read back. Not here: who may say it (`session`).
+//! Input is validated (a membership has a voter, and every voter has an address), so external data cannot make openraft
+//! panic. All output round-trips.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,20 +12,18 @@ use thiserror::Error;
 use super::batch::LogBatch;
 use super::type_config::{Entry, LogId, Membership, NodeId, StoredMembership, TypeConfig, Vote};
 
-/// A message or record that says nothing valid.
+/// An invalid message or record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ConvertError {
-    /// A field that must be present is not.
     #[error("field {0} is missing")]
     MissingField(&'static str),
     /// A membership without voters, with more than two configurations, or with a voter
     /// that has no address.
     #[error("the membership is not valid")]
     InvalidMembership,
-    /// Entries of one request have to follow each other.
     #[error("log entries are not consecutive")]
     NonConsecutiveEntries,
-    /// An answer whose outcome this server does not know.
+    /// A response with an unrecognized outcome.
     #[error("the outcome is unknown")]
     UnknownOutcome,
 }

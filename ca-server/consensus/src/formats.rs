@@ -1,8 +1,6 @@
-//! Which formats the other members understand.
+//! Tracks the format version that each member supports, as reported through [`super::compare`].
 //!
-//! Responsible for: what each said last, and what that comes to. Always holds: a member that has not said
-//! so lately counts as one that may have been started with an older build. Not here: carrying it between
-//! members ([`super::compare`]), and raising the format (`ca_server::cluster::format`).
+//! A member without a recent report may have restarted with an older build, so its version is treated as unknown.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,10 +12,10 @@ use mintmark_state::{FORMAT_FIRST, FORMAT_NEWEST};
 
 use super::type_config::NodeId;
 
-/// Members are asked every second; whoever has missed some rounds may be another build by now.
+/// Members are polled every second. One that missed several polls may be running another build.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
-/// What members said. A clone shares it.
+/// The last version reported by each member. Clones share state.
 #[derive(Debug, Clone)]
 pub struct MemberFormatVersions {
     clock: Arc<dyn Clock>,
@@ -25,22 +23,20 @@ pub struct MemberFormatVersions {
 }
 
 impl MemberFormatVersions {
-    /// Nobody has said anything yet.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let said = Arc::default();
         Self { clock, said }
     }
 
-    /// A member said what it understands; 0 is what the first release says.
+    /// Records a member's newest supported format. The first release reports 0.
     pub fn record_format_version(&self, node: NodeId, format: u32) {
         let format = format.max(FORMAT_FIRST);
         let now = BootInstant::now(&*self.clock);
         self.lock().insert(node, (format, now));
     }
 
-    /// The newest format that this build and all of these members understand; `None` when one of them has
-    /// not said so lately.
+    /// Returns the newest format supported by this build and all of `others`, or `None` if one has no recent report.
     #[must_use]
     pub fn common_format_version(&self, mut others: impl Iterator<Item = NodeId>) -> Option<u32> {
         let (said, now) = (self.lock(), BootInstant::now(&*self.clock));
@@ -51,7 +47,7 @@ impl MemberFormatVersions {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (u32, BootInstant)>> {
-        // Every critical section leaves the map whole.
+        // No critical section leaves the map inconsistent.
         self.said.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

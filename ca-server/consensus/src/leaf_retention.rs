@@ -1,8 +1,7 @@
-//! Audit leaves whose text some member still needs.
+//! Tracks which audit leaves each member still needs for its disk or sinks, as reported through [`super::compare`].
 //!
-//! Responsible for: what each member said of its own disk and sinks. Always holds: a member that does not answer needs
-//! what it needed when it last did, and one that never said needs everything, unless its release does not know the
-//! question. Not here: carrying it between members ([`super::compare`]), and erasing (`mintmark_audit::retention`).
+//! An unreachable member's last report stays in effect. A member that has never reported needs every leaf, unless its
+//! release predates this report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::type_config::NodeId;
 use crate::store::leaves::LeafStore;
 
-/// By member: the first leaf that it needs. A clone shares it.
+/// The first leaf that each member needs. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct LeafRetentionTracker(Arc<Mutex<FirstNeededLeaves>>);
 
@@ -22,30 +21,28 @@ struct FirstNeededLeaves {
 }
 
 impl LeafRetentionTracker {
-    /// The sinks of this member have all leaves before `first_undelivered`.
+    /// Records that this member's sinks have received all leaves before `first_undelivered`.
     pub fn set_first_undelivered(&self, first_undelivered: u64) {
         self.lock().own_sinks = first_undelivered;
     }
 
-    /// The first leaf that this member needs.
     #[must_use]
     pub fn own_first_needed_leaf(&self, leaves: &LeafStore) -> u64 {
         self.lock().own_sinks.min(leaves.first_unreadable())
     }
 
-    /// Notes which leaf a member needs first. Earlier releases do not say.
+    /// Records the first leaf that a member needs. Older releases report `None`.
     pub fn record_first_needed_leaf(&self, member: NodeId, reported: Option<u64>) {
         self.lock()
             .others
             .insert(member, reported.unwrap_or(u64::MAX));
     }
 
-    /// Forgets former members.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         self.lock().others.retain(|node, _| is_member(*node));
     }
 
-    /// The first leaf that one of these other members needs, and which.
+    /// Returns the lowest leaf that any of `members` needs, and that member.
     #[must_use]
     pub fn first_leaf_needed_by(
         &self,
@@ -57,7 +54,7 @@ impl LeafRetentionTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, FirstNeededLeaves> {
-        // Every critical section leaves the values whole.
+        // No critical section leaves the values inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

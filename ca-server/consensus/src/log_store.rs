@@ -1,15 +1,13 @@
-//! Log, vote and what must be in step with them, in one file.
+//! openraft's log storage on [`ChecksummedDatabase`]: the log, the vote and related metadata in one file.
 //!
-//! Responsible for: openraft's log storage on [`ChecksummedDatabase`]. Always holds: writes
-//! reach the disk in the order in which they were made, many in one sync (group
-//! commit); an entry can be read as soon as `append` returns, out of the unsynced tail,
-//! and its callback fires when it is durable; after a failed write nothing is written
-//! any more. Marks are lazy: they ride with the next write that somebody waits for, so a
-//! crash leaves a prefix of the writes, never a hole. What is truncated or purged leaves
-//! the file in the transaction of the next append, never earlier: a conflicting tail goes
-//! when its replacement comes, and a log that a snapshot takes the place of goes when the
-//! snapshot is durable, because the library appends nothing before. Not here: what
-//! entries mean.
+//! - Writes reach the disk in order, using group commit.
+//! - An entry is readable from the unsynced tail as soon as `append` returns. Its callback fires once it is durable.
+//! - After a failed write, nothing more is written.
+//! - Metadata updates are deferred until the next awaited write, so a crash leaves a prefix of the writes and never a
+//!   gap.
+//! - Truncated and purged entries are deleted in the transaction of the next append, never earlier. A conflicting tail
+//!   is therefore deleted when its replacement is written, and a log superseded by a snapshot only after the snapshot
+//!   is durable, since openraft appends nothing before that.
 
 mod log_view;
 mod sync_timer;
@@ -38,14 +36,14 @@ use super::type_config::{Entry, LogId, NodeId, StorageError, StorageIoError, Typ
 use crate::store::StoreError;
 use crate::store::database::{ChecksummedDatabase, CommitMode, PageVerification};
 
-/// Jobs that may wait for the writer. openraft waits for each of its own, so this is
-/// reached only by a burst of marks; then the maker of the next one waits.
+/// Capacity of the writer's queue. openraft awaits each of its writes, so only a burst of metadata updates fills it.
+/// Senders then wait.
 const JOBS_MAX: usize = 1024;
 /// Bytes of one `AppendEntries` request. One is in flight per member, so this bounds replication to 1.7 MB/s at a round
 /// trip of 300 ms.
 const READ_BYTES_MAX: usize = 512 * 1024;
 
-/// The log of one member. A clone is another reader of the same log.
+/// One member's log. Clones share the same log.
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
@@ -62,12 +60,11 @@ struct Shared {
 }
 
 impl LogStore {
-    /// Opens the log or makes an empty one that belongs to `owner` (whose incarnation
-    /// is then kept; an existing log keeps its own). Checks every record. The log takes
-    /// writes while [`LogWriter::run`] runs. Blocks.
+    /// Opens the log and verifies every record, or creates an empty log for `owner`. An existing log keeps its own
+    /// incarnation. Writes are processed while [`LogWriter::run`] runs. This call blocks.
     ///
     /// # Errors
-    /// When the file cannot be used or a record of it is damaged.
+    /// Fails if the file is unusable or a record is damaged.
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -96,7 +93,6 @@ impl LogStore {
         Ok((Self { shared }, writer))
     }
 
-    /// Whose log it is.
     #[must_use]
     pub fn owner(&self) -> &LogOwner {
         &self.shared.owner
@@ -108,21 +104,21 @@ impl LogStore {
         &self.shared.syncs
     }
 
-    /// True if nothing was ever voted or written here.
+    /// Returns true if the log has never held a vote or an entry.
     #[must_use]
     pub fn is_pristine(&self) -> bool {
         let view = self.shared.view();
         view.vote().is_none() && view.last_log_id().is_none()
     }
 
-    /// The last entry that stands in the log, durable or not.
+    /// Returns the ID of the last entry, durable or not.
     #[must_use]
     #[cfg(test)]
     pub fn last_log_id(&self) -> Option<LogId> {
         self.shared.view().last_log_id()
     }
 
-    /// The vote that stands here, durable or not.
+    /// Returns the current vote, durable or not.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.shared.view().vote()
@@ -144,7 +140,7 @@ impl LogStore {
             && prev_log_id.is_none_or(|prev| view.holds_durably(prev))
     }
 
-    /// [`Self::last_log_id`] and [`Self::vote`], of one moment.
+    /// Reads [`Self::last_log_id`] and [`Self::vote`] atomically.
     #[must_use]
     pub fn last_log_id_and_vote(&self) -> (Option<LogId>, Option<Vote>) {
         let view = self.shared.view();
@@ -157,20 +153,19 @@ impl LogStore {
         self.shared.view().committed()
     }
 
-    /// True if this very entry stands in the log.
+    /// Returns true if the log holds an entry with exactly this ID.
     #[must_use]
     pub fn contains(&self, log_id: LogId) -> bool {
         self.shared.view().log_id_at(log_id.index) == Some(log_id)
     }
 
-    /// The last entry that was purged from the log.
     #[must_use]
     pub fn last_purged(&self) -> Option<LogId> {
         self.shared.view().purged()
     }
 
-    /// Gives the log up if this entry, which the state has applied, does not stand in it: a snapshot
-    /// was installed and nothing came after it.
+    /// Discards the log unless it contains the last applied entry. That happens if a snapshot was installed and nothing
+    /// was appended afterwards.
     pub fn discard_unless_contains(&self, applied: LogId) {
         let mut view = self.shared.view();
         if view.log_id_at(applied.index) != Some(applied) {
@@ -178,22 +173,21 @@ impl LogStore {
         }
     }
 
-    /// Why the log takes no further write, if it does not.
+    /// Returns the failure that made the log unwritable, if any.
     #[must_use]
     pub fn fault(&self) -> Option<StoreError> {
         self.shared.view().fault().cloned()
     }
 
-    /// What this member remembers of its peers.
     #[must_use]
     pub fn remembered_peers(&self) -> Vec<(NodeId, pb::PeerMemory)> {
         self.shared.view().peers()
     }
 
-    /// Remembers a peer; durable when this returns if `durably`, else with a later write.
+    /// Persists a peer's record: before returning if `durably`, otherwise with a later write.
     ///
     /// # Errors
-    /// When the log is closed.
+    /// Fails if the log is closed.
     pub async fn remember_peer(
         &self,
         node: NodeId,
@@ -209,15 +203,15 @@ impl LogStore {
         }
     }
 
-    /// Makes everything durable that was written so far; the log takes nothing after.
+    /// Flushes all pending writes and closes the log.
     ///
     /// # Errors
-    /// When the log was closed before.
+    /// Fails if the log is already closed.
     pub async fn close(&self) -> Result<(), StoreError> {
         self.shared.write_and_wait(LogMutation::Close).await
     }
 
-    /// Number of transactions that reached the disk since it was opened.
+    /// Returns the number of transactions committed since the log was opened.
     #[must_use]
     #[cfg(test)]
     pub fn commit_count(&self) -> u64 {
@@ -277,7 +271,6 @@ impl Shared {
     }
 }
 
-/// The range as a half-open one.
 fn half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -316,9 +309,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> Result<Vec<Entry>, StorageError> {
         let truncation_count = self.shared.view().truncation_count();
         let read = self.read(start, end, READ_BYTES_MAX).await;
-        // A leader cuts nothing off, and purges nothing that a follower still gets. So this reads for one
-        // that leads no more: a later leader's entries, or its snapshot, take the place of the log at any
-        // moment. It gets nothing.
+        // A leader never truncates, and never purges entries that it is replicating. This reader therefore belongs to a
+        // deposed leader, whose log a newer leader's entries or snapshot may replace at any time. Return nothing.
         let is_cut = self.shared.view().truncation_count() != truncation_count;
         let purged = self.last_purged().map(|purged| purged.index);
         if (is_cut || purged >= Some(start)) && self.fault().is_none() {
@@ -351,9 +343,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.map_err(|fault| StorageIoError::write_vote(AnyError::new(&fault)).into())
     }
 
-    /// A term that this member led ends with the process that led it. The library would have it go on, but
-    /// entries may be missing here that it had sent to others before they were durable, and the next ones
-    /// would bear the same log ids.
+    /// Reports this member's own leadership as uncommitted after a restart. openraft would resume the term, but entries
+    /// that were replicated before they were durable here may be lost, and new ones would reuse their log IDs.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let own = Some(self.shared.owner.node_id);
         Ok(self.vote().map(|vote| Vote {

@@ -1,8 +1,7 @@
-//! Audit leaves that no member has any more, because their disks are damaged.
+//! Detects audit leaves that disk damage has destroyed on all members, and replaces them with their hashes.
 //!
-//! Responsible for: telling them from leaves that can come back, and putting their hashes in their places. Always
-//! holds: a leaf that some member may have is waited for; what takes the place of a lost one counts only once the whole
-//! tree hashes to the replicated root. Not here: asking the members ([`super::backfill`]).
+//! A leaf is not replaced while some member may still have it ([`super::backfill`]). A replacement takes effect only
+//! after the whole tree hashes to the replicated root.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -22,30 +21,28 @@ use crate::store::StoreError;
 use crate::store::erased::{lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
 
-/// How long no member has to have a leaf before it is lost: a member that restarts may still find it in its log.
+/// How long a leaf must be missing everywhere to count as lost. A restarting member may still recover it from its log.
 const LOST_AFTER: Duration = Duration::from_secs(60);
-/// Leaves that are replaced at once.
 const REPLACE_BATCH_MAX: u64 = 4096;
 
-/// Hashes of leaves, recorded apart from them.
+/// A source of leaf hashes that is stored separately from the leaves.
 #[async_trait]
 pub trait LeafHashes: Send + Sync + std::fmt::Debug {
-    /// Those of a range; fewer, or none, where they are not known.
+    /// Returns the known hashes of a range, which may be fewer than requested.
     async fn hashes(&self, leaves: Range<u64>) -> Vec<Hash>;
 }
 
-/// Leaves that are missing after every member was asked.
+/// Leaves that are still missing after every member was queried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingLeaves {
-    /// Range of missing leaves.
     pub leaves: Range<u64>,
-    /// Addresses of members that did not answer.
+    /// Addresses of members that did not respond.
     pub unreachable_members: Vec<String>,
-    /// Each of the others said that it has no copy at all of the first of these leaves, and there are no others.
+    /// Whether the membership is stable and every other member reported having no copy of the first leaf.
     pub is_certainly_lost: bool,
 }
 
-/// Why nothing takes the place of a lost leaf.
+/// The reason that a lost leaf cannot be replaced.
 #[derive(Debug, Error)]
 enum ReplacementObstacle {
     #[error(
@@ -60,35 +57,33 @@ enum ReplacementObstacle {
     Store(#[from] StoreError),
 }
 
-/// Deals with lost leaves of one member.
 pub struct LostLeaves {
     pub leaves: LeafStore,
-    /// Set once they can be read.
+    /// Set once the hashes are readable.
     pub hashes: Arc<OnceLock<Arc<dyn LeafHashes>>>,
-    /// The leaves that were found lost last.
+    /// The most recent range found to be lost.
     pub last_lost_range: watch::Sender<Range<u64>>,
-    /// Since when something is missing, and what became of it.
     pub missing_period: Option<LeafGapTimer>,
 }
 
-/// The time since something is missing.
+/// Tracks how long leaves have been missing, and the progress of replacing them.
 #[derive(Debug)]
 pub struct LeafGapTimer {
     since: Instant,
-    /// What was said of it last.
+    /// The last warning logged, to avoid repeating it.
     told: Option<String>,
-    /// The end of what was replaced.
+    /// End of the replaced range.
     replaced: u64,
 }
 
 impl LostLeaves {
-    /// Whether something is missing for so long that any copy of it will do.
+    /// Returns true if leaves have been missing long enough to accept unverified copies.
     pub fn is_gap_overdue(&self) -> bool {
         let trouble = self.missing_period.as_ref();
         trouble.is_some_and(|trouble| trouble.since.elapsed() >= LOST_AFTER)
     }
 
-    /// Takes note of what is missing now. Returns whether something took the place of a part of it for the first time.
+    /// Records the current gap. Returns true if part of it was replaced for the first time.
     pub async fn update(&mut self, gap: Option<&MissingLeaves>) -> bool {
         let Some(gap) = gap else {
             self.missing_period = None;
@@ -104,7 +99,7 @@ impl LostLeaves {
         }
         match replace(&self.leaves, self.hashes.get(), gap).await {
             Ok(end) => {
-                // If the tree was not right then, all of it is missing again.
+                // If verification failed after a replacement, the same leaves are missing again.
                 let is_new = gap.leaves.start >= trouble.replaced;
                 trouble.replaced = trouble.replaced.max(end);
                 is_new
@@ -125,7 +120,7 @@ impl LostLeaves {
         }
     }
 
-    /// Says that of these leaves only the hashes are left, on this member too.
+    /// Reports that only the hashes of these leaves remain, including on this member.
     pub fn report_lost(&self, lost: Range<u64>) {
         tracing::error!(
             first = lost.start,
@@ -137,7 +132,7 @@ impl LostLeaves {
     }
 }
 
-/// Puts hashes in the places of lost leaves, from the first on. Returns where it ended.
+/// Replaces lost leaves with their hashes, from the start of the gap. Returns the end of the replaced range.
 async fn replace(
     leaves: &LeafStore,
     hashes: Option<&Arc<dyn LeafHashes>>,
@@ -157,7 +152,7 @@ async fn replace(
     if hashes.is_empty() {
         return Err(ReplacementObstacle::Unknown);
     }
-    // Leaves are in the order of time, so that of the one before is never too late.
+    // Leaves are ordered by time, so the previous leaf's timestamp is a lower bound.
     let time = match start.checked_sub(1) {
         Some(before) => time_of(leaves, before).await?,
         None => 0,
@@ -165,7 +160,7 @@ async fn replace(
     let end = start.saturating_add(hashes.len() as u64);
     let mut left = Vec::new();
     for (index, hash) in (start..).zip(hashes) {
-        // A disk may have failed to read only once.
+        // The read error may have been transient.
         let stored = leaf(leaves, index).await.ok();
         let stored = stored.filter(|stored| stored_hash(stored) == hash);
         left.push(stored.unwrap_or_else(|| lost_leaf_placeholder(index, time, hash).into()));
@@ -179,7 +174,7 @@ async fn time_of(leaves: &LeafStore, index: u64) -> Result<i64, StoreError> {
     Ok(Leaf::decode(stored).map_or(0, |leaf| leaf.time_ms))
 }
 
-/// What the disk has, whether or not it counts.
+/// Reads a leaf from disk, verified or not.
 async fn leaf(leaves: &LeafStore, index: u64) -> Result<Bytes, StoreError> {
     let read = leaves.read_raw(index, index.saturating_add(1), usize::MAX);
     Ok(read.await?.into_iter().next().unwrap_or_default())

@@ -1,8 +1,7 @@
-//! Current addresses of members, which may differ from those in the log.
+//! Current member addresses, which may differ from those in the log, for use by [`super::member_search`].
 //!
-//! Responsible for: what members say of addresses, and the addresses at which one that is lost may be. Always holds: an
-//! address is only a place to look at, and the certificate there says who it is; all this is in memory, because the log
-//! has the new address as soon as there is a leader. Not here: looking ([`super::member_search`]).
+//! An address is only a hint: the certificate presented there authenticates the member. Nothing is persisted, because
+//! the log is updated as soon as there is a leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,10 +11,9 @@ use mintmark_runtime::network::Address;
 
 use super::type_config::NodeId;
 
-/// Most members whose addresses are remembered; a cluster has a few.
+/// Maximum number of members tracked. Real clusters are far smaller.
 const MEMBERS_MAX: usize = 64;
 
-/// A member and where it is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteMember {
     pub node: NodeId,
@@ -23,29 +21,27 @@ pub struct RemoteMember {
     pub address: String,
 }
 
-/// What is known of one member.
 #[derive(Debug, Default)]
 struct KnownAddresses {
-    /// It said so itself, or answered there.
+    /// Reported by the member itself, or confirmed by a response.
     certain: Option<String>,
-    /// Another member said so.
+    /// Reported by another member.
     hearsay: Option<String>,
 }
 
-/// Addresses of the members. A clone shares them.
+/// Known member addresses. Clones share state.
 #[derive(Debug, Clone)]
 pub struct MemberAddresses(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     own: Place,
-    /// A host from the configuration, where a member may be found at its former port.
+    /// A configured host at which a member may be found on its previous port.
     fallback_member_host: Option<String>,
     known: Mutex<BTreeMap<NodeId, KnownAddresses>>,
 }
 
 impl MemberAddresses {
-    /// Nothing is known but our own address, and perhaps the host of one member.
     #[must_use]
     pub fn new(node_id: NodeId, address: &str, fallback_member_host: Option<String>) -> Self {
         Self(Arc::new(Inner {
@@ -62,7 +58,7 @@ impl MemberAddresses {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What we tell others.
+    /// Returns the addresses to advertise: our own and the confirmed ones.
     #[must_use]
     pub fn to_wire(&self) -> Vec<Place> {
         let known = self.known();
@@ -75,7 +71,7 @@ impl MemberAddresses {
         std::iter::once(self.0.own.clone()).chain(others).collect()
     }
 
-    /// Takes up what `teller` said. Its word for itself counts; an older release says nothing.
+    /// Merges the addresses that `sender` reported. Only its own counts as confirmed. Older releases report none.
     pub fn merge(&self, sender: NodeId, reported_addresses: Vec<Place>) {
         let mut all = self.known();
         all.entry(sender).or_default().certain = None;
@@ -94,12 +90,11 @@ impl MemberAddresses {
         }
     }
 
-    /// The member answered there.
     pub fn record_working_address(&self, member: RemoteMember) {
         self.known().entry(member.node).or_default().certain = Some(member.address);
     }
 
-    /// The address to call a member at. What the member itself said is newer than what the log says.
+    /// Returns the address to dial. A confirmed address takes precedence over the one in the log.
     #[must_use]
     pub fn address_of(&self, member: &RemoteMember) -> String {
         let known = self.known();
@@ -109,7 +104,7 @@ impl MemberAddresses {
         certain.unwrap_or(&member.address).clone()
     }
 
-    /// Everywhere that a member may be, the likeliest first.
+    /// Returns all possible addresses of a member, most likely first.
     #[must_use]
     pub fn candidate_addresses(&self, member: &RemoteMember) -> Vec<RemoteMember> {
         let all = self.known();
@@ -138,7 +133,7 @@ impl MemberAddresses {
         candidates
     }
 
-    /// The host that the configuration names, with the port of this address.
+    /// Combines the configured fallback host with the port of `address`.
     fn at_configured_host(&self, address: &str) -> Option<String> {
         let port = Address::parse(address).ok()?.port();
         let moved = Address::new(self.0.fallback_member_host.as_ref()?, port).ok()?;

@@ -1,8 +1,6 @@
-//! What members say of themselves, for operators.
+//! Members' self-reported health (`ca_server::health`), exchanged through [`super::compare`] and shown to operators.
 //!
-//! Responsible for: the health of this member, and what each of the others said last. Always holds: nothing is decided by
-//! it, and no member can fill another's memory with it. Not here: carrying it between members ([`super::compare`]), and
-//! what it consists of (`ca_server::health`).
+//! No decision depends on it. Reports are size-limited, so a member cannot exhaust another's memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,12 +10,12 @@ use mintmark_state::SERVERS_MAX;
 
 use super::type_config::NodeId;
 
-/// Most troubles that a member may tell.
+/// Maximum number of problems per report.
 const TROUBLES_MAX: usize = 16;
-/// Longest text of one, in characters.
+/// Maximum length of a text field, in characters.
 const TEXT_MAX: usize = 400;
 
-/// By member. A clone shares it.
+/// The latest health report of each member. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct MemberHealth(Arc<Mutex<KnownHealth>>);
 
@@ -28,24 +26,22 @@ struct KnownHealth {
 }
 
 impl MemberHealth {
-    /// Sets the health of this member.
     pub fn set_own_health(&self, health: Health) {
         self.lock().own = bounded(health);
     }
 
-    /// This member's own.
     #[must_use]
     pub fn own_health(&self) -> Health {
         self.lock().own.clone()
     }
 
-    /// What the others said last, also those that have fallen silent since.
+    /// Returns the last report of each other member, including unreachable ones.
     #[must_use]
     pub fn other_members_health(&self) -> BTreeMap<NodeId, Health> {
         self.lock().others.clone()
     }
 
-    /// Notes what a member says of itself. Earlier releases say nothing.
+    /// Records a member's report. Older releases report `None`.
     pub fn record_health(&self, member: NodeId, reported: Option<Health>) {
         let mut known = self.lock();
         match reported {
@@ -54,18 +50,17 @@ impl MemberHealth {
         };
     }
 
-    /// Forgets former members.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         self.lock().others.retain(|node, _| is_member(*node));
     }
 
     fn lock(&self) -> MutexGuard<'_, KnownHealth> {
-        // Every critical section leaves the values whole.
+        // No critical section leaves the values inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Short, and without characters that would change a terminal.
+/// Truncates a report and strips control characters, which could affect a terminal.
 fn bounded(mut health: Health) -> Health {
     let short = |text: &str| -> String {
         let shown = text.chars().filter(|shown| !shown.is_control());

@@ -1,8 +1,8 @@
-//! Looking for the other members while no quorum answers.
+//! Searches for the other members while there is no quorum.
 //!
-//! Responsible for: a cluster whose members got new addresses while they were down, so that the log is wrong about all of
-//! them and no leader can correct it. Always holds: whoever is greeted learns our address, and those that we know; so it is
-//! enough that one member is found by all. Not here: which addresses may be right ([`super::member_addresses`]).
+//! If all members changed address while offline, the log is wrong about each of them and there is no leader to correct
+//! it. A Hello carries our address and all that we know, so it is enough for every member to find the same one.
+//! Candidates come from [`super::member_addresses`].
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use super::peers::PeerClients;
 use super::quorum::QuorumTracker;
 use super::status::StatusWatch;
 
-/// How long no quorum answers before anybody is looked for, and how often then. An election takes less.
+/// Time without a quorum before the search starts, and the interval between searches. Longer than an election.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for one address: TCP, TLS and Hello take a round trip each.
+/// Timeout per address. TCP, TLS and Hello take a round trip each.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Looks again and again, for ever.
+/// Runs the search loop forever.
 pub async fn search_for_members(peers: PeerClients, quorum: QuorumTracker, status: StatusWatch) {
     let own = peers.sessions().own_instance().node_id;
     loop {

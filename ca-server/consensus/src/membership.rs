@@ -1,11 +1,8 @@
-//! Changes of the Raft membership.
+//! Adds, promotes and removes Raft members, one change at a time.
 //!
-//! Responsible for: adding, promoting and removing members, one change at a time.
-//! Always holds: a learner is promoted only when its log has nearly caught up, and it holds
-//! the audit leaves (docs/decisions/0043); the last voter stays, and no voter is taken out
-//! while too few of the others answer to go on without it; a change that lost its leader
-//! half way is finished by the next one before anything else. Not here: who is admitted
-//! (`mintmark_state`).
+//! - A learner is promoted only when its log has nearly caught up and it holds the audit leaves (docs/decisions/0043).
+//! - The last voter is never removed, nor is a voter without which too few voters would be reachable.
+//! - A change interrupted by a leader change is completed by the next leader before any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,59 +21,57 @@ use super::status::{RaftRole, RaftStatus, StatusWatch};
 use super::type_config::{NodeId, Raft};
 use crate::store::leaves::LeafStore;
 
-/// Time for a member to say how it stands.
+/// Timeout for a member's status response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for a change; replication to a quorum, twice.
+/// Timeout for a change, which replicates to a quorum twice.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Lets a member get the log. Adding it again does nothing.
+    /// Starts replicating the log to a member. Idempotent.
     AddLearner {
         node: NodeId,
-        /// Where it is reached.
         address: String,
     },
-    /// Lets a learner vote. Promoting a voter does nothing.
+    /// Makes a learner a voter. Has no effect on a voter.
     Promote { node: NodeId },
-    /// Takes a member out. Removing a stranger does nothing.
+    /// Removes a member. Has no effect on an unknown node.
     Remove { node: NodeId },
 }
 
-/// Why the membership did not change.
+/// A failed membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MembershipError {
-    /// There is no leader, or it changed meanwhile.
+    /// There is no leader, or it changed during the call.
     #[error("the cluster has no leader")]
     NoLeader,
-    /// One change at a time, and the one before takes long.
+    /// Timed out waiting for the previous change.
     #[error("another change of the membership is under way")]
     InProgress,
     /// Only learners can be promoted.
     #[error("the member is not known")]
     UnknownNode,
-    /// Its log has to catch up first.
+    /// The learner's log must catch up first.
     #[error("the log of the member is too far behind")]
     LogTooFarBehind,
-    /// Audit leaves have to be fetched first, by the learner that is to vote or by the voters that would stay. Also
-    /// if a member does not say whether it has them.
+    /// The learner or the remaining voters must fetch the audit leaves first. Also returned if a member does not report
+    /// whether it has them.
     #[error("audit leaves have to be fetched first")]
     AuditLeavesMissing,
-    /// Its clock, or the leader's, is too far from the voters'.
+    /// The member's or the leader's clock is too far from the voters'.
     #[error("the member's clock is too far from the voters' clocks, or not known yet")]
     ClockNotInSync,
-    /// A cluster without voters cannot go on.
     #[error("the last voter cannot be removed")]
     LastVoter,
-    /// Without this member nothing could be written any more, not even that another one is to vote.
+    /// Without this member, nothing could be committed, not even the promotion of a replacement.
     #[error("most of the remaining voters do not answer")]
     NoQuorum,
-    /// It may have happened.
+    /// The change may have been committed.
     #[error("the outcome of the change is unknown")]
     OutcomeUnknown,
 }
 
-/// Changes the membership. A clone shares the turn.
+/// Serializes membership changes. Clones share the lock.
 #[derive(Clone)]
 pub struct MembershipChanges {
     own_node_id: NodeId,
@@ -89,7 +84,6 @@ pub struct MembershipChanges {
 }
 
 impl MembershipChanges {
-    /// Nothing is under way.
     #[must_use]
     pub fn new(
         own_node_id: NodeId,
@@ -110,7 +104,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Makes the change, here or on the leader.
+    /// Applies the change, forwarding it to the leader if necessary.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -124,7 +118,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Makes the change if this member leads.
+    /// Applies the change if this member is the leader.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -142,12 +136,12 @@ impl MembershipChanges {
                 return Ok(());
             };
             if let MembershipChange::Promote { node } = change {
-                // Its clock would move the median, and could part the voters for good.
+                // Its clock would shift the median and could split the voters permanently.
                 if !self.clocks.may_vote(node) {
                     return Err(MembershipError::ClockNotInSync);
                 }
-                // It may be all that is left soon, and a snapshot brought it no leaves. What
-                // the leader lacks too may be lost for good: that must not end all growth.
+                // It may soon be the only voter, and snapshots contain no leaves. Skip the check if the leader lacks
+                // leaves too: they may be lost, which must not block all promotions.
                 if self.leaves.is_complete() && !self.holds_leaves(node).await {
                     return Err(MembershipError::AuditLeavesMissing);
                 }
@@ -162,7 +156,7 @@ impl MembershipChanges {
             .unwrap_or(Err(MembershipError::OutcomeUnknown))
     }
 
-    /// Whether a member holds every audit leaf, as it says.
+    /// Returns true if a member reports that it holds every audit leaf.
     async fn holds_leaves(&self, node: NodeId) -> bool {
         if node == self.own_node_id {
             return self.leaves.is_complete();
@@ -171,14 +165,14 @@ impl MembershipChanges {
         answer.is_some_and(|answer| !answer.lacks_leaves)
     }
 
-    /// Checks that the cluster can go on without this member: most of the remaining voters must answer and have the
-    /// log, since every entry waits for them, and one of them must hold the audit leaves.
+    /// Checks that the cluster can operate without this member. A majority of the remaining voters must be reachable
+    /// and caught up, since every commit waits for them, and one of them must hold the audit leaves.
     async fn can_do_without(
         &self,
         node: NodeId,
         status: &RaftStatus,
     ) -> Result<(), MembershipError> {
-        // No entry waits for a learner.
+        // Commits never wait for a learner.
         if !status.voters.contains(&node) {
             return Ok(());
         }
@@ -194,14 +188,14 @@ impl MembershipChanges {
             return Err(MembershipError::NoQuorum);
         }
         let hold = join_all(staying.into_iter().map(|voter| self.holds_leaves(voter))).await;
-        // It is the only voter with all leaves, and would take them along.
+        // It is the only voter that holds all leaves.
         if !hold.contains(&true) && self.holds_leaves(node).await {
             return Err(MembershipError::AuditLeavesMissing);
         }
         Ok(())
     }
 
-    /// Those of these members that do not answer now.
+    /// Probes `members` and returns those that do not respond.
     pub async fn unreachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let others = members
             .iter()
@@ -213,7 +207,7 @@ impl MembershipChanges {
         silent.map(|(node, _)| node).collect()
     }
 
-    /// How a member stands, if it answers.
+    /// Queries a member's status.
     async fn ask(&self, node: NodeId) -> Option<pb::CompareResponse> {
         let member = self.status.get().remote_member(node)?;
         let asked = self.peers.call(
@@ -225,7 +219,7 @@ impl MembershipChanges {
         asked.await.ok()
     }
 
-    /// Finishes a change that an earlier leader began, whenever this member leads.
+    /// Completes any change left unfinished by a previous leader, whenever this member becomes leader.
     pub async fn finish_interrupted_changes(self) {
         let mut status = self.status.subscribe();
         loop {
@@ -234,9 +228,9 @@ impl MembershipChanges {
             if stuck.await.is_err() {
                 return;
             }
-            // Our own changes hold the turn until they are through.
+            // Our own changes hold the lock until they complete.
             let _turn = self.turn.lock().await;
-            // An entry that a later leader's snapshot took the place of is never answered.
+            // openraft never responds for an entry that a later leader's snapshot replaced.
             let finished = tokio::time::timeout(CHANGE_TIMEOUT, self.finish_joint()).await;
             if let Err(error) = finished.unwrap_or(Err(MembershipError::OutcomeUnknown)) {
                 tracing::debug!(%error, "a membership change waits to be finished");
@@ -255,7 +249,7 @@ impl MembershipChanges {
     }
 
     async fn write(&self, change: ChangeMembers<NodeId, BasicNode>) -> Result<(), MembershipError> {
-        // A voter that is removed leaves altogether, it does not stay as a learner.
+        // Remove the voter entirely instead of demoting it to a learner.
         let written = self.raft.change_membership(change, false).await;
         match written {
             Ok(_) => Ok(()),
@@ -266,7 +260,7 @@ impl MembershipChanges {
                     ChangeMembershipError::LearnerNotFound(_) => MembershipError::UnknownNode,
                 })
             }
-            // Also after the entry was written, so nothing is certain.
+            // This can also occur after the entry was written, so the outcome is unknown.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                 Err(MembershipError::OutcomeUnknown)
             }
@@ -298,7 +292,7 @@ impl MembershipChanges {
     }
 }
 
-/// What the library has to do, if anything.
+/// Translates a change into an openraft operation, or `None` if it is already in effect.
 fn steps(
     change: &MembershipChange,
     status: &RaftStatus,
@@ -353,7 +347,7 @@ impl MembershipChange {
         }
     }
 
-    /// From a message; `None` if it says nothing.
+    /// Converts a request. Returns `None` if it contains no change.
     #[must_use]
     pub fn from_pb(request: pb::ChangeMembershipRequest) -> Option<Self> {
         use pb::change_membership_request::Change as Asked;

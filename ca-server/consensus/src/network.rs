@@ -1,8 +1,6 @@
-//! openraft's way to the other members.
+//! openraft's network layer, built on [`PeerClients`]. [`super::service`] is the server side.
 //!
-//! Responsible for: carrying the library's messages over [`PeerClients`]. Always holds: what
-//! the library is told was said by the member it asked, in the process that was met.
-//! Not here: the answering side ([`super::service`]).
+//! Every response passed to openraft comes from the addressed member, and from the process that completed Hello.
 
 use std::future::Future;
 use std::time::Duration;
@@ -29,24 +27,22 @@ use super::peers::{CALL_TIMEOUT, CallError, Lane, PeerClients};
 use super::quorum::QuorumTracker;
 use super::type_config::{NodeId, RpcError, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
-/// Piece of a snapshot on the wire.
 const SNAPSHOT_CHUNK_LEN: usize = 64 * 1024;
-/// Time that the smallest snapshot may take.
+/// Minimum timeout for a snapshot transfer.
 const SNAPSHOT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// Slowest acceptable rate, in bytes per second. TCP manages about 60 KB/s at 300 ms with 1 % loss.
 const SNAPSHOT_RATE_MIN: u64 = 16 * 1024;
 /// Deadline of a request with entries: the largest at that rate of TCP. Keep-alives detect a dead connection sooner.
 pub const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before a member is tried again that could not be reached.
+/// Delay before retrying an unreachable member.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Makes links to members.
 #[derive(Clone)]
 pub struct PeerLinks {
     pub peers: PeerClients,
     pub quorum: QuorumTracker,
     pub log: LogStore,
-    /// Ends pending calls, which would keep the log open after a shutdown.
+    /// Cancels pending calls, which would keep the log open after a shutdown.
     stop: CancellationToken,
 }
 
@@ -96,7 +92,7 @@ fn unreachable(error: &CallError) -> RpcError {
 }
 
 impl PeerLink {
-    /// Notes what an answer shows: leadership as of `sent`, and what the peer holds.
+    /// Records what a response proves: our leadership as of `sent`, and the entries that the peer holds.
     async fn note(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,

@@ -1,9 +1,7 @@
-//! Opening the stores of a member.
+//! Opens a member's stores, after verifying who owns the data directory.
 //!
-//! Responsible for: finding out whose data folder it is, before anything in it changes.
-//! Always holds: one process uses a folder at a time; the files of another cluster or
-//! member are left as they are; a log that should be there and is not is never replaced
-//! by an empty one. Not here: what the stores hold.
+//! Only one process uses a directory at a time. Files of another cluster or member are never modified, and a missing
+//! log is never replaced with an empty one.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,66 +22,53 @@ use crate::store::leaves::LeafStore;
 use crate::store::record::{self, RecordDamage};
 use crate::store::{StoreError, StorePaths};
 
-/// Name under which the owner is sealed.
+/// Record name used in the owner file's checksum.
 const OWNER: &str = "owner";
 
-/// Why a member cannot start.
+/// A failure to start a member.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// The folder is in use.
     #[error("the data folder {} is in use by another process", folder.display())]
     Locked { folder: PathBuf },
-    /// The folder belongs to another cluster. Nothing in it was changed.
+    /// The directory belongs to another cluster and was left unchanged.
     #[error("the data folder {} belongs to cluster {found}, not to {expected}", folder.display())]
     ClusterIdMismatch {
         folder: PathBuf,
-        /// Whose it is.
         found: String,
-        /// Whose it should be.
         expected: ClusterId,
     },
-    /// The folder belongs to another member. Nothing in it was changed.
+    /// The directory belongs to another member and was left unchanged.
     #[error("the data folder {} belongs to member {found}, not to {expected}", folder.display())]
     NodeIdMismatch {
         folder: PathBuf,
-        /// Whose it is.
         found: NodeId,
-        /// Whose it should be.
         expected: NodeId,
     },
-    /// The member has a past but no log. Its disk lost it, or somebody did.
+    /// The member has run before, but its log was lost or deleted.
     #[error(
         "{} is missing although this member has taken part before; remove the member and \
          admit it under a new id", path.display()
     )]
     LogMissing { path: PathBuf },
-    /// The note whose folder it is cannot be read.
+    /// The directory's owner file is unreadable.
     #[error("{} is damaged: {damage}", path.display())]
     OwnerDamaged {
         path: PathBuf,
-        /// What is wrong with it.
         damage: RecordDamage,
     },
-    /// The folder cannot be used.
     #[error("the data folder {} cannot be used", folder.display())]
     FolderUnusable {
         folder: PathBuf,
-        /// What the system says.
         source: io::Error,
     },
-    /// A store cannot be used.
     #[error("the stores cannot be opened")]
     Store(#[from] StoreError),
-    /// The state cannot be restored.
     #[error("the state cannot be restored")]
     StateMachine(#[from] StateMachineError),
-    /// The log cannot be applied.
     #[error("the log cannot be applied")]
     Replay(#[source] Arc<StateMachineError>),
-    /// The times do not fit together.
     #[error("heartbeat and election times do not fit together: {0}")]
     InvalidTiming(String),
-    /// Consensus did not start.
     #[error("consensus did not start: {0}")]
     Consensus(String),
 }
@@ -97,7 +82,6 @@ pub struct MemberStores {
     pub leaves: LeafStore,
 }
 
-/// Opens everything.
 pub async fn open_stores(host: &Host, config: &RaftConfig) -> Result<MemberStores, OpenError> {
     let (its_host, its_config) = (host.clone(), config.clone());
     let opened = host.disk.run(move || open(&its_host, &its_config)).await;

@@ -1,8 +1,6 @@
-//! Calls to other members.
+//! The client side of the peer protocol: connections, the initial Hello, and deadlines.
 //!
-//! Responsible for: connections, Hello before anything else, and deadlines. Always
-//! holds: every call has a deadline; an answer is handed out only after its sender was
-//! checked. Not here: what is said.
+//! Every call has a deadline, and a response is returned only after its sender is verified.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -28,8 +26,8 @@ use super::session::{HelloError, InstanceId, PeerRefusal, PeerSessions, asks_for
 use super::type_config::NodeId;
 use crate::store::StoreError;
 
-/// Bound of one message between members: above the entries of one `AppendEntries` (2 MiB
-/// and one batch of 1 MiB) and below what could hurt.
+/// Maximum size of a peer message. It accommodates one `AppendEntries` (2 MiB plus one batch of 1 MiB) while limiting
+/// memory use.
 pub const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
 /// Deadline of a small call. It may include a TLS handshake and a first Hello, which syncs on both sides.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,37 +61,33 @@ impl Lane {
 /// Generated client on one of our channels.
 pub type Client = PeerClient<Channel>;
 
-/// Why a call has no answer.
+/// A failed call to a peer.
 #[derive(Debug, Error)]
 pub enum CallError {
-    /// The membership has something that is not an address.
+    /// The membership contains a malformed address.
     #[error("the address of member {node} is not valid")]
     InvalidAddress {
         node: NodeId,
-        /// What is wrong with it.
         source: AddressError,
     },
-    /// It took too long.
     #[error("member {node} did not answer in time")]
     Timeout { node: NodeId },
-    /// The peer, or the way to it, refused.
+    /// The peer or the transport returned an error.
     #[error("member {node} did not accept the call")]
     Status {
         node: NodeId,
-        /// What came back.
         source: Box<Status>,
     },
-    /// We refuse the peer.
+    /// This member rejected the peer.
     #[error("the answer of member {node} is not accepted")]
     Refused { node: NodeId, source: PeerRefusal },
-    /// The answer makes no sense.
+    /// The response is malformed.
     #[error("member {node} sent an answer that makes no sense")]
     InvalidResponse {
         node: NodeId,
-        /// What is wrong with it.
         source: ConvertError,
     },
-    /// What must be remembered of the peer cannot be written.
+    /// The peer's record could not be persisted.
     #[error("the log cannot remember the peer")]
     Store(#[from] StoreError),
 }
@@ -104,7 +98,7 @@ fn limited(channel: Channel) -> Client {
         .max_encoding_message_size(MESSAGE_LEN_MAX)
 }
 
-/// Everybody this member can call. A clone shares the connections.
+/// Clients for all other members. Clones share the connections.
 #[derive(Clone)]
 pub struct PeerClients(Arc<Inner>);
 
@@ -120,16 +114,15 @@ struct Inner {
     channels: Mutex<BTreeMap<(NodeId, Lane), PeerConnection>>,
 }
 
-/// A connection, and what it was made for.
+/// A connection, with the address and credentials that it was created for.
 struct PeerConnection {
     address: String,
-    /// What this member showed then ([`PeerAuth::changes`]).
+    /// The value of [`PeerAuth::credentials_version`] when the connection was created.
     changes: u64,
     channel: Channel,
 }
 
 impl PeerClients {
-    /// Nobody is connected yet.
     #[must_use]
     pub fn new(
         network: Arc<dyn Network>,
@@ -152,13 +145,11 @@ impl PeerClients {
         }))
     }
 
-    /// Sessions with the members that were met.
     #[must_use]
     pub fn sessions(&self) -> &PeerSessions {
         &self.0.sessions
     }
 
-    /// Known addresses of the members.
     #[must_use]
     pub fn addresses(&self) -> &MemberAddresses {
         &self.0.addresses
@@ -202,10 +193,10 @@ impl PeerClients {
         timeout.saturating_add(self.latency_allowance().saturating_mul(2))
     }
 
-    /// [`Self::call_on`] the control lane, with `timeout` extended for the measured latency.
+    /// Like [`Self::call_on`], but on the control lane and with `timeout` extended for the measured latency.
     ///
     /// # Errors
-    /// When there is no acceptable answer in time.
+    /// Fails if no valid response arrives in time.
     pub async fn call<M, A, F>(
         &self,
         target: &RemoteMember,
@@ -223,11 +214,10 @@ impl PeerClients {
             .await
     }
 
-    /// Makes a call, after a Hello if one is due. `message` is asked again if the peer
-    /// turns out to have restarted.
+    /// Makes a call, preceded by a Hello if necessary. `message` is invoked again if the peer has restarted.
     ///
     /// # Errors
-    /// When there is no acceptable answer in `timeout`.
+    /// Fails if no valid response arrives within `timeout`.
     pub async fn call_on<M, A, F>(
         &self,
         lane: Lane,
@@ -262,10 +252,10 @@ impl PeerClients {
             .unwrap_or(Err(CallError::Timeout { node: target.node }))
     }
 
-    /// Says Hello, and checks who answers.
+    /// Sends Hello and verifies the responder.
     ///
     /// # Errors
-    /// When the peer does not answer, refuses us, or is refused.
+    /// Fails if the peer does not respond, or if either side rejects the other.
     pub async fn say_hello(
         &self,
         target: &RemoteMember,
@@ -275,7 +265,7 @@ impl PeerClients {
             .await
     }
 
-    /// Says Hello at each address where a member may be, until it answers.
+    /// Sends Hello to each candidate address of a member until it responds.
     pub async fn find_member(&self, member: &RemoteMember, timeout: Duration) {
         for at in self.addresses().candidate_addresses(member) {
             let found = match self.dial(&at, Lane::Control) {
@@ -419,7 +409,7 @@ impl PeerClients {
         let tls = self.0.auth.client_tls(to.node);
         let options = ChannelOptions {
             connect_timeout: CONNECT_TIMEOUT,
-            // Each call brings its own, shorter one.
+            // Each call sets its own, shorter timeout.
             response_timeout: SNAPSHOT_TIMEOUT_MAX,
             keep_alive_interval: KEEP_ALIVE_INTERVAL,
             keep_alive_timeout: lane.keep_alive_timeout(),

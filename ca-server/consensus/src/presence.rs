@@ -1,10 +1,8 @@
-//! Which members are there.
+//! Tracks member reachability from the polls that [`super::compare`] sends every second, and logs changes.
 //!
-//! Responsible for: what became of the questions that [`super::compare`] asks every second, and a line in the
-//! log when a member is missed and when it is back. Always holds: a member whose machine says that nobody
-//! listens is gone at once, for that is no matter of speed; one that is slow to answer is not gone before
-//! [`SILENCE_MAX`], because a busy server looks just like it; nobody is missed in the log before that time
-//! either, so that a restart says nothing. Not here: asking.
+//! - A refused connection marks a member unreachable immediately, since load cannot cause it.
+//! - A slow member stays reachable until [`SILENCE_MAX`], because it may only be busy.
+//! - Nothing is logged before that time in either case, so a restart produces no warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -19,10 +17,10 @@ use mintmark_runtime::error_text::describe_with_causes;
 use super::member_addresses::RemoteMember;
 use super::type_config::NodeId;
 
-/// How long a member may leave the questions of every second unanswered before it counts as silent.
+/// How long a member may fail to respond before it counts as unreachable.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// What the members answered. A clone shares it.
+/// The last contact with each member. Clones share state.
 #[derive(Clone)]
 pub struct MemberReachability(Arc<Shared>);
 
@@ -34,16 +32,15 @@ struct Shared {
 
 #[derive(Debug)]
 struct LastContact {
-    /// When it answered last, or was asked first.
+    /// Time of the last response, or of the first poll.
     since: BootInstant,
-    /// Whether it has answered, and nothing shows that it ended.
+    /// Whether it has responded, with no sign of having stopped since.
     is_there: bool,
-    /// Whether the log says that it is missed.
+    /// Whether it has been logged as unreachable.
     is_missed: bool,
 }
 
 impl MemberReachability {
-    /// Nobody was asked yet.
     #[must_use]
     pub fn new(own_node_id: NodeId, wall_clock: Arc<dyn Clock>) -> Self {
         let seen = Mutex::default();
@@ -54,7 +51,7 @@ impl MemberReachability {
         }))
     }
 
-    /// Members that answer, and this one.
+    /// Returns the reachable members, including this one.
     #[must_use]
     pub fn reachable_members(&self) -> BTreeSet<NodeId> {
         let (seen, now) = (self.lock(), self.now());
@@ -66,7 +63,6 @@ impl MemberReachability {
         there.chain([self.0.own_node_id]).collect()
     }
 
-    /// Forgets former members.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         self.lock().retain(|node, _| is_member(*node));
     }
@@ -84,7 +80,6 @@ impl MemberReachability {
         }
     }
 
-    /// A member did not answer.
     pub fn record_failure(&self, member: &RemoteMember, error: &(dyn Error + 'static)) {
         let now = self.now();
         let mut seen = self.lock();
@@ -119,8 +114,8 @@ impl MemberReachability {
     }
 }
 
-/// Whether a connection failed because no process listens there, or because there is no such machine. An
-/// overloaded server never causes this: the kernel takes connections in its place.
+/// Returns true if the connection was refused or the host is unreachable. An overloaded server never causes this,
+/// because the kernel accepts connections on its behalf.
 fn is_nobody_there(error: &(dyn Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.any(|cause| {

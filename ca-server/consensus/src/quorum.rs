@@ -1,12 +1,10 @@
-//! How long ago a quorum last stood behind the leader.
+//! Computes an upper bound on the time since a quorum last confirmed the leader.
 //!
-//! Responsible for: an upper bound of that age, on leaders and on everybody else. Always
-//! holds: the bound errs to the old side. A leader counts from when it *sent* what a
-//! voter then answered. A follower adds the age that the leader told to the time since
-//! its own last answer that the leader had seen when it spoke, so a message that was
-//! long under way makes it older, not younger. A report counts only once the follower has
-//! applied everything that was committed when it was made. Time for which the machine slept counts.
-//! Not here: what age is too old.
+//! - A leader measures from when it *sent* the request that a voter acknowledged.
+//! - A follower adds the leader's reported age to the time since its own last response that the leader had seen. A
+//!   delayed message therefore increases the age and never reduces it.
+//! - A report takes effect only after the follower has applied everything committed at the time of the report.
+//! - Time spent in suspend counts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +20,7 @@ const PENDING_REPORTS_MAX: usize = 64;
 /// The age that a leader reports when it cannot commit. It exceeds every limit, so followers elect another leader.
 const STUCK_LEADER_AGE: Duration = Duration::from_hours(24);
 
-/// The age. A clone shares it.
+/// Tracks the quorum age. Clones share state.
 #[derive(Debug, Clone)]
 pub struct QuorumTracker(Arc<Mutex<Inner>>);
 
@@ -31,11 +29,11 @@ struct Inner {
     clock: Arc<dyn Clock>,
     start: BootInstant,
     own_node_id: NodeId,
-    /// The leadership that the answers below belong to.
+    /// The leadership to which the acknowledgements below belong.
     vote: Vote,
     leading: bool,
     configs: Vec<BTreeSet<NodeId>>,
-    /// When we sent what was last answered.
+    /// For each member, when the last acknowledged request was sent.
     answered: BTreeMap<NodeId, BootInstant>,
     /// The freshest report whose entries are applied.
     told: Option<LeaderReport>,
@@ -61,7 +59,6 @@ impl LeaderReport {
 }
 
 impl QuorumTracker {
-    /// Nothing is known yet.
     #[must_use]
     pub fn new(own_node_id: NodeId, clock: Arc<dyn Clock>) -> Self {
         Self(Arc::new(Mutex::new(Inner {
@@ -79,12 +76,11 @@ impl QuorumTracker {
         })))
     }
 
-    /// Takes over who leads and who votes.
     pub fn update_leadership(&self, vote: Vote, is_leader: bool, voter_sets: &[BTreeSet<NodeId>]) {
         let mut inner = self.lock();
         if inner.vote.leader_id != vote.leader_id {
             inner.vote = vote;
-            // They were given to another leader, and do not say who follows this one.
+            // Acknowledgements given to another leader do not confirm this one.
             inner.answered.clear();
             inner.is_stuck = false;
             inner.told = None;
@@ -98,13 +94,13 @@ impl QuorumTracker {
         }
     }
 
-    /// The present, to note before sending what [`Self::record_answer`] will be told of.
+    /// Returns the current instant, to be passed to [`Self::record_answer`] as `sent_at`.
     #[must_use]
     pub fn now(&self) -> BootInstant {
         self.lock().now()
     }
 
-    /// A voter answered, as to its leader, what was sent at `sent_at` under `vote`.
+    /// Records that a voter acknowledged the request sent at `sent_at` under `vote`.
     pub fn record_answer(&self, node: NodeId, vote: &Vote, sent_at: BootInstant) {
         let mut inner = self.lock();
         if inner.vote.leader_id == vote.leader_id {
@@ -113,8 +109,8 @@ impl QuorumTracker {
         }
     }
 
-    /// Notes the age that the leader sent. It had then seen this member's answer of `echoed_clock_ms`; 0 if none.
-    /// The report takes effect when [`Self::record_applied`] reaches `commit_index`.
+    /// Records the quorum age sent by the leader. `echoed_clock_ms` identifies the last response that it had seen from
+    /// this member, or is 0. The report takes effect when [`Self::record_applied`] reaches `commit_index`.
     pub fn record_leader_report(
         &self,
         time_since_quorum: Duration,
@@ -128,7 +124,7 @@ impl QuorumTracker {
         else {
             return;
         };
-        // A time in the future was told by an earlier process of this server, whose clock began earlier.
+        // A future time comes from a previous process of this server, whose clock started earlier.
         if echoed_clock_ms == 0 || as_of > inner.now() {
             return;
         }
@@ -140,7 +136,7 @@ impl QuorumTracker {
         });
     }
 
-    /// Lets the reports take effect whose entries this member has now applied.
+    /// Activates the pending reports whose entries are now applied.
     pub fn record_applied(&self, applied_index: u64) {
         let mut inner = self.lock();
         let now = inner.now();
@@ -188,7 +184,7 @@ impl QuorumTracker {
         Some(age.max(apply_lag.unwrap_or_default()))
     }
 
-    /// Our clock, for an answer. Never zero.
+    /// Returns the clock value to include in a response. Never zero.
     #[must_use]
     pub fn clock_ms(&self) -> u64 {
         let inner = self.lock();
@@ -198,8 +194,7 @@ impl QuorumTracker {
             .max(1)
     }
 
-    /// An upper bound of the time since a quorum stood behind the leader; `None` if
-    /// that is not known to have happened.
+    /// Returns an upper bound on the time since a quorum confirmed the leader, or `None` if none is known to have.
     #[must_use]
     pub fn time_since_quorum(&self) -> Option<Duration> {
         let inner = self.lock();
@@ -236,7 +231,7 @@ impl Inner {
             return Some(STUCK_LEADER_AGE);
         }
         let mut oldest = None;
-        // While the membership changes, the old and the new voters both have to agree: the older answer counts.
+        // Joint consensus needs both the old and the new voters, so use the older confirmation.
         for voters in &self.configs {
             let acked = self.quorum_of(voters, now, current)?;
             oldest = Some(oldest.map_or(acked, |oldest: BootInstant| oldest.min(acked)));
@@ -244,7 +239,7 @@ impl Inner {
         oldest.map(|oldest| now.since(oldest))
     }
 
-    /// The latest instant at which a majority of these voters stood behind us.
+    /// Returns the latest instant at which a majority of `voters` had confirmed this leader.
     fn quorum_of(
         &self,
         voters: &BTreeSet<NodeId>,

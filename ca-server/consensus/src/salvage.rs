@@ -1,7 +1,6 @@
-//! Recovers the state from a single member's data.
+//! Recovers the state from a single member's data, for `ca_server::restore`.
 //!
-//! Responsible for: the state after everything that stands in this member's log. Always holds: the member does not run,
-//! and what it stores still means the same afterwards. Not here: what becomes of it (`ca_server::restore`).
+//! The member must be stopped. Its stored data remains logically unchanged.
 
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::DiskLock;
@@ -17,19 +16,18 @@ use super::type_config::NodeId;
 use super::waiters::CommandWaiters;
 use crate::store::leaves::LeafStore;
 
-/// All that a member has.
+/// The data recovered from a member.
 pub struct SalvagedMember {
-    /// Which member it was.
     pub node_id: NodeId,
     pub state: State,
     pub leaves: LeafStore,
     _lock: Box<dyn DiskLock>,
 }
 
-/// Applies this member's whole log, committed or not: nobody is left who could say.
+/// Applies the member's entire log, including uncommitted entries, since no quorum remains to decide on them.
 ///
 /// # Errors
-/// When the stores cannot be used.
+/// Fails if the stores are unusable.
 pub async fn salvage_member(host: &Host, config: &RaftConfig) -> Result<SalvagedMember, OpenError> {
     let stores = open_stores(host, config).await?;
     let marks = VoterTrackers::new(config, &host.clock).digests;

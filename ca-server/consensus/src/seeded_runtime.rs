@@ -1,9 +1,7 @@
-//! The tokio runtime as openraft sees it, with seeded randomness.
+//! A tokio runtime for openraft whose randomness is seeded from `Host.entropy`, so that simulations are reproducible.
 //!
-//! Responsible for: giving the consensus library its election draws from a seed that
-//! comes out of `Host.entropy`, so that a simulated cluster replays. Always holds: what
-//! runs inside [`SeededRuntime::run_seeded`] draws only from the seed, and every task that it
-//! spawns gets a fork of it. Not here: anything secret; these draws only space elections.
+//! Code inside [`SeededRuntime::run_seeded`] uses only that seed, and each task that it spawns gets a derived one. The
+//! values only stagger elections and must not be used for secrets.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -26,13 +24,13 @@ const LIBRARY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 pub struct SeededRuntime;
 
 impl SeededRuntime {
-    /// Runs `future`, and what it spawns through openraft, with draws from `seed`.
+    /// Runs `future`, and the tasks that it spawns through openraft, with randomness from `seed`.
     pub fn run_seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output> {
         DRAWS.scope(RefCell::new(SmallRng::seed_from_u64(seed)), future)
     }
 }
 
-/// A new seed from the draws of the running task, if it stands in a scope.
+/// Derives a new seed from the current task's generator, if it has one.
 fn fork() -> Option<u64> {
     DRAWS.try_with(|draws| draws.borrow_mut().next_u64()).ok()
 }

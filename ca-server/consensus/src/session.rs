@@ -1,11 +1,11 @@
-//! Sessions with other members; detects replaced or rolled-back disks.
+//! Sessions with other members, which detect wiped or rolled-back disks, foreign clusters and unknown callers before
+//! openraft exchanges any message with them.
 //!
-//! Responsible for: refusing a member whose disk was wiped or rolled back, a foreign
-//! cluster and a stranger, before openraft sees a message of theirs or they one of ours.
-//! Always holds: calls pass only between two processes that have exchanged Hello since
-//! both started; a member that presents another store, or a log that ends before what it
-//! acknowledged to us, is refused for good, unless a later leader may have cut that off.
-//! Not here: certificates ([`super::auth`]).
+//! - Calls are accepted only between two processes that have exchanged Hello since both started.
+//! - A member is rejected permanently if it presents a different store, or a log that ends before an entry that it
+//!   acknowledged to us, unless a later leader may have truncated that entry.
+//!
+//! Certificates are checked in [`super::auth`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ use super::log_store::LogStore;
 use super::type_config::{LogId, NodeId, Vote};
 use crate::store::StoreError;
 
-/// Version of the peers' protocol.
+/// Version of the peer protocol.
 pub const PROTOCOL_VERSION: u32 = 1;
 
 const NODE: &str = "mintmark-node";
@@ -30,39 +30,33 @@ const CLUSTER: &str = "mintmark-cluster-bin";
 const INCARNATION: &str = "mintmark-incarnation-bin";
 const BOOT: &str = "mintmark-boot-bin";
 const SESSION: &str = "mintmark-session-bin";
-/// Tells a refusal apart from other failed preconditions.
+/// Metadata key that distinguishes a refusal from other failed preconditions.
 const REFUSAL: &str = "mintmark-refusal";
 
 /// 16 random bytes.
 pub type InstanceId = [u8; 16];
 
-/// Why a member is not spoken with.
+/// The reason for rejecting a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PeerRefusal {
-    /// Its certificate is not that member's.
+    /// The certificate does not match the claimed node ID.
     #[error("the certificate is not that of member {node}")]
     NotAuthorized {
-        /// Who it says it is.
         node: NodeId,
     },
-    /// An operator took it out of the cluster.
+    /// An operator removed it from the cluster.
     #[error("member {node} was removed from the cluster")]
     Removed {
-        /// Who it says it is.
         node: NodeId,
     },
-    /// It belongs to another cluster.
     #[error("member {node} belongs to another cluster")]
     ClusterIdMismatch {
-        /// Who it says it is.
         node: NodeId,
     },
-    /// At the address of one member answers another.
+    /// A different member responded at the address.
     #[error("member {found} answers where member {expected} should")]
     WrongNode {
-        /// Who was called.
         expected: NodeId,
-        /// Who answered.
         found: NodeId,
     },
     /// Its store was replaced, so the votes and log entries that it had confirmed are gone.
@@ -77,14 +71,12 @@ pub enum PeerRefusal {
          back; remove it and admit it under a new id"
     )]
     RolledBack { node: NodeId },
-    /// It speaks another version of the protocol.
     #[error("member {node} speaks version {found} of the peers' protocol")]
     ProtocolVersionMismatch {
         node: NodeId,
-        /// Protocol version of the other member.
         found: u32,
     },
-    /// One of the two has restarted since they met.
+    /// One side has restarted since the last Hello.
     #[error("member {node} has to say hello first")]
     NoSession { node: NodeId },
     /// Metadata that every call carries is missing or malformed.
@@ -93,7 +85,6 @@ pub enum PeerRefusal {
 }
 
 impl PeerRefusal {
-    /// For the wire.
     pub fn into_status(self) -> Status {
         let (code, name) = match &self {
             Self::NotAuthorized { .. } => (Code::PermissionDenied, "not-authorized"),
@@ -117,12 +108,12 @@ fn refused_as(status: &Status, name: &str) -> bool {
     found.is_some_and(|value| value.as_bytes() == name.as_bytes())
 }
 
-/// True if the answer asks for a Hello.
+/// Returns true if `status` requests a new Hello.
 pub fn asks_for_hello(status: &Status) -> bool {
     refused_as(status, "no-session")
 }
 
-/// What the other side says about us.
+/// Returns the reason if `status` rejects this member permanently.
 pub fn parse_expulsion(status: &Status) -> Option<ExpulsionReason> {
     if refused_as(status, "wiped") {
         Some(ExpulsionReason::DiskWiped)
@@ -135,18 +126,18 @@ pub fn parse_expulsion(status: &Status) -> Option<ExpulsionReason> {
     }
 }
 
-/// Why a peer refuses this member for good.
+/// The reason that a peer rejects this member permanently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpulsionReason {
-    /// Its disk is another one.
+    /// Its disk was wiped or replaced.
     DiskWiped,
-    /// Its disk has forgotten what it had acknowledged.
+    /// Its disk lost entries that it had acknowledged.
     RolledBack,
     /// An operator removed it.
     Removed,
 }
 
-/// The one who speaks.
+/// The identity of this member's store and process.
 #[derive(Debug, Clone)]
 pub struct OwnInstance {
     pub node_id: NodeId,
@@ -162,11 +153,11 @@ struct KnownPeer {
     memory: pb::PeerMemory,
     /// The process whose store and log were checked.
     met: Option<InstanceId>,
-    /// `clock_ms` of its last answer.
+    /// `clock_ms` of its last response.
     echo_ms: u64,
 }
 
-/// All members that were met. A clone shares them.
+/// Sessions with all known peers. Clones share state.
 #[derive(Clone)]
 pub struct PeerSessions(Arc<Shared>);
 
@@ -178,7 +169,7 @@ struct Shared {
 }
 
 impl PeerSessions {
-    /// With what the log remembers of other members.
+    /// Loads the peer records stored in the log.
     #[must_use]
     pub fn new(instance: OwnInstance, log: LogStore) -> Self {
         let peers = log
@@ -200,19 +191,17 @@ impl PeerSessions {
         }))
     }
 
-    /// The one who speaks.
     #[must_use]
     pub fn own_instance(&self) -> &OwnInstance {
         &self.0.instance
     }
 
-    /// Set when a peer refuses this member for good.
+    /// Notifies when a peer rejects this member permanently.
     #[must_use]
     pub fn watch_expulsion(&self) -> watch::Receiver<Option<ExpulsionReason>> {
         self.0.expelled.subscribe()
     }
 
-    /// Notes what a peer says about us.
     pub fn record_if_expelled(&self, status: &Status) {
         if let Some(why) = parse_expulsion(status) {
             self.0.expelled.send_if_modified(|now| {
@@ -223,7 +212,7 @@ impl PeerSessions {
         }
     }
 
-    /// What we say of ourselves, in both directions.
+    /// Builds this member's Hello, which is used for both requests and responses.
     #[must_use]
     pub fn hello_request(&self, clock_ms: i64) -> pb::HelloRequest {
         let (last, vote) = self.0.log.last_log_id_and_vote();
@@ -239,10 +228,10 @@ impl PeerSessions {
         }
     }
 
-    /// Takes up a Hello (or the answer to one) of `node`.
+    /// Processes a Hello request or response from `node`.
     ///
     /// # Errors
-    /// A refusal, or a log that cannot remember.
+    /// Fails if the peer is rejected or its record cannot be persisted.
     pub async fn accept_hello(
         &self,
         node: NodeId,
@@ -272,7 +261,7 @@ impl PeerSessions {
             }
         };
         if is_new {
-            // Durably, or a wipe right after the first meeting would go unnoticed.
+            // Persist now, or a wipe right after the first Hello would go undetected.
             let memory = pb::PeerMemory {
                 incarnation: incarnation.to_vec(),
                 ..pb::PeerMemory::default()
@@ -284,29 +273,29 @@ impl PeerSessions {
         let peer = peers.entry(node).or_default();
         if peer.met != Some(boot) {
             peer.met = Some(boot);
-            // Its clock counts from the start of its process, so older readings mean nothing.
+            // Its clock restarts with its process, so earlier readings are meaningless.
             peer.echo_ms = 0;
         }
         Ok(())
     }
 
-    /// The process of `node` that was met, if any.
+    /// Returns the process of `node` that completed Hello, if any.
     #[must_use]
     pub fn peer_instance(&self, node: NodeId) -> Option<InstanceId> {
         self.peers().get(&node)?.met
     }
 
-    /// `node` may have restarted: it has to be met again.
+    /// Requires a new Hello from `node`, which may have restarted.
     pub fn forget(&self, node: NodeId) {
         if let Some(peer) = self.peers().get_mut(&node) {
             peer.met = None;
         }
     }
 
-    /// `node` said to this member, which led under `vote`, that it holds the log through `log_id`.
+    /// Records that `node` acknowledged the log through `log_id` while this member led under `vote`.
     ///
     /// # Errors
-    /// When the log cannot remember.
+    /// Fails if the record cannot be persisted.
     pub async fn record_acknowledged(
         &self,
         node: NodeId,
@@ -319,7 +308,7 @@ impl PeerSessions {
                 return Ok(());
             };
             let before = peer.memory.clone();
-            // First settle what is about to be replaced: what was committed of it must not be forgotten.
+            // Settle the previous acknowledgement first, so that its committed part is not lost.
             peer.settle(&self.0.log);
             peer.hear(log_id, vote);
             peer.settle(&self.0.log);
@@ -332,20 +321,20 @@ impl PeerSessions {
         self.0.log.remember_peer(node, memory, false).await
     }
 
-    /// Notes and returns clocks of answers, see `AppendEntriesRequest.echo_ms`.
+    /// Records the clock value from a response; see `AppendEntriesRequest.echo_ms`.
     pub fn record_peer_clock(&self, node: NodeId, clock_ms: u64) {
         if let Some(peer) = self.peers().get_mut(&node) {
             peer.echo_ms = peer.echo_ms.max(clock_ms);
         }
     }
 
-    /// The greatest clock that `node` told us.
+    /// Returns the highest clock value received from `node`.
     #[must_use]
     pub fn latest_peer_clock_ms(&self, node: NodeId) -> u64 {
         self.peers().get(&node).map_or(0, |peer| peer.echo_ms)
     }
 
-    /// Writes who speaks into a call (to the process `session`) or an answer.
+    /// Adds this member's identity to a response, or to a request for the process `session`.
     pub fn write_metadata(&self, metadata: &mut MetadataMap, session: Option<InstanceId>) {
         let own = &self.0.instance;
         metadata.insert(NODE, MetadataValue::from(own.node_id));
@@ -360,10 +349,10 @@ impl PeerSessions {
         }
     }
 
-    /// Finds out who makes this call. A Hello needs no session.
+    /// Identifies the caller. A Hello needs no session.
     ///
     /// # Errors
-    /// A refusal.
+    /// Fails if the caller is rejected.
     pub fn authenticate_caller(
         &self,
         metadata: &MetadataMap,
@@ -380,11 +369,11 @@ impl PeerSessions {
         Ok(node)
     }
 
-    /// Checks that the answer comes from the process of `node` that was met (any process
-    /// for the answer to a Hello).
+    /// Checks that a response comes from the process of `node` that completed Hello. Any process of `node` may respond
+    /// to a Hello.
     ///
     /// # Errors
-    /// A refusal.
+    /// Fails if the responder is rejected.
     pub fn check_answer(
         &self,
         node: NodeId,
@@ -414,7 +403,7 @@ impl PeerSessions {
             return Err(PeerRefusal::ClusterIdMismatch { node });
         }
         if node == self.0.instance.node_id {
-            // We call ourselves: an address is wrong, and openraft would panic on it.
+            // A wrong address made us call ourselves, which would make openraft panic.
             return Err(PeerRefusal::WrongNode {
                 expected: 0,
                 found: node,
@@ -435,31 +424,30 @@ impl PeerSessions {
     }
 }
 
-/// Why a Hello was not taken up.
+/// A failure to process a Hello.
 #[derive(Debug, Error)]
 pub enum HelloError {
-    /// The peer is refused.
     #[error(transparent)]
     Refused(#[from] PeerRefusal),
-    /// It cannot be remembered.
+    /// The peer's record could not be persisted.
     #[error("the log cannot remember the peer")]
     Store(#[from] StoreError),
 }
 
 impl KnownPeer {
-    /// What it acknowledged to the last leadership of this member, and which that was.
+    /// Returns the last entry that the peer acknowledged to this member as leader, and the vote at that time.
     fn acknowledged(&self) -> Option<(LogId, Vote)> {
         let log_id = convert::log_id_from_pb(self.memory.acknowledged?).ok()?;
         let vote = convert::vote_from_pb(self.memory.vote).ok()?;
         Some((log_id, vote))
     }
 
-    /// What it ever acknowledged and is known to be committed.
+    /// Returns the highest acknowledged entry that is known to be committed.
     fn committed(&self) -> Option<LogId> {
         convert::log_id_from_pb(self.memory.committed?).ok()
     }
 
-    /// Notes that the member holds the log through `log_id`, as it told this server in the term of `vote`.
+    /// Records that the peer acknowledged the log through `log_id` under `vote`.
     fn hear(&mut self, log_id: LogId, vote: &Vote) {
         let is_news = self
             .acknowledged()
@@ -470,8 +458,7 @@ impl KnownPeer {
         }
     }
 
-    /// Takes over what has been committed of what it acknowledged, as long as that stands in this
-    /// member's log as it did then.
+    /// Records the committed part of the peer's acknowledgement, provided that our log still holds those entries.
     fn settle(&mut self, log: &LogStore) {
         let Some((log_id, led)) = self.acknowledged() else {
             return;
@@ -484,11 +471,11 @@ impl KnownPeer {
         self.memory.committed = committed.as_ref().map(convert::log_id_to_pb);
     }
 
-    /// True if a log that ends with `last`, under `vote`, lacks what was acknowledged.
+    /// Returns true if a log that ends at `last`, under `vote`, is missing acknowledged entries.
     ///
-    /// What is committed is never cut off. What is not, a later leader may have cut off, and the
-    /// member has taken on that leader's vote before (Raft, section 5.3). A log whose place a snapshot
-    /// takes stays on disk until the snapshot is there.
+    /// Committed entries are never truncated. A later leader may truncate uncommitted ones, but the member then has
+    /// that leader's vote (Raft, section 5.3). A log superseded by a snapshot stays on disk until the snapshot is
+    /// stored.
     fn has_lost(&self, last: Option<LogId>, vote: Option<Vote>) -> bool {
         let no_later_leader = |led: Vote| vote.is_none_or(|vote| vote.leader_id <= led.leader_id);
         last < self.committed()
@@ -508,9 +495,8 @@ impl KnownPeer {
         if self.memory.incarnation != incarnation {
             return Err(PeerRefusal::DiskWiped { node });
         }
-        // A process that was met before cannot have lost anything, and may well have
-        // acknowledged more than it knew of when it wrote this Hello, also to our last run:
-        // a Hello may wait until we are there again.
+        // A known process cannot have lost entries. It may have acknowledged more since it built this Hello, even to
+        // our previous process, because a Hello can be delayed across our restart.
         if self.met == Some(boot) || self.memory.boot == boot {
             return Ok(());
         }

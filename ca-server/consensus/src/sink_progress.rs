@@ -1,23 +1,22 @@
-//! How far the audit sinks have come that the members share.
+//! Delivery progress of the shared audit sinks, per sink and log, exchanged through [`super::compare`].
 //!
-//! Responsible for: what the leader did or told, for every sink and log. Always holds: a sink never goes back; only the
-//! leader's word counts, and only so many sinks are remembered as a configuration may have. Not here: carrying it
-//! between members ([`super::compare`]), and sending (`mintmark_audit::sink`).
+//! Progress never moves backward and is accepted only from the leader. No more sinks are tracked than can be
+//! configured.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mintmark_proto::mintmark::raft::v1 as pb;
 
-/// Most sinks that a server may have.
+/// Maximum number of sinks per server.
 pub const SINKS_MAX: usize = 16;
 
-/// By sink and log: the first leaf that it does not have. A clone shares it.
+/// The first undelivered leaf for each sink and log. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct SharedSinkProgress(Arc<Mutex<BTreeMap<(String, String), u64>>>);
 
 impl SharedSinkProgress {
-    /// A sink has all leaves before `next_leaf_index`.
+    /// Records that a sink has received all leaves before `next_leaf_index`.
     pub fn record(&self, sink: &str, log_origin: &str, next_leaf_index: u64) {
         let mut known = self.lock();
         let key = (sink.to_owned(), log_origin.to_owned());
@@ -29,21 +28,20 @@ impl SharedSinkProgress {
         }
     }
 
-    /// The first leaf of `log_origin` that a sink does not have, as far as known.
+    /// Returns the first leaf of `log_origin` that a sink is not known to have received.
     #[must_use]
     pub fn next_leaf(&self, sink: &str, log_origin: &str) -> u64 {
         let key = (sink.to_owned(), log_origin.to_owned());
         self.lock().get(&key).copied().unwrap_or(0)
     }
 
-    /// Takes over what the leader says.
+    /// Merges the progress reported by the leader.
     pub fn merge(&self, reported: &[pb::SinkProgress]) {
         for one in reported.iter().take(SINKS_MAX) {
             self.record(&one.sink, &one.log, one.next);
         }
     }
 
-    /// For a message.
     #[must_use]
     pub fn to_pb(&self) -> Vec<pb::SinkProgress> {
         let known = self.lock();
@@ -56,7 +54,7 @@ impl SharedSinkProgress {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), u64>> {
-        // Every critical section leaves the map whole.
+        // No critical section leaves the map inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

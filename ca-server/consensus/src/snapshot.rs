@@ -1,8 +1,7 @@
-//! A snapshot in memory: the bytes that travel and that a checkpoint stores.
+//! An in-memory snapshot, as sent to peers and stored in checkpoints.
 //!
-//! Responsible for: the content of a snapshot and its bound. Always holds: bytes of one
-//! encoded `SnapshotContent`, shared, never copied for readers. Not here: the audit
-//! leaves, which are fetched apart ([`super::backfill`]).
+//! It is one encoded `SnapshotContent`, which readers share without copying. Audit leaves are fetched separately
+//! ([`super::backfill`]).
 
 use std::fmt;
 

@@ -1,21 +1,19 @@
-//! How much was written to the log since the state was last saved.
+//! Triggers snapshots by log size, to bound replay time at startup. openraft triggers them by entry count.
 //!
-//! Responsible for: asking for a snapshot before a start would take long, since it applies again whatever
-//! follows the last one. Always holds: what may follow is bounded by the greater of [`LOG_BYTES_MIN`] and the length
-//! of the last snapshot, so that saving never costs much more than the log itself. Not here: snapshots after
-//! a number of entries, which the library makes.
+//! The log after a snapshot is limited to the larger of [`LOG_BYTES_MIN`] and that snapshot's size, so snapshots never
+//! cost much more than the log itself.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mintmark_runtime::task::periodic::LoopWaker;
 
-/// Commands that may follow a small snapshot. They are applied again in a fraction of a second.
+/// Log bytes allowed after a small snapshot. Replaying them takes a fraction of a second.
 const LOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
-/// Distance at which it is noted how far the log was at which entry.
+/// Bytes between samples of the log's size.
 const SAMPLE_INTERVAL_BYTES: u64 = LOG_BYTES_MIN / 16;
 
-/// The growth of one member's log. A clone shares it.
+/// Tracks log growth since the last snapshot. Clones share state.
 #[derive(Clone)]
 pub struct SnapshotTrigger(Arc<Shared>);
 
@@ -25,20 +23,19 @@ struct Shared {
 }
 
 struct Inner {
-    /// Bytes of the commands that were applied since the process began.
+    /// Command bytes applied since the process started.
     applied: u64,
-    /// The same when the last snapshot was made.
+    /// The value of `applied` at the last snapshot.
     saved: u64,
-    /// What may lie between the two.
+    /// Maximum difference between `applied` and `saved`.
     limit: u64,
-    /// The same as `applied` after some entries since then.
+    /// Samples of (log index, `applied`) since the last snapshot.
     notes: VecDeque<(u64, u64)>,
-    /// Whether a snapshot was asked for since the last one.
+    /// Whether a snapshot has been requested since the last one.
     asked: bool,
 }
 
 impl SnapshotTrigger {
-    /// Nothing was applied since the last snapshot.
     #[must_use]
     pub fn new() -> Self {
         Self(Arc::new(Shared {
@@ -53,7 +50,7 @@ impl SnapshotTrigger {
         }))
     }
 
-    /// Notes that an entry with this many bytes of commands was applied.
+    /// Records an applied entry with `bytes` of commands.
     pub fn record_applied(&self, log_index: u64, bytes: usize) {
         let mut inner = self.lock();
         inner.applied = inner.applied.saturating_add(bytes as u64);
@@ -68,7 +65,7 @@ impl SnapshotTrigger {
         }
     }
 
-    /// Notes that a snapshot of the state after this entry was saved, with its length in bytes.
+    /// Records a saved snapshot of `length` bytes, taken after `log_index`.
     pub fn record_snapshot(&self, log_index: u64, length: usize) {
         let mut inner = self.lock();
         while let Some((_, bytes)) = inner.notes.pop_front_if(|note| note.0 <= log_index) {
@@ -78,7 +75,6 @@ impl SnapshotTrigger {
         inner.asked = false;
     }
 
-    /// Waits until a snapshot is due.
     pub async fn wait_until_due(&self) {
         self.0.due.wait().await;
     }
@@ -109,7 +105,7 @@ mod tests {
         (15..20).for_each(|entry| growth.record_applied(entry, MIB));
         assert!(is_due(&growth));
         assert!(!is_due(&growth), "one is enough");
-        // It was made of an earlier state: what followed that counts.
+        // The snapshot is of an earlier state, so the entries after it still count.
         growth.record_snapshot(17, MIB);
         (20..33).for_each(|entry| growth.record_applied(entry, MIB));
         assert!(!is_due(&growth));

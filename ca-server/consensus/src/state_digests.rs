@@ -1,11 +1,12 @@
-//! Compares state digests between members; a member that differs from the majority stops.
+//! Compares state digests between members, so that a member that diverges from the majority stops.
 //!
-//! Responsible for: the marks of recent log entries (size and root of the audit tree, now and then a
-//! digest of the whole state), comparing them with other members' marks of the same entries, and the
-//! verdict. Always holds: equal log entries are compared, never the latest with the latest; a server
-//! stops when a majority of the voters cannot be shown to agree with it, at once if it cannot agree any
-//! more; memory is bounded. Not here: carrying marks between members ([`super::compare`]), and what
-//! stopping means ([`super::consensus`]).
+//! A digest holds the audit tree's size and root, and periodically a hash of the whole state. [`super::compare`]
+//! exchanges them, and [`super::consensus`] performs the stop.
+//!
+//! - Only digests of the same log entry are compared.
+//! - After a mismatch, a server stops unless a majority of voters is shown to agree with it, and stops immediately if
+//!   that has become impossible.
+//! - Memory use is bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -19,17 +20,17 @@ use tokio::time::Instant;
 
 use super::type_config::NodeId;
 
-/// Entries whose marks are kept: some seconds' worth. A member that lags further compares when it has
-/// caught up, since it keeps what it was told.
+/// Number of recent digests kept, a few seconds' worth. A member that lags further keeps the digests that it received
+/// and compares them after catching up.
 const RECENT_DIGESTS_MAX: usize = 4096;
-/// Marks with a digest of the whole state that are kept.
+/// Number of full-state digests kept.
 const FULL_DIGESTS_MAX: usize = 4;
-/// Marks of one message that are looked at.
+/// Maximum number of digests processed per message.
 pub const DIGESTS_PER_MESSAGE_MAX: usize = 4;
-/// How long a server that differs from one member may wait for others to agree with it: three rounds of comparing.
+/// Time allowed after a mismatch for a majority to confirm this server's state: three comparison rounds.
 const AGREEMENT_TIME: Duration = Duration::from_secs(3);
 
-/// The state after one log entry.
+/// A digest of the state after one log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateDigest {
     /// Index of the log entry after which the state was hashed.
@@ -37,7 +38,7 @@ pub struct StateDigest {
     /// Leaves of the audit tree.
     pub audit_size: u64,
     pub audit_root: [u8; 32],
-    /// SHA-256 of the whole state, after some entries.
+    /// SHA-256 of the whole state, computed periodically.
     pub state_sha256: Option<[u8; 32]>,
 }
 
@@ -53,7 +54,7 @@ impl fmt::Display for StateDigest {
 }
 
 impl StateDigest {
-    /// From a message; `None` if it is malformed.
+    /// Converts from the wire format. Returns `None` if the digest is malformed.
     #[must_use]
     pub fn from_pb(wire_digest: &pb::StateMark) -> Option<Self> {
         let state_sha256 = match wire_digest.state_sha256.as_slice() {
@@ -83,7 +84,7 @@ impl StateDigest {
         (self.audit_size, self.audit_root) == (other.audit_size, other.audit_root)
     }
 
-    /// Of the same entry: whether the states are equal, as far as both say.
+    /// Returns true if two digests of the same entry match in all fields that both have.
     fn agrees(&self, other: &Self) -> bool {
         let digests = (self.state_sha256, other.state_sha256);
         let same_state = match digests {
@@ -101,18 +102,16 @@ impl StateDigest {
 )]
 pub struct Divergence {
     pub node: NodeId,
-    /// The state here.
     pub own: StateDigest,
-    /// The state there.
     pub theirs: StateDigest,
 }
 
-/// What is known of another member's state.
+/// Comparison results for another member.
 #[derive(Debug, Default)]
 struct MemberDigests {
     /// The last entry after which the audit trees were equal.
     tree_agreed: Option<u64>,
-    /// The last one after which the whole states were.
+    /// The last entry after which the whole states were equal.
     state_agreed: Option<u64>,
     differs: Option<(Divergence, Instant)>,
     /// The first digests that it sent for an entry that is not applied here yet: one without and one with the whole
@@ -120,7 +119,7 @@ struct MemberDigests {
     waiting: [Option<StateDigest>; 2],
 }
 
-/// The marks of this member, and what others' marks showed. A clone shares them.
+/// This member's digests and the results of comparing them with its peers'. Clones share state.
 #[derive(Clone)]
 pub struct StateDigests(Arc<Shared>);
 
@@ -140,7 +139,7 @@ struct Inner {
 }
 
 impl StateDigests {
-    /// Nothing is applied yet. `full_digest_interval` entries lie between two digests of the whole state.
+    /// `full_digest_interval` is the number of entries between full-state digests.
     #[must_use]
     pub fn new(own_node_id: NodeId, full_digest_interval: u64) -> Self {
         Self(Arc::new(Shared {
@@ -157,9 +156,8 @@ impl StateDigests {
         }))
     }
 
-    /// Whether the whole state is digested after this entry. It is the same entry on every member, or the
-    /// digests could not be compared; and it is the one of which the library makes its first snapshot,
-    /// and from there on every other, so that the state is encoded once for both.
+    /// Returns true if the whole state is hashed after this entry. All members must pick the same entries for the
+    /// digests to be comparable. They coincide with openraft's snapshots, so the state is encoded once for both.
     #[must_use]
     pub fn wants_full_digest(&self, log_index: u64) -> bool {
         log_index
@@ -168,7 +166,6 @@ impl StateDigests {
             == Some(0)
     }
 
-    /// Entries between two digests.
     #[must_use]
     pub fn full_digest_interval(&self) -> u64 {
         self.0.full_digest_interval
@@ -179,17 +176,14 @@ impl StateDigests {
         self.lock().agreement_time = AGREEMENT_TIME.saturating_add(allowance);
     }
 
-    /// Takes over who votes.
     pub fn set_voters(&self, voters: BTreeSet<NodeId>) {
         self.lock().voters = voters;
     }
 
-    /// Forgets former members.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         self.lock().seen.retain(|node, _| is_member(*node));
     }
 
-    /// An entry was applied here.
     pub fn record_applied(&self, digest: StateDigest) {
         let mut inner = self.lock();
         inner.push(digest);
@@ -198,7 +192,7 @@ impl StateDigests {
         self.stop_if_diverged();
     }
 
-    /// A snapshot took the place of the state; marks of before are of another past.
+    /// Records an installed snapshot and discards the digests of the state that it replaced.
     pub fn record_snapshot(&self, digest: StateDigest) {
         let mut inner = self.lock();
         inner.recent.clear();
@@ -207,7 +201,7 @@ impl StateDigests {
         self.record_applied(digest);
     }
 
-    /// What to tell others: the last mark, and the last with a digest of the whole state.
+    /// Returns the digests to send to peers: the latest, and the latest full-state one.
     #[must_use]
     pub fn latest_own_digests(&self) -> Vec<StateDigest> {
         let inner = self.lock();
@@ -215,7 +209,7 @@ impl StateDigests {
         marks.into_iter().flatten().copied().collect()
     }
 
-    /// Our marks of the entries that these are of, as far as they are remembered.
+    /// Returns our digests for the same entries as `theirs`, where still available.
     #[must_use]
     pub fn own_digests_for(&self, theirs: &[StateDigest]) -> Vec<StateDigest> {
         let inner = self.lock();
@@ -223,7 +217,6 @@ impl StateDigests {
         found.copied().collect()
     }
 
-    /// What another member says of itself.
     pub fn record_member_digests(&self, node: NodeId, digests: &[StateDigest]) {
         let mut inner = self.lock();
         for mark in digests.iter().take(DIGESTS_PER_MESSAGE_MAX) {
@@ -233,7 +226,7 @@ impl StateDigests {
         self.stop_if_diverged();
     }
 
-    /// Decides whether this server has to stop.
+    /// Signals a fault if this server has diverged from the majority.
     pub fn stop_if_diverged(&self) {
         let verdict = self.lock().verdict(Instant::now());
         if let Some(divergence) = verdict {
@@ -245,13 +238,12 @@ impl StateDigests {
         }
     }
 
-    /// Set when this server has to stop.
+    /// Notifies when this server must stop.
     #[must_use]
     pub fn watch_divergence(&self) -> watch::Receiver<Option<Divergence>> {
         self.0.fault.subscribe()
     }
 
-    /// Members whose state differs from this one's.
     #[must_use]
     pub fn diverged_member_count(&self) -> usize {
         let inner = self.lock();
@@ -295,7 +287,7 @@ impl Inner {
         }
     }
 
-    /// Our mark of the entry that this one is of.
+    /// Returns our digest for the same entry as `theirs`.
     fn find(&self, theirs: &StateDigest) -> Option<&StateDigest> {
         find(&self.recent, theirs.log_index).or_else(|| find(&self.whole, theirs.log_index))
     }
@@ -321,12 +313,12 @@ impl Inner {
         match own {
             Some(own) => seen.compare(node, own, theirs),
             None if applied < Some(theirs.log_index) => seen.wait_for(theirs),
-            // Too long ago.
+            // Our digest of that entry was already discarded.
             None => {}
         }
     }
 
-    /// The difference for which this server has to stop.
+    /// Returns the divergence that requires this server to stop, if any.
     fn verdict(&self, now: Instant) -> Option<Divergence> {
         let differing = self.seen.values().filter_map(|seen| seen.differs.as_ref());
         differing
@@ -383,14 +375,14 @@ impl MemberDigests {
         } else {
             tree
         };
-        // The first is reached first; later ones come again.
+        // Keep the lowest index, which is applied first. Later digests will be sent again.
         if waiting.is_none_or(|known| known.log_index > theirs.log_index) {
             *waiting = Some(theirs);
         }
     }
 
-    /// Whether this member's state equals ours in what that difference is about, at that entry or later:
-    /// what has once parted does not meet again.
+    /// Returns true if this member matched us, in the part that diverged, at that entry or later. A later match
+    /// suffices because diverged states never converge.
     fn vouches_for(&self, divergence: &Divergence) -> bool {
         let agreed = if divergence.own.same_tree(&divergence.theirs) {
             self.state_agreed

@@ -1,10 +1,9 @@
-//! The state machine: applies the log, makes and installs snapshots.
+//! openraft's state machine over a [`ReplicatedState`]: applies the log, and builds and installs snapshots.
 //!
-//! Responsible for: openraft's state machine on a [`ReplicatedState`]. Always holds: the
-//! state is the result of the log up to the applied entry, and nothing else touches it;
-//! leaves are durable before the checkpoint that counts on them; state, applied log id
-//! and membership of a checkpoint change in one transaction; a command that panics stops
-//! the server with the entry's id. Not here: the commands (`mintmark_state`).
+//! - The state is determined only by the log up to the applied entry.
+//! - Audit leaves are durable before any checkpoint that covers them.
+//! - A checkpoint's state, applied log ID and membership are written in one transaction.
+//! - A command that panics stops the server and reports the entry's ID.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
@@ -35,25 +34,24 @@ use crate::store::StoreError;
 use crate::store::checkpoint::{Checkpoint, CheckpointStore};
 use crate::store::leaves::LeafStore;
 
-/// Why the state machine cannot go on.
+/// A fatal state machine failure.
 #[derive(Debug, Error)]
 pub enum StateMachineError {
     #[error("the store of the state failed")]
     Store(#[from] StoreError),
-    /// A log entry that no leader of ours would write.
+    /// A log entry that a correct leader would never write.
     #[error("log entry {0} holds no commands that can be decoded")]
     UndecodableEntry(LogId),
-    /// A newer server wrote it. Applying it in our way would part us from the others.
+    /// A newer server wrote the entry. Applying it here would make the state diverge.
     #[error("log entry {0} holds a command that only a newer version of the server knows")]
     WrittenByNewerServer(LogId),
-    /// A defect: every member stops at the same entry.
+    /// A bug. Every member stops at the same entry.
     #[error("applying log entry {log_id} panicked: {message}")]
     Panic {
         log_id: LogId,
-        /// What the panic said.
         message: String,
     },
-    /// The state is not saved, because an entry was applied in part.
+    /// The state cannot be saved, because an entry was only partly applied.
     #[error("the state is in the middle of a log entry")]
     EntryPartlyApplied,
     /// A checkpoint or snapshot cannot be decoded.
@@ -61,7 +59,7 @@ pub enum StateMachineError {
     UndecodableSnapshot(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// The state machine of one member. A clone shares it.
+/// One member's state machine. Clones share state.
 pub struct StateMachine<S>(Arc<Shared<S>>);
 
 impl<S> Clone for StateMachine<S> {
@@ -82,25 +80,23 @@ struct Shared<S> {
     command_waiters: CommandWaiters,
     digests: StateDigests,
     growth: SnapshotTrigger,
-    /// What the last digest was taken of: the next snapshot, if it is made soon.
+    /// The encoded state from the last full digest, reused if a snapshot follows soon.
     digested: Mutex<Option<(SnapshotMeta, Bytes)>>,
     position: watch::Sender<StatePosition>,
     progress: watch::Sender<ApplyProgress>,
-    /// The first failure, which ended consensus here.
+    /// The first failure, which stopped consensus.
     fault: OnceLock<Arc<StateMachineError>>,
 }
 
 /// How far the log was applied here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ApplyProgress {
-    /// The last entry.
     pub applied: Option<LogId>,
-    /// Snapshots that were installed, each of which may have hidden commands of ours.
+    /// Number of snapshots installed. Each may have included our proposals without applying them individually.
     pub snapshots_installed: u64,
 }
 
 impl ApplyProgress {
-    /// True when the entry was applied.
     #[must_use]
     pub fn has_applied(&self, index: u64) -> bool {
         self.applied.is_some_and(|applied| applied.index >= index)
@@ -113,14 +109,13 @@ struct MachineState<S> {
     command_index: u64,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// False once an entry could not be applied to its end. Such a state is never saved: what it has of
-    /// the entry would be applied to it again.
+    /// False after an entry was only partly applied. Such a state is never saved, because replay would apply that part
+    /// twice.
     whole: bool,
     /// The first entry after which the state is known to allow the compact layout of the audit log.
     compact_since: Option<LogId>,
 }
 
-/// What applying one entry yields.
 #[derive(Default)]
 struct EntryApplied {
     results: BatchResults,
@@ -129,10 +124,10 @@ struct EntryApplied {
 }
 
 impl<S: ReplicatedState> StateMachine<S> {
-    /// The machine as the last checkpoint has it; the log is replayed by openraft.
+    /// Loads the last checkpoint. openraft replays the log afterwards.
     ///
     /// # Errors
-    /// When the checkpoint is damaged or no state.
+    /// Fails if the checkpoint is damaged or cannot be decoded.
     pub async fn open(
         checkpoints: CheckpointStore,
         leaves: LeafStore,
@@ -159,7 +154,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         if core.compact_since.is_some() {
             leaves.enable_compact_layout();
         }
-        // A snapshot that was installed just before the end brought no leaves along.
+        // A snapshot installed just before shutdown may still lack its leaves.
         leaves.extend_to(core.state.audit_size());
         if let Some(mark) = core.mark() {
             digests.record_applied(mark);
@@ -185,40 +180,38 @@ impl<S: ReplicatedState> StateMachine<S> {
         })))
     }
 
-    /// Looks at the state between two commands.
+    /// Reads the state between two commands.
     pub fn read<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
         self.with_core(|core| reader(&core.state))
     }
 
-    /// Changes whenever something was applied.
     #[must_use]
     pub fn watch_position(&self) -> watch::Receiver<StatePosition> {
         self.0.position.subscribe()
     }
 
-    /// How far the log was applied. Changes after the answers of an entry were given.
+    /// Watches apply progress. It is updated after an entry's results have been delivered.
     #[must_use]
     pub fn watch_progress(&self) -> watch::Receiver<ApplyProgress> {
         self.0.progress.subscribe()
     }
 
-    /// Waits until much was applied since the last snapshot.
     pub async fn wait_until_snapshot_due(&self) {
         self.0.growth.wait_until_due().await;
     }
 
-    /// Why consensus ended here, if the machine is why.
+    /// Returns the state machine failure that stopped consensus, if any.
     #[must_use]
     pub fn fault(&self) -> Option<Arc<StateMachineError>> {
         self.0.fault.get().cloned()
     }
 
-    /// Notes a failure; the library ends consensus for it.
+    /// Records a failure and converts it for openraft, which then stops.
     fn failed(&self, error: StateMachineError) -> AnyError {
         tracing::error!(%error, "the state machine failed; this server stops");
         let error = Arc::new(error);
         let any = AnyError::new(&*error);
-        // A later one is a consequence of the first.
+        // Later failures are consequences of the first.
         let _ = self.0.fault.set(error);
         any
     }
@@ -228,7 +221,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         &self.0.leaves
     }
 
-    /// Changes the state behind the log's back, as rotten memory would.
+    /// Modifies the state without a log entry, to simulate memory corruption.
     #[cfg(test)]
     pub(super) fn corrupt_state(&self, change: impl FnOnce(&mut S)) {
         let mut core = self.0.core.write().unwrap_or_else(PoisonError::into_inner);
@@ -299,8 +292,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         self.0.digests.record_applied(digest);
     }
 
-    /// Whether the library soon makes a snapshot, so that the state after this entry can be it. Otherwise it would lie in
-    /// memory for nothing.
+    /// Returns true if openraft will snapshot soon, so that the encoded state is worth keeping in memory.
     fn will_be_saved(&self, index: u64) -> bool {
         let saved = self.0.saved.try_lock();
         saved.is_ok_and(|saved| {
@@ -314,7 +306,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         digested.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The state to make a snapshot of: as it was digested, if that was lately, else as it is.
+    /// Returns the state to snapshot: the encoding from the last digest if it is recent, otherwise a new one.
     fn content(&self) -> Result<(SnapshotMeta, Bytes), StateMachineError> {
         let lately = self.digested().take().filter(|(meta, _)| {
             let applied = self.with_core(|core| core.applied).map(|id| id.index);
@@ -328,7 +320,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         }
     }
 
-    /// Tells watchers where the state stands now.
+    /// Publishes the current position and progress to watchers.
     fn publish(&self, snapshots_installed: u64) {
         let (position, applied) = self.with_core(|core| (core.state.position(), core.applied));
         self.0
@@ -351,7 +343,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             let _applying = self.0.applying.lock().await;
             self.content()?
         };
-        // Once there is a checkpoint, the log before it may go, and with it the only other copy of the leaves.
+        // After a checkpoint, the log may be purged, and it holds the only other copy of the leaves.
         self.0.leaves.flush().await?;
         self.save_checkpoint(&meta, content.clone()).await?;
         Ok(Snapshot {
@@ -388,7 +380,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         })?;
         let size = core.state.audit_size();
         let mark = core.mark();
-        // The log that covers the leaves in memory gives way to the checkpoint.
+        // The checkpoint replaces the log, from which unflushed leaves would be recovered.
         self.0.leaves.flush().await?;
         self.save_checkpoint(meta, content).await?;
         if core.compact_since.is_some() {
@@ -444,7 +436,7 @@ impl<S: ReplicatedState> MachineState<S> {
         })
     }
 
-    /// The state after the last entry; none before the first.
+    /// Returns the digest after the last applied entry, if any.
     fn mark(&self) -> Option<StateDigest> {
         Some(StateDigest {
             log_index: self.applied?.index,
@@ -505,7 +497,7 @@ impl<S: ReplicatedState> MachineState<S> {
             .map_err(|_| StateMachineError::UndecodableEntry(log_id))?;
         let mut done = EntryApplied::default();
         for command in commands {
-            // Its proposer may have proposed it again since, in this term.
+            // The command is from another term, and its proposer may have retried it since.
             if command.term != 0 && command.term != log_id.leader_id.term {
                 done.results.0.push(None);
                 continue;

@@ -1,8 +1,7 @@
-//! Where consensus stands, for everybody else.
+//! Publishes role, leader, term and membership through a single watch channel.
 //!
-//! Responsible for: one watch of role, leader, term and membership. Always holds: a
-//! value is whole; the library's own metrics are copied and let go at once, since
-//! holding them blocks it. Not here: the state's position.
+//! Each value is a consistent snapshot. openraft's metrics are copied and released immediately, since holding them
+//! blocks it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,45 +21,41 @@ use super::type_config::{NodeId, RaftMetrics};
 /// How many entries a member may lack and still count as caught up: commits have to wait until it has them.
 const LAG_MAX: u64 = 256;
 
-/// What this member is at the moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RaftRole {
-    /// Gets the log and does not vote.
+    /// Replicates the log without voting.
     #[default]
     Learner,
-    /// Gets the log and votes.
+    /// Replicates the log and votes.
     Follower,
-    /// Asks for votes.
+    /// Is requesting votes.
     Candidate,
-    /// Writes the log. Jobs of the leader also look at the quorum's age.
+    /// Appends to the log. Leader-only jobs must also check the quorum age.
     Leader,
-    /// Stopped, for good until the process restarts.
+    /// Stopped until the process restarts.
     Stopped,
 }
 
 /// Snapshot of this member's Raft status.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftStatus {
-    /// What this member is.
     pub role: RaftRole,
-    /// Who leads, as far as this member knows.
+    /// The leader known to this member.
     pub leader: Option<NodeId>,
     pub term: u64,
-    /// Last entry of the log here.
     pub last_log_index: Option<u64>,
-    /// Last entry that was applied here.
     pub applied_log_index: Option<u64>,
-    /// Last entry that a snapshot holds.
+    /// Last entry covered by a snapshot.
     pub snapshot_log_index: Option<u64>,
-    /// Who votes; while the membership changes, by the old one or the new.
+    /// The voters. During joint consensus, the union of the old and new sets.
     pub voters: BTreeSet<NodeId>,
     /// Members and their addresses, learners included.
     pub members: BTreeMap<NodeId, String>,
     /// True while the membership changes.
     pub is_joint_consensus: bool,
-    /// True once this member has applied the entry that made the membership what it is.
+    /// Whether this member has applied the current membership entry.
     pub is_membership_applied: bool,
-    /// On the leader: through which entry each member has the log.
+    /// On the leader: the last entry replicated to each member.
     pub replicated_through: BTreeMap<NodeId, Option<u64>>,
 }
 
@@ -137,7 +132,7 @@ impl RaftStatus {
     }
 }
 
-/// What members know of each other's clocks and states. Each tracker has to know who leads and who votes.
+/// The trackers that depend on the current leader and voters.
 #[derive(Clone)]
 pub struct VoterTrackers {
     pub quorum: QuorumTracker,
@@ -146,7 +141,6 @@ pub struct VoterTrackers {
 }
 
 impl VoterTrackers {
-    /// Nothing is known yet.
     #[must_use]
     pub fn new(config: &RaftConfig, wall_clock: &Arc<dyn Clock>) -> Self {
         Self {
@@ -168,7 +162,7 @@ impl VoterTrackers {
     }
 }
 
-/// The status and its changes. A clone shares them.
+/// A receiver of status updates.
 #[derive(Debug, Clone)]
 pub struct StatusWatch {
     status: watch::Receiver<RaftStatus>,
@@ -176,7 +170,7 @@ pub struct StatusWatch {
 }
 
 impl StatusWatch {
-    /// The watch, and the task that keeps it (it ends when the library does).
+    /// Returns the watch and the task that updates it, which exits when openraft stops.
     pub fn from_metrics(
         mut metrics: watch::Receiver<RaftMetrics>,
         position: watch::Receiver<StatePosition>,
@@ -188,7 +182,7 @@ impl StatusWatch {
         let keep = async move {
             loop {
                 let now = metrics.borrow_and_update().clone();
-                // Before the status changes: whoever acts on a new role must not meet readings of the last one.
+                // Update the trackers first, so that code reacting to a new role never sees stale readings.
                 trackers.update_trackers(&now);
                 let next = RaftStatus::of(&now).with_suspicion(*suspicion.borrow_and_update());
                 sender.send_if_modified(|status| {
@@ -215,13 +209,11 @@ impl StatusWatch {
         self.status.borrow().clone()
     }
 
-    /// Changes of the status.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<RaftStatus> {
         self.status.clone()
     }
 
-    /// Where the state stands.
     #[must_use]
     pub fn position(&self) -> StatePosition {
         *self.position.borrow()
@@ -240,13 +232,13 @@ impl StatusWatch {
                 return leader;
             }
             if status.changed().await.is_err() {
-                // Consensus has ended; callers bound their wait.
+                // Consensus has stopped. Callers apply their own timeouts.
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Waits until another member leads, or none.
+    /// Waits until the leader or the term changes.
     pub async fn wait_for_leader_change(&self) {
         let mut status = self.status.clone();
         let before = {

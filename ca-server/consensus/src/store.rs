@@ -1,12 +1,9 @@
-//! What a server keeps on its own disk: log, checkpoints, audit leaves.
+//! A member's local storage: `redb` files for the log, checkpoints and audit leaves.
 //!
-//! Responsible for: the `redb` files of one member and the format of their records.
-//! Always holds: every record carries a version and a CRC32C over its place and its
-//! content; every transaction is durable when it returns; damage is reported with the
-//! name of the record and never repaired by dropping committed data; after a failed
-//! write or sync a file is not written again.
-//! Not here: what the records mean to consensus (the modules beside this one) or to the
-//! trust domain (`mintmark_state`).
+//! - Every record has a version and a CRC32C over its location and content.
+//! - A transaction is durable when it returns.
+//! - Damage is reported with the record's name, and never repaired by dropping committed data.
+//! - A file is never written again after a failed write or sync.
 
 pub mod checkpoint;
 pub mod database;
@@ -22,68 +19,56 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-/// A store that cannot be used any further. A server that meets one stops.
+/// A fatal storage failure. The server stops.
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
-    /// A record is not what was written. The member has to be rebuilt under a new id.
+    /// A record is corrupt. The member must be rebuilt under a new ID.
     #[error("record {record} of {file} is damaged: {damage}")]
     Damaged {
-        /// File of the store.
         file: &'static str,
         /// Table and key.
         record: String,
-        /// What is wrong with it.
         damage: record::RecordDamage,
     },
-    /// A record that must be there is not.
     #[error("record {record} of {file} is missing")]
     Missing {
-        /// File of the store.
         file: &'static str,
         /// Table and key.
         record: String,
     },
-    /// A file as a whole is not what was written: its own checksums do not fit. The member
-    /// has to be rebuilt under a new id.
+    /// The file failed `redb`'s own checksums. The member must be rebuilt under a new ID.
     #[error("{file} is damaged")]
     Corrupted {
-        /// File of the store.
         file: &'static str,
-        /// What `redb` says.
         #[source]
         source: Arc<redb::Error>,
     },
-    /// The file system or `redb` refused. After a failed write nothing is written again.
+    /// The file system or `redb` returned an error. After a failed write, the file is not written again.
     #[error("{file} cannot be read or written")]
     Io {
-        /// File of the store.
         file: &'static str,
-        /// What `redb` says.
         #[source]
         source: Arc<redb::Error>,
     },
-    /// An earlier write failed, so nobody knows what the disk holds.
+    /// An earlier write failed, so the file's content is unknown.
     #[error("{file} was closed after a failed write")]
     Closed {
-        /// File of the store.
         file: &'static str,
     },
-    /// Work on the disk was cut off because the process is ending, or it panicked.
+    /// A disk operation panicked or was cancelled by shutdown.
     #[error("work on {file} did not finish")]
     Interrupted {
-        /// File of the store.
         file: &'static str,
     },
-    /// An audit leaf is appended a second time with other bytes: replicas diverge.
+    /// An audit leaf was appended again with different content, which means that replicas have diverged.
     #[error("audit leaf {index} differs from the one that is stored")]
     LeafDiffers {
-        /// Index of the leaf.
         index: u64,
     },
 }
 
 impl StoreError {
-    /// Wraps whichever of `redb`'s errors for `file`.
+    /// Wraps any `redb` error for `file`.
     pub(crate) fn io(file: &'static str, source: impl Into<redb::Error>) -> Self {
         let source = Arc::new(source.into());
         match *source {
@@ -93,14 +78,13 @@ impl StoreError {
     }
 }
 
-/// Where the files of one member lie.
+/// Paths of one member's files.
 #[derive(Debug, Clone)]
 pub struct StorePaths {
     folder: PathBuf,
 }
 
 impl StorePaths {
-    /// The files under this folder.
     #[must_use]
     pub fn new(folder: impl Into<PathBuf>) -> Self {
         Self {
@@ -113,19 +97,19 @@ impl StorePaths {
         &self.folder
     }
 
-    /// Locked while a process uses the folder.
+    /// Locked while a process uses the directory.
     #[must_use]
     pub fn lock_file(&self) -> PathBuf {
         self.folder.join("lock")
     }
 
-    /// Whose folder it is; read before anything is opened.
+    /// Identifies the directory's owner. It is read before any store is opened.
     #[must_use]
     pub fn owner_file(&self) -> PathBuf {
         self.folder.join("owner")
     }
 
-    /// Log, vote and what must be in step with them.
+    /// The log, the vote and related metadata.
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
         self.folder.join("log.redb")

@@ -1,4 +1,4 @@
-//! What tests need that work with consensus: faults of the simulated disk, and a cluster without other members.
+//! Test support for consensus: simulated disk faults and single-member clusters.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use rustls_pki_types::CertificateDer;
 
 use crate::{NodeId, PeerAuth};
 
-/// Of a cluster with one server.
+/// Peer authentication for a single-server cluster.
 #[derive(Debug)]
 pub struct NoPeers;
 
@@ -25,19 +25,18 @@ impl PeerAuth for NoPeers {
     }
 }
 
-/// What these tests do to a disk.
+/// Fault injection for a simulated disk.
 pub trait CrashableDisk {
-    /// Power goes and comes back: what was not synced has this fate.
+    /// Cuts and restores power. `unsynced` determines which unsynced writes survive.
     fn after_power_cut(&self, unsynced: WriteSurvival) -> SimDisk;
 
-    /// Power goes in the `n`-th operation from now.
+    /// Cuts power during the `n`-th operation from now.
     fn lose_power_in(&self, n: u64);
 
-    /// Syncs so far.
+    /// Returns the number of syncs so far.
     fn syncs(&self) -> u64;
 
-    /// Flips a bit of a record by way of `redb`, whose checksums then fit: what is left to
-    /// find it is the checksum of the record.
+    /// Flips a bit in a record through `redb`, so that only the record's own checksum can detect it.
     fn damage(&self, path: &str, table: &'static str, index: u64);
 }
 

@@ -1,10 +1,7 @@
-//! The types that our use of openraft fixes, once.
+//! Our instantiation of openraft's generic types.
 //!
-//! Responsible for: names for openraft's generic types. Always holds: nothing of this
-//! leaves this crate; disk and wire speak `mintmark.raft.v1`
-//! ([`super::convert`]). Leader ids are (term, node), the library's default: two
-//! candidates of one term are ordered, so a split vote resolves at once. Not here:
-//! behaviour.
+//! These types stay inside this crate; storage and the wire use `mintmark.raft.v1` ([`super::convert`]). Leader IDs are
+//! openraft's default (term, node), which orders the candidates of a term, so a split vote resolves immediately.
 
 use openraft::impls::OneshotResponder;
 use openraft::{BasicNode, RaftTypeConfig};
@@ -13,10 +10,9 @@ use super::batch::{BatchResults, LogBatch};
 use super::seeded_runtime::SeededRuntime;
 use super::snapshot::SnapshotBytes;
 
-/// Id of a member. It comes out of the log and is never reused.
+/// A member's ID, assigned through the log and never reused.
 pub type NodeId = u64;
 
-/// Our instance of openraft's types.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 

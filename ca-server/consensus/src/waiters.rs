@@ -1,9 +1,6 @@
-//! Callers that wait for their commands to be applied.
+//! Delivers a command's result to its proposer ([`super::propose`]) when it is applied locally.
 //!
-//! Responsible for: handing the result of a command to its proposer when it is applied
-//! here. Always holds: a ticket is answered once; tickets of an earlier run of this
-//! server, met again when the log is replayed, answer nobody. Not here: how the command
-//! gets into the log ([`super::propose`]).
+//! Each waiter is notified once. Replayed commands from a previous run of this server notify no waiter.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,19 +10,18 @@ use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_state::StatePosition;
 use tokio::sync::oneshot;
 
-/// Marks a command among all of all servers and runs.
+/// Identifies a command uniquely across all servers and runs.
 pub type CommandId = [u8; 16];
 
-/// A command was applied on this server.
+/// The outcome of applying a command on this server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LocallyApplied {
-    /// What apply returned here.
     pub result: pb::CommandResult,
-    /// Where the state stood then.
+    /// The state's position after the command.
     pub position: StatePosition,
 }
 
-/// The open tickets of this server. A clone shares them.
+/// The registered waiters of this server. Clones share state.
 #[derive(Debug, Clone)]
 pub struct CommandWaiters(Arc<Mutex<OpenCommands>>);
 
@@ -36,7 +32,7 @@ struct OpenCommands {
     waiting: BTreeMap<CommandId, oneshot::Sender<LocallyApplied>>,
 }
 
-/// An open ticket; dropping it closes it.
+/// Waits for one command. Dropping it deregisters it.
 #[derive(Debug)]
 pub struct CommandWaiter {
     command_id: CommandId,
@@ -45,7 +41,7 @@ pub struct CommandWaiter {
 }
 
 impl CommandWaiters {
-    /// No tickets, of a new run.
+    /// Creates an empty registry with a random run ID.
     #[must_use]
     pub fn new(entropy: &dyn Entropy) -> Self {
         Self(Arc::new(Mutex::new(OpenCommands {
@@ -55,7 +51,7 @@ impl CommandWaiters {
         })))
     }
 
-    /// A new ticket.
+    /// Registers a waiter under a new command ID.
     #[must_use]
     pub fn register(&self) -> CommandWaiter {
         let (send, applied) = oneshot::channel();
@@ -76,14 +72,14 @@ impl CommandWaiters {
         }
     }
 
-    /// Tells whoever waits for this ticket, if it is one of ours.
+    /// Notifies the waiter for `command_id`, if there is one.
     pub fn notify_applied(&self, command_id: &[u8], applied: impl FnOnce() -> LocallyApplied) {
         let Ok(command_id) = CommandId::try_from(command_id) else {
             return;
         };
         let waiter = self.lock().waiting.remove(&command_id);
         if let Some(waiter) = waiter {
-            // A proposer that gave up has said "unknown" already.
+            // A proposer that timed out has already reported an unknown outcome.
             let _ = waiter.send(applied());
         }
     }
@@ -94,7 +90,6 @@ impl CommandWaiters {
 }
 
 impl CommandWaiter {
-    /// The ticket, for the command.
     #[must_use]
     pub fn command_id(&self) -> CommandId {
         self.command_id
@@ -104,12 +99,12 @@ impl CommandWaiter {
     pub async fn wait_until_applied(&mut self) -> LocallyApplied {
         match (&mut self.wait_until_applied).await {
             Ok(applied) => applied,
-            // The sender goes only with an answer or with this value.
+            // The sender is dropped only after sending, or together with this waiter.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// The answer, if it is there.
+    /// Returns the result if the command has been applied.
     pub fn try_result(&mut self) -> Option<LocallyApplied> {
         self.wait_until_applied.try_recv().ok()
     }

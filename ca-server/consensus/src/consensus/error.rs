@@ -1,8 +1,5 @@
-//! How taking part can fail.
-//!
-//! Responsible for: the errors of [`super::Consensus`] that no other part owns. Always
-//! holds: one variant per decision of a caller. Not here: errors of opening
-//! (`super::super::open`), proposing and membership.
+//! Errors of [`super::Consensus`], with one variant per case that a caller handles differently. Errors from opening,
+//! proposing and membership changes are defined in their own modules.
 
 use std::sync::Arc;
 
@@ -12,17 +9,17 @@ use crate::state_digests::Divergence;
 use crate::state_machine::StateMachineError;
 use crate::store::StoreError;
 
-/// Why this member takes part no longer. The process should end.
+/// A fatal consensus failure. The process should exit.
 #[derive(Debug, Clone, Error)]
 pub enum RaftFault {
     #[error("the log can no longer be written")]
     Store(#[from] StoreError),
-    /// Another member knows that this one's disk was replaced.
+    /// A peer detected that this member's disk was replaced.
     #[error(
         "other members know this member with another disk; remove it and admit it under a new id"
     )]
     DiskWiped,
-    /// Another member knows that this one had acknowledged more than it has.
+    /// A peer detected that this member lost entries that it had acknowledged.
     #[error(
         "this member has lost log entries that it had acknowledged; remove it and admit it \
          under a new id"
@@ -31,32 +28,29 @@ pub enum RaftFault {
     /// An operator removed this member from the cluster.
     #[error("this server was removed from the cluster")]
     Removed,
-    /// Another member applied the same log and has another state. The data are as they were.
+    /// Another member reached a different state from the same log. The stored data is left unchanged.
     #[error("the replicated state differs between members")]
     Diverged(#[source] Divergence),
     /// The log could not be applied.
     #[error("the state can no longer be changed")]
     StateMachine(#[source] Arc<StateMachineError>),
-    /// The library stopped for another reason, or was told to.
+    /// openraft was shut down or stopped for another reason.
     #[error("consensus stopped: {0}")]
     Stopped(String),
 }
 
-/// Why a cluster was not made.
+/// A failure to create a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BootstrapError {
-    /// This member belongs to a cluster already.
     #[error("this member belongs to a cluster already")]
     AlreadyMember,
-    /// Consensus has ended on this server.
     #[error("consensus has stopped on this server")]
     Stopped,
 }
 
-/// Why there is no linearizable read.
+/// A failure to perform a linearizable read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ReadIndexError {
-    /// No leader confirmed in time that this state is current.
     #[error("no leader confirmed in time that the state is current")]
     NoQuorum,
 }

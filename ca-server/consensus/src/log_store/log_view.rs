@@ -1,9 +1,7 @@
-//! What the log says now, ahead of what the disk says.
+//! The in-memory view of the log, which runs ahead of the disk: bounds, vote, metadata and tail.
 //!
-//! Responsible for: bounds, vote, marks and the tail of the log in memory. Always
-//! holds: the tail is gapless and ends with the last entry; every entry that is not yet
-//! durable stands in it; durable ones stay in it while there is room, because
-//! replication and apply want them next. Not here: the disk.
+//! The tail is contiguous, ends at the last entry, and contains every entry that is not yet durable. Durable entries
+//! stay while there is room, because replication and apply read them next.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +12,12 @@ use crate::batch::WriteStage;
 use crate::store::StoreError;
 use crate::type_config::{Entry, LogId, NodeId, Vote};
 
-/// Durable entries that are kept for readers.
+/// Maximum number of durable entries cached for readers.
 const TAIL_ENTRIES_MAX: usize = 4096;
-/// Their bytes.
 const TAIL_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// What an entry costs beside its commands.
+/// Memory overhead of an entry, excluding its commands.
 const ENTRY_BYTES: usize = 64;
 
-/// State of the log in memory.
 #[derive(Debug, Default)]
 pub struct InMemoryLogState {
     last: Option<LogId>,
@@ -37,15 +33,15 @@ pub struct InMemoryLogState {
     first_log_ids_by_leader: BTreeMap<u64, LogId>,
     /// Entries below this index are durable.
     durable_end: u64,
-    /// Number of truncations; an append of an older generation proves nothing.
+    /// Number of truncations. An append from before a truncation must not advance `durable_end`.
     truncation_count: u64,
-    /// What the log lost since the last append.
+    /// Entries removed since the last append.
     removed: RemovedEntries,
     commits: u64,
     fault: Option<StoreError>,
 }
 
-/// What leaves the file together with the next entries that come.
+/// Entries to delete from the file with the next append.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct RemovedEntries {
     /// Entries from this index on.
@@ -54,7 +50,7 @@ pub struct RemovedEntries {
     pub purged_through: Option<LogId>,
 }
 
-/// Bytes that an entry takes in memory, roughly.
+/// Estimates an entry's size in memory.
 pub fn memory_size(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(batch) => batch.encoded().len().saturating_add(ENTRY_BYTES),
@@ -62,7 +58,7 @@ pub fn memory_size(entry: &Entry) -> usize {
     }
 }
 
-/// Tells the proposer of an entry how far its write has come.
+/// Reports an entry's write progress to its proposer.
 pub fn set_write_stage(entry: &Entry, stage: WriteStage) {
     if let EntryPayload::Normal(batch) = &entry.payload {
         batch.set_stage(stage);
@@ -137,23 +133,21 @@ impl InMemoryLogState {
         self.fault.as_ref()
     }
 
-    /// The fault, or that the log was closed without one.
+    /// Returns the recorded fault, or `Closed` if there is none.
     pub fn closed_error(&self, file: &'static str) -> StoreError {
         self.fault.clone().unwrap_or(StoreError::Closed { file })
     }
 
-    /// Nothing can be written any more.
+    /// Marks the log as unwritable. The first fault is kept.
     pub fn fail(&mut self, fault: StoreError) {
         self.fault.get_or_insert(fault);
     }
 
-    /// Rises whenever entries are cut off.
     pub const fn truncation_count(&self) -> u64 {
         self.truncation_count
     }
 
-    /// Adds entries behind the last one; returns the generation they belong to, and what was
-    /// removed before them.
+    /// Appends entries. Returns the current truncation count and the removals to write with them.
     pub fn append(&mut self, entries: &[Entry]) -> (u64, RemovedEntries) {
         if let Some(entry) = entries.first()
             && self.last == self.purged
@@ -178,7 +172,7 @@ impl InMemoryLogState {
         (self.truncation_count, std::mem::take(&mut self.removed))
     }
 
-    /// Removes the entry at `from_index` and those behind it.
+    /// Removes all entries from `from_index` onward.
     pub fn truncate(&mut self, from_index: u64) {
         self.truncation_count = self.truncation_count.saturating_add(1);
         let earlier = self.removed.truncated_from.unwrap_or(from_index);
@@ -194,8 +188,8 @@ impl InMemoryLogState {
             .or(self.purged);
     }
 
-    /// Removes the entries up to and including `purged_through`. If another entry stands in its place, those behind it
-    /// are of a history that was given up: they go too.
+    /// Removes entries up to and including `purged_through`. If the log has a different entry at that index, the later
+    /// entries belong to an abandoned history and are removed too.
     pub fn purge(&mut self, purged_through: LogId) {
         let keep = purged_through.index.saturating_add(1);
         let held = self.log_id_at(purged_through.index);
@@ -211,7 +205,7 @@ impl InMemoryLogState {
         self.purged = self.purged.max(Some(purged_through));
         self.removed.purged_through = self.purged;
         self.first = self.first.max(keep);
-        // A log that ends before it may have had the later leader all the same.
+        // A shorter log may still end with an entry from a later leader, so compare indexes.
         if self
             .last
             .is_none_or(|last| last.index < purged_through.index)
@@ -226,7 +220,6 @@ impl InMemoryLogState {
         }
     }
 
-    /// Id of an entry of the log.
     pub fn log_id_at(&self, index: u64) -> Option<LogId> {
         if index > self.last?.index {
             return None;
@@ -245,7 +238,7 @@ impl InMemoryLogState {
             && self.log_id_at(log_id.index) == Some(log_id)
     }
 
-    /// The part of the range that only the disk has, and the entries of the rest.
+    /// Splits a range into the part to read from disk and the entries available in memory.
     pub fn read(&self, start: u64, end: u64) -> (Option<(u64, u64)>, Vec<Entry>) {
         let log_end = self.last.map_or(0, |id| id.index.saturating_add(1));
         let start = start.max(self.first);
@@ -266,7 +259,7 @@ impl InMemoryLogState {
         (from_disk, tail)
     }
 
-    /// A transaction is durable; its last append of each generation ended here.
+    /// Records a durable transaction. `appended` yields the truncation count and end index of its appends.
     pub fn record_durable(&mut self, appended: impl Iterator<Item = (u64, u64)>) {
         self.commits = self.commits.saturating_add(1);
         for (truncation_count, end) in appended {

@@ -1,8 +1,6 @@
-//! The tables of the log file.
+//! The tables of the log file, and their verification at startup.
 //!
-//! Responsible for: reading the file and checking all of it at start. Always holds: a
-//! log that opens has an owner, entries without gaps whose leaders never go back, and
-//! no damaged record. Not here: the order of writes ([`super::writer`]).
+//! A log opens only if it has an owner, no damaged record, and contiguous entries with non-decreasing leader IDs.
 
 use std::collections::BTreeMap;
 
@@ -28,17 +26,16 @@ pub const VOTE_KEY: &str = "vote";
 pub const PURGED_KEY: &str = "purged";
 pub const COMMITTED_KEY: &str = "committed";
 
-/// Whose store it is.
+/// The cluster and member that a store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOwner {
     pub cluster_id: Vec<u8>,
     pub node_id: NodeId,
-    /// Drawn when the store was made: a wiped one has another.
+    /// Generated when the store is created, so it changes if the disk is wiped.
     pub incarnation: [u8; 16],
 }
 
 impl LogOwner {
-    /// For disk.
     pub fn encode(&self) -> Vec<u8> {
         pb::StoreOwner {
             cluster_id: self.cluster_id.clone(),
@@ -48,7 +45,6 @@ impl LogOwner {
         .encode_to_vec()
     }
 
-    /// From disk.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordDamage> {
         let owner = pb::StoreOwner::decode(bytes).map_err(|_| RecordDamage::UndecodableContent)?;
         Ok(Self {
@@ -62,13 +58,12 @@ impl LogOwner {
     }
 }
 
-/// What was found, or made.
 pub struct OpenedLog {
     pub owner: LogOwner,
     pub view: InMemoryLogState,
 }
 
-/// Reads the whole file, or makes an empty log.
+/// Reads the whole file, or initializes an empty log.
 pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<OpenedLog, StoreError> {
     let reading = database.read()?;
     let Some(found) = reading.get_named(META_TABLE, OWNER_KEY)? else {
@@ -107,7 +102,7 @@ pub fn load_log(database: &ChecksummedDatabase, owner: &LogOwner) -> Result<Open
     Ok(OpenedLog { owner, view })
 }
 
-/// The entries of a range, without gaps, at least one, and few more bytes than asked.
+/// Reads contiguous entries from a range. Returns at least one, and may slightly exceed `bytes_max`.
 pub fn read_entries(
     database: &ChecksummedDatabase,
     start: u64,
@@ -143,7 +138,7 @@ pub fn encode_vote(vote: &Vote) -> Vec<u8> {
     convert::vote_to_pb(vote).encode_to_vec()
 }
 
-/// Walks over all entries; returns the first of every leader, and the last.
+/// Verifies all entries. Returns the first log ID of each leader, and the last log ID.
 fn check(
     reading: &RecordReader,
     purged: Option<LogId>,

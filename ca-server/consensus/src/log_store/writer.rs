@@ -1,11 +1,9 @@
-//! The one task that writes the log file.
+//! The single task that writes the log file.
 //!
-//! Responsible for: order and durability. Always holds: jobs reach the disk in the
-//! order in which they were made; all that wait share one transaction and one sync; a
-//! job nobody waits for is kept back until one is made that somebody waits for; what the
-//! log loses leaves the file with the entries that come instead; after a failure every
-//! job, waiting or later, is refused, and nothing is tried again. Not here: what stands
-//! in the log ([`super::log_view`]).
+//! - Jobs are written in submission order. Queued jobs share one transaction and one sync.
+//! - A job without a waiter is deferred until an awaited job arrives.
+//! - Removed entries are deleted in the same transaction as their replacements.
+//! - After a failure, all pending and later jobs are rejected and nothing is retried.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -28,12 +26,11 @@ use crate::store::StoreError;
 use crate::store::database::{ChecksummedDatabase, RecordWriter};
 use crate::type_config::{Entry, LogId, NodeId, TypeConfig, Vote};
 
-/// Jobs of one transaction; bounds how long the first one waits for the last.
+/// Maximum jobs per transaction, which bounds the latency of the first.
 const JOBS_PER_COMMIT_MAX: usize = 256;
-/// Lazy jobs that are kept back before they are written for their own sake.
+/// Number of deferred jobs that forces a write.
 const DEFERRED_JOBS_MAX: usize = 64;
 
-/// One change of the file.
 pub enum LogMutation {
     Append {
         removed: RemovedEntries,
@@ -48,14 +45,12 @@ pub enum LogMutation {
     Close,
 }
 
-/// Who waits for it.
 enum WriteWaiter {
     Nobody,
     Caller(oneshot::Sender<Result<(), StoreError>>),
     Raft(LogFlushed<TypeConfig>),
 }
 
-/// A change and who waits for it.
 pub struct WriteJob {
     mutation: LogMutation,
     waiter: WriteWaiter,
@@ -79,7 +74,7 @@ impl WriteJob {
         }
     }
 
-    /// Entries that come, in place of those that go.
+    /// Creates a job that deletes `removed` and appends `entries`.
     pub fn append(
         removed: RemovedEntries,
         entries: Vec<Entry>,
@@ -101,14 +96,14 @@ impl WriteJob {
     }
 }
 
-/// Writes until it is told to close or the last [`super::LogStore`] is gone.
+/// The log's writer task. Runs until it is closed or the last [`super::LogStore`] is dropped.
 pub struct LogWriter {
     shared: Weak<Shared>,
     database: Arc<ChecksummedDatabase>,
     disk: Arc<dyn Disk>,
     job_receiver: mpsc::Receiver<WriteJob>,
     syncs: SyncTimer,
-    /// The mark that stands on disk.
+    /// The commit marker stored on disk.
     committed: Option<LogId>,
 }
 
@@ -124,11 +119,10 @@ impl LogWriter {
         }
     }
 
-    /// Writes what is asked for. Ends, with everything written, when it is told to close
-    /// or no store is left, or at the first failure.
+    /// Processes jobs until the log is closed or all stores are dropped, then flushes. Stops at the first failure.
     ///
     /// # Errors
-    /// The failure that closed the log.
+    /// Returns the failure that closed the log.
     pub async fn run(mut self) -> Result<(), StoreError> {
         let mut group: Vec<WriteJob> = Vec::new();
         loop {
@@ -215,7 +209,7 @@ impl LogWriter {
         }
     }
 
-    /// Refuses everything that waits; later calls find the channel closed.
+    /// Rejects all pending jobs and closes the channel to later ones.
     fn fail(&mut self, fault: &StoreError, waiters: Vec<WriteWaiter>) {
         tracing::error!(error = %fault, "the log can no longer be written; this server stops");
         self.with_view(|view| view.fail(fault.clone()));
@@ -240,7 +234,7 @@ impl WriteWaiter {
     fn answer(self, result: &Result<(), StoreError>) {
         match self {
             Self::Nobody => {}
-            // A receiver that is gone has stopped caring.
+            // The caller may have been cancelled.
             Self::Caller(done) => drop(done.send(result.clone())),
             Self::Raft(flushed) => {
                 flushed.log_io_completed(result.clone().map_err(io::Error::other));
@@ -249,7 +243,7 @@ impl WriteWaiter {
     }
 }
 
-/// Writes the group in one transaction; hands the mutations back.
+/// Writes the mutations in one transaction and returns them.
 fn write(
     database: &ChecksummedDatabase,
     mutations: Vec<LogMutation>,

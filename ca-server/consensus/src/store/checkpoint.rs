@@ -1,9 +1,7 @@
-//! The last checkpoint of the replicated state.
+//! Stores the latest checkpoint of the replicated state: one encoded snapshot and its head.
 //!
-//! Responsible for: one encoded snapshot with its head, replaced as a whole. Always
-//! holds: head and content change in one durable transaction, so a crash leaves the old
-//! checkpoint or the new one; what is read back has the length and the SHA-256 that the
-//! head says. Not here: what the content means.
+//! Both are replaced in one durable transaction, so a crash leaves either the old checkpoint or the new one. Loading
+//! verifies the length and SHA-256 recorded in the head.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,15 +20,14 @@ use super::record::RecordDamage;
 
 /// Name of the file in errors.
 pub const STATE_FILE: &str = "state.redb";
-/// The record without which there is no checkpoint.
+/// The record whose presence marks a checkpoint.
 pub const HEAD_RECORD: &str = "meta/head";
 const META: NamedTable = NamedTable::new("meta");
 const HEAD: &str = "head";
 const PIECES: IndexedTable = IndexedTable::new("pieces");
-/// A value of a megabyte keeps `redb`'s pages and the writer's buffers small.
+/// 1 MiB values keep `redb`'s pages and the writer's buffers small.
 const PIECE_LEN: usize = 1024 * 1024;
 
-/// A checkpoint as it was saved.
 #[derive(Debug, Clone)]
 pub struct Checkpoint {
     /// Raft position and membership that the checkpoint covers.
@@ -39,7 +36,7 @@ pub struct Checkpoint {
     pub content: Bytes,
 }
 
-/// The file of checkpoints. A clone shares it.
+/// The checkpoint file. Clones share it.
 #[derive(Clone)]
 pub struct CheckpointStore {
     database: Arc<ChecksummedDatabase>,
@@ -47,10 +44,10 @@ pub struct CheckpointStore {
 }
 
 impl CheckpointStore {
-    /// Opens or creates the file. Blocks.
+    /// Opens or creates the file. This call blocks.
     ///
     /// # Errors
-    /// When the file cannot be used.
+    /// Fails if the file is unusable.
     pub fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, StoreError> {
         let database = ChecksummedDatabase::open(
             &*disk,
@@ -65,10 +62,10 @@ impl CheckpointStore {
         })
     }
 
-    /// Replaces the checkpoint; fills in length and SHA-256. Durable when it returns.
+    /// Durably replaces the checkpoint, filling in the head's length and SHA-256.
     ///
     /// # Errors
-    /// When the disk fails; the file then takes no further write.
+    /// Fails on a disk error, after which the file rejects all writes.
     pub async fn save(
         &self,
         mut head: pb::CheckpointHead,
@@ -89,10 +86,10 @@ impl CheckpointStore {
         self.run(work).await
     }
 
-    /// The checkpoint, if one was ever saved.
+    /// Loads the checkpoint, if there is one.
     ///
     /// # Errors
-    /// When the disk fails or the checkpoint is damaged.
+    /// Fails on a disk error or a damaged checkpoint.
     pub async fn load(&self) -> Result<Option<Checkpoint>, StoreError> {
         let database = Arc::clone(&self.database);
         self.run(move || load(&database)).await

@@ -1,9 +1,8 @@
-//! A `redb` file whose records have checksums.
+//! A `redb` file with checksummed records, accessed through the `Disk` abstraction.
 //!
-//! Responsible for: opening a store through the disk seam and reading and writing sealed records.
-//! Always holds: a failed commit closes the file for good; reads are not affected by a writer; a
-//! file whose creation was cut off by a power failure is created again; any other file that is not
-//! a store is refused. Not here: which tables there are.
+//! - A failed commit closes the file permanently.
+//! - Readers are isolated from the writer.
+//! - A file whose creation was interrupted by a power failure is recreated. Any other invalid file is rejected.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -20,9 +19,9 @@ use tokio::sync::watch;
 use super::StoreError;
 use super::record;
 
-/// A table from index to sealed record.
+/// A table of checksummed records, keyed by index.
 pub type IndexedTable = TableDefinition<'static, u64, &'static [u8]>;
-/// A table from name to sealed record.
+/// A table of checksummed records, keyed by name.
 pub type NamedTable = TableDefinition<'static, &'static str, &'static [u8]>;
 
 /// The most content with which a record fits one 4 KiB page. `redb` rounds larger ones up to a power of two, which wastes
@@ -32,39 +31,38 @@ pub const PAGE_CONTENT_LEN: usize = 4064;
 /// Page cache of one file. A server has three.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
-/// How a commit reaches the disk; one way per file.
+/// The commit protocol of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitMode {
-    /// One sync. After a crash the whole file is checked, so the file has to stay small; if
-    /// the last commit is not whole then, it counts as one that nobody was told of.
+    /// One sync per commit. Crash recovery checks the whole file, so it must stay small. An incomplete last commit is
+    /// treated as never acknowledged.
     OnePhase,
     /// Two syncs; reopening after a crash is immediate. For files with rare commits.
     TwoPhase,
 }
 
-/// How far a file is trusted when it is opened.
+/// How much of a file is verified when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageVerification {
-    /// Every page is checked. For files in which something that is gone is not missed: a
-    /// flipped bit can hide records, and a record that is hidden has no checksum to fail.
+    /// Verify every page. For files in which a missing record would go unnoticed: a flipped bit can hide a record,
+    /// whose checksum is then never checked.
     AllAtOpen,
-    /// Pages are read when they are wanted. For files of any size whose readers know
-    /// which records have to be there.
+    /// Verify pages on access. For files of any size whose readers know which records must exist.
     WhenRead,
 }
 
-/// `redb`'s mark at the start of a file, which it writes when the file is complete.
+/// Length of the magic number that `redb` writes last when it creates a file.
 const MAGIC_LEN: u64 = 9;
-/// Before, it writes into the first page only.
+/// Until then, `redb` writes only to the first page.
 const FIRST_PAGE: usize = 4096;
-/// A file without any record is not longer.
+/// Upper bound on the size of a file without records.
 const EMPTY_FILE_LEN_MAX: u64 = 16 * 1024 * 1024;
 
-/// True if the file is one that `redb` was making when power went. It refuses such a
-/// file, and nothing was ever written to it: there is no mark, and no page but the first.
+/// Returns true if a power failure interrupted `redb` while it was creating the file. `redb` rejects such a file, which
+/// holds no data: it has no magic number and only its first page is written.
 ///
 /// # Errors
-/// When the disk does.
+/// Fails on a disk error.
 pub fn is_partially_created(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     let length = match disk.length(path) {
         Ok(length) => length,
@@ -79,21 +77,20 @@ pub fn is_partially_created(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     Ok(disk.read(path)?.get(FIRST_PAGE..).is_none_or(is_blank))
 }
 
-/// One open file.
 #[derive(Debug)]
 pub struct ChecksummedDatabase {
     file: &'static str,
     database: Database,
     commit: CommitMode,
-    /// Why a write failed, and so the last one.
+    /// The first write failure, after which no write is attempted.
     fault: watch::Sender<Option<StoreError>>,
 }
 
 impl ChecksummedDatabase {
-    /// Opens or creates the file. Blocks.
+    /// Opens or creates the file. This call blocks.
     ///
     /// # Errors
-    /// When the file is locked, unreadable or not a store.
+    /// Fails if the file is locked, unreadable or not a store.
     pub fn open(
         disk: &dyn Disk,
         path: &Path,
@@ -107,8 +104,8 @@ impl ChecksummedDatabase {
             disk.remove_file(path).map_err(io)?;
         }
         let backend = disk.open_store(path).map_err(io)?;
-        // On a file that rotted, the library may hit an assertion of its own before it finds the damage.
-        // Nothing of it is kept then.
+        // On a corrupt file, `redb` may fail an assertion before it detects the damage. None of its state is kept after
+        // such a panic.
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
             Builder::new()
                 .set_cache_size(CACHE_BYTES)
@@ -135,10 +132,10 @@ impl ChecksummedDatabase {
         self.file
     }
 
-    /// Runs `work` in a transaction that is durable when this returns. Blocks.
+    /// Runs `work` in a transaction that is durable on return. This call blocks.
     ///
     /// # Errors
-    /// Those of `work`, and of the disk; then the file takes no further write.
+    /// Returns errors from `work` or the disk, after which the file rejects all writes.
     pub fn write<R>(
         &self,
         work: impl FnOnce(&RecordWriter) -> Result<R, StoreError>,
@@ -153,14 +150,14 @@ impl ChecksummedDatabase {
         result
     }
 
-    /// Whether a write failed, so that the file takes no other.
+    /// Returns true if a write has failed, which closes the file to further writes.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.fault.borrow().is_some()
     }
 
-    /// Waits until the disk refuses a write. From then on the file takes no other, and may refuse reads: the
-    /// process has to start again from what is on the device.
+    /// Waits until a write fails with a disk error. The file then rejects writes and may reject reads, so the process
+    /// must restart from the data on disk.
     pub async fn wait_for_failure(&self) -> StoreError {
         let mut fault = self.fault.subscribe();
         let of_disk = |fault: &Option<StoreError>| matches!(fault, Some(StoreError::Io { .. }));
@@ -186,10 +183,10 @@ impl ChecksummedDatabase {
         Ok(result)
     }
 
-    /// A consistent view. Blocks for as long as a page read.
+    /// Opens a consistent read view. May block for one page read.
     ///
     /// # Errors
-    /// When the disk does.
+    /// Fails on a disk error.
     pub fn read(&self) -> Result<RecordReader, StoreError> {
         Ok(RecordReader {
             file: self.file,
@@ -201,25 +198,25 @@ impl ChecksummedDatabase {
     }
 }
 
-/// A write transaction under way.
+/// An open write transaction.
 pub struct RecordWriter {
     file: &'static str,
     transaction: WriteTransaction,
 }
 
 impl RecordWriter {
-    /// Writes the record of an index.
+    /// Writes one record.
     ///
     /// # Errors
-    /// When the disk does.
+    /// Fails on a disk error.
     pub fn put(&self, table: IndexedTable, index: u64, content: &[u8]) -> Result<(), StoreError> {
         self.put_all(table, std::iter::once((index, content)))
     }
 
-    /// Writes the records of several indices.
+    /// Writes several records.
     ///
     /// # Errors
-    /// When the disk does.
+    /// Fails on a disk error.
     pub fn put_all<'c>(
         &self,
         table: IndexedTable,
@@ -234,10 +231,10 @@ impl RecordWriter {
         Ok(())
     }
 
-    /// Removes the records from `start` up to, not including, `end`.
+    /// Removes the records in `start..end`.
     ///
     /// # Errors
-    /// When the disk does.
+    /// Fails on a disk error.
     pub fn remove_range(
         &self,
         table: IndexedTable,
@@ -248,10 +245,10 @@ impl RecordWriter {
         open.retain_in(start..end, |_, _| false).map_err(self.io())
     }
 
-    /// Writes the record of a name.
+    /// Writes a named record.
     ///
     /// # Errors
-    /// When the disk does.
+    /// Fails on a disk error.
     pub fn put_named(
         &self,
         table: NamedTable,
@@ -278,10 +275,10 @@ pub struct RecordReader {
 }
 
 impl RecordReader {
-    /// The record of a name.
+    /// Reads a named record.
     ///
     /// # Errors
-    /// When the disk errs or the record is damaged.
+    /// Fails on a disk error or a damaged record.
     pub fn get_named(&self, table: NamedTable, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         use redb::TableHandle;
         let Some(open) = present(self.transaction.open_table(table), self.file)? else {
@@ -299,10 +296,10 @@ impl RecordReader {
         .map(Some)
     }
 
-    /// All names of a table with their records, in order.
+    /// Reads all records of a named table, in order.
     ///
     /// # Errors
-    /// When the disk errs or a record is damaged.
+    /// Fails on a disk error or a damaged record.
     pub fn all_named(&self, table: NamedTable) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
         use redb::TableHandle;
         let Some(open) = present(self.transaction.open_table(table), self.file)? else {
@@ -323,10 +320,10 @@ impl RecordReader {
         Ok(out)
     }
 
-    /// The records from `start` up to, not including, `end`, until `visit` says no.
+    /// Visits the records in `start..end` until `visit` returns false.
     ///
     /// # Errors
-    /// When the disk errs or a record is damaged.
+    /// Fails on a disk error or a damaged record.
     pub fn range(
         &self,
         table: IndexedTable,
@@ -337,10 +334,10 @@ impl RecordReader {
         self.range_including_damaged(table, start, end, |index, content| visit(index, content?))
     }
 
-    /// As [`Self::range`]; what a damaged record gives is handed over as its error.
+    /// Like [`Self::range`], but passes a damaged record to `visit` as an error.
     ///
     /// # Errors
-    /// When the disk errs, and those of `visit`.
+    /// Returns errors from the disk or `visit`.
     pub fn range_including_damaged(
         &self,
         table: IndexedTable,
@@ -368,10 +365,10 @@ impl RecordReader {
         Ok(())
     }
 
-    /// First and last index of a table.
+    /// Returns the first and last index of a table.
     ///
     /// # Errors
-    /// When the disk does.
+    /// Fails on a disk error.
     pub fn first_and_last_index(
         &self,
         table: IndexedTable,
@@ -407,7 +404,7 @@ impl RecordReader {
     }
 }
 
-/// A table that was never written to is an empty one.
+/// Treats a table that was never written as empty.
 fn present<T>(table: Result<T, TableError>, file: &'static str) -> Result<Option<T>, StoreError> {
     match table {
         Ok(table) => Ok(Some(table)),

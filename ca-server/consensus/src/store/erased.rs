@@ -1,33 +1,30 @@
-//! Leaves whose text is gone.
+//! Placeholders for audit leaves whose content was erased (see `mintmark_audit::retention`) or lost.
 //!
-//! Always: what stands in the place of such a leaf has its hash, so that the tree verifies; its time, kind and outcome,
-//! so that it can be counted; and nothing of whom it was about.
-//!
-//! Not here: which leaves are erased, and when (`mintmark_audit::retention`).
+//! A placeholder keeps the leaf's hash, so that the tree still verifies, and its time, action and decision, so that it
+//! can be counted. It identifies no subject.
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::{Hash, leaf_hash};
 use prost::Message as _;
 
-/// First byte of each leaf that `apply` makes: the key of its version.
+/// First byte of every leaf that `apply` produces: the tag of its version field.
 const VERSION_KEY: u8 = 0x08;
 const HASH_LENGTH: usize = 32;
-/// The action of a leaf that was lost. What it was is not known.
+/// The action recorded for a lost leaf, whose real action is unknown.
 pub const LOST_LEAF_ACTION: &str = "audit.lost";
 
-/// Whether only this is left of a leaf.
+/// Returns true if `stored` is the placeholder of an erased or lost leaf.
 #[must_use]
 pub fn is_erased(stored: &[u8]) -> bool {
     read_erased(stored).is_some()
 }
 
-/// Whether this stands for a leaf that was lost.
 #[must_use]
 pub fn is_lost_leaf_placeholder(stored: &[u8]) -> bool {
     read_erased(stored).is_some_and(|leaf| leaf.action == LOST_LEAF_ACTION)
 }
 
-/// What is left of a leaf, if it was erased or lost.
+/// Decodes `stored` if it is a placeholder.
 fn read_erased(stored: &[u8]) -> Option<Leaf> {
     if stored.first() == Some(&VERSION_KEY) {
         return None;
@@ -35,7 +32,7 @@ fn read_erased(stored: &[u8]) -> Option<Leaf> {
     Leaf::decode(stored).ok().filter(has_hash)
 }
 
-/// What is left of a leaf. `None` if it is erased already, or is not a leaf.
+/// Returns the placeholder for a leaf, or `None` if it is already erased or is not a leaf.
 #[must_use]
 pub fn erase_leaf_content(stored: &[u8]) -> Option<Vec<u8>> {
     let leaf = Leaf::decode(stored).ok()?;
@@ -45,7 +42,7 @@ pub fn erase_leaf_content(stored: &[u8]) -> Option<Vec<u8>> {
     Some(left_of(&leaf, leaf_hash(stored).to_vec()).encode_to_vec())
 }
 
-/// What stands for a leaf that no server has any more, with the time of the one before it.
+/// Builds the placeholder for a leaf lost on all servers. `time_ms` is the time of the previous leaf.
 #[must_use]
 pub fn lost_leaf_placeholder(index: u64, time_ms: i64, hash: Hash) -> Vec<u8> {
     let lost = Leaf {
@@ -57,7 +54,7 @@ pub fn lost_leaf_placeholder(index: u64, time_ms: i64, hash: Hash) -> Vec<u8> {
     left_of(&lost, hash.to_vec()).encode_to_vec()
 }
 
-/// All that may be left of a leaf.
+/// Keeps only the fields that a placeholder may contain.
 fn left_of(leaf: &Leaf, erased_sha256: Vec<u8>) -> Leaf {
     Leaf {
         index: leaf.index,
@@ -70,12 +67,12 @@ fn left_of(leaf: &Leaf, erased_sha256: Vec<u8>) -> Leaf {
     }
 }
 
-/// Whether it is an erased leaf. One that says anything more is forged: no hash covers its text.
+/// Returns true for a valid placeholder. One with additional fields is forged, since no hash covers them.
 fn has_hash(leaf: &Leaf) -> bool {
     leaf.erased_sha256.len() == HASH_LENGTH && *leaf == left_of(leaf, leaf.erased_sha256.clone())
 }
 
-/// The hash that the tree has for what is stored.
+/// Returns the tree's hash for a stored leaf or placeholder.
 #[must_use]
 pub fn stored_hash(stored: &[u8]) -> Hash {
     let hash = read_erased(stored).and_then(|leaf| leaf.erased_sha256.try_into().ok());
@@ -112,7 +109,7 @@ mod tests {
             None,
             "there is nothing more to erase"
         );
-        // Nobody can put words into the place of a leaf by calling it erased.
+        // Marking a leaf as erased must not allow forging its content.
         let forged = Leaf {
             subject: "spiffe://example.org/somebody-else".into(),
             ..read

@@ -1,13 +1,11 @@
-//! The leaves of the audit tree.
+//! Stores the leaves of the audit tree by index.
 //!
-//! Responsible for: their bytes, by index. Always holds: what is read is what `apply`
-//! appended, or was fetched from a peer and hashed up to a root of the replicated state;
-//! a leaf that is not here is said to be absent, never skipped. New leaves wait in
-//! memory and reach the disk in bulk: before every checkpoint ([`LeafStore::flush`]),
-//! and when many wait; a crash in between costs nothing, for the log is replayed from
-//! the checkpoint. A leaf that the disk gives back damaged, or not at all, is missing
-//! from then on, and comes back from the log or from peers. Not here: the tree
-//! (`mintmark_tlog`), and who fetches (`crate::backfill`).
+//! - A readable leaf was either appended by `apply`, or fetched from a peer and verified against a root in the
+//!   replicated state.
+//! - A missing leaf is reported, never skipped.
+//! - New leaves are buffered, and written before every checkpoint ([`LeafStore::flush`]) or when the buffer is full. A
+//!   crash loses nothing, because the log is replayed from the checkpoint.
+//! - A damaged or unreadable leaf is marked missing, and restored from the log or from peers (`crate::backfill`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,14 +31,13 @@ pub const LEAVES_FILE: &str = "leaves.redb";
 const META: NamedTable = NamedTable::new("meta");
 const MANIFEST: &str = "manifest";
 
-/// Leaves that may wait in memory: some megabytes.
+/// Maximum number of buffered leaves, a few megabytes.
 const BUFFERED_LEAVES_MAX: usize = 16 * 1024;
-/// Leaves that are read at once to be compared with those of a replay.
+/// Number of leaves read ahead for comparison during replay.
 const READ_AHEAD_LEAVES: u64 = 1024;
-/// Their bytes, about.
+/// Approximate size limit of the read-ahead.
 const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
-/// Why leaves cannot be read.
 #[derive(Debug, Clone, Error)]
 pub enum ReadLeavesError {
     /// A leaf of the range is still being fetched from peers.
@@ -49,7 +46,7 @@ pub enum ReadLeavesError {
         /// The first such leaf.
         first_unreadable: u64,
     },
-    /// The range reaches beyond the tree.
+    /// The range extends past the end of the tree.
     #[error("the audit log has {end} leaves")]
     BeyondEnd {
         /// Number of leaves.
@@ -72,7 +69,7 @@ struct LeafRanges {
     manifest_changed: bool,
     /// Leaves that are not on disk yet.
     waiting: BTreeMap<u64, Bytes>,
-    /// What the disk has of the leaves that a replay will bring next.
+    /// Stored leaves read ahead for comparison during replay.
     ahead: BTreeMap<u64, Bytes>,
 }
 
@@ -80,20 +77,20 @@ struct Shared {
     database: Arc<ChecksummedDatabase>,
     disk: Arc<dyn Disk>,
     leaf_ranges: Mutex<LeafRanges>,
-    /// Held while leaves go to disk, so that they get there in order.
+    /// Serializes flushes, so that leaves are written in order.
     writing: tokio::sync::Mutex<()>,
     is_compact: AtomicBool,
 }
 
-/// The leaves of one member. A clone shares them.
+/// One member's audit leaves. Clones share the store.
 #[derive(Clone)]
 pub struct LeafStore(Arc<Shared>);
 
 impl LeafStore {
-    /// Opens or creates the file. Blocks.
+    /// Opens or creates the file. This call blocks.
     ///
     /// # Errors
-    /// When the file cannot be used or its manifest is damaged.
+    /// Fails if the file is unusable or its manifest is damaged.
     pub fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, StoreError> {
         let database = ChecksummedDatabase::open(
             &*disk,
@@ -134,16 +131,16 @@ impl LeafStore {
         self.0.is_compact.load(Ordering::Relaxed)
     }
 
-    /// Number of leaves that the tree has here, absent ones included.
+    /// Returns the number of leaves in the tree, including missing ones.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.memory().manifest.end
     }
 
-    /// Appends leaves as `apply` made them, the first one at `first_index`.
+    /// Appends leaves produced by `apply`, starting at `first_index`.
     ///
     /// # Errors
-    /// When the disk fails, or a replayed leaf differs from the stored one.
+    /// Fails on a disk error, or if a replayed leaf differs from the stored one.
     pub async fn append(&self, first_index: u64, leaves: Vec<Vec<u8>>) -> Result<(), StoreError> {
         let known = self.take_in(first_index, &leaves);
         for (index, leaf) in known {
@@ -156,7 +153,7 @@ impl LeafStore {
                     memory.waiting.insert(index, Bytes::copy_from_slice(leaf));
                 }
                 Ok(_) => {}
-                // It counts as missing now, and here it is.
+                // The failed read marked it missing, so store the replayed copy.
                 Err(StoreError::Damaged { .. } | StoreError::Missing { .. }) => {
                     self.take_in(index, &[leaf.to_vec()]);
                 }
@@ -169,7 +166,7 @@ impl LeafStore {
         Ok(())
     }
 
-    /// A leaf that a replay brings again. It brings those that follow as well, so they are read along.
+    /// Returns the stored copy of a replayed leaf. Reads ahead, since the following leaves are replayed next.
     async fn replayed(&self, index: u64) -> Result<Option<Bytes>, StoreError> {
         let next = index.saturating_add(1);
         let end = {
@@ -185,7 +182,7 @@ impl LeafStore {
         };
         let read = match self.read_raw(index, end, READ_AHEAD_BYTES).await {
             Ok(read) => read,
-            // One of them is damaged; perhaps not the one that is asked for.
+            // One leaf in the range is damaged, but perhaps not the requested one.
             Err(_) => self.read_raw(index, next, usize::MAX).await?,
         };
         let mut read = read.into_iter();
@@ -194,7 +191,7 @@ impl LeafStore {
         Ok(leaf)
     }
 
-    /// Puts new leaves into memory; returns those that a replay brings again.
+    /// Buffers the new leaves, and returns those that are already stored.
     fn take_in<'l>(&self, first: u64, leaves: &'l [Vec<u8>]) -> Vec<(u64, &'l [u8])> {
         let mut known = Vec::new();
         let mut memory = self.memory();
@@ -217,7 +214,7 @@ impl LeafStore {
         known
     }
 
-    /// The tree has at least `size` leaves: those beyond the end are missing.
+    /// Extends the tree to at least `size` leaves, marking the added ones as missing.
     pub fn extend_to(&self, size: u64) {
         self.memory().declare(size);
     }
@@ -242,24 +239,24 @@ impl LeafStore {
         memory.manifest.first_unreadable(0, end).unwrap_or(end)
     }
 
-    /// Leaves that were fetched and that nobody has verified yet.
+    /// Returns the ranges that are fetched but not yet verified.
     #[must_use]
     pub fn unverified_ranges(&self) -> RangeSet {
         self.memory().manifest.unverified.clone()
     }
 
-    /// True if every leaf that the tree has is here.
+    /// Returns true if no leaf is missing or unverified.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let memory = self.memory();
         memory.manifest.missing.is_empty() && memory.manifest.unverified.is_empty()
     }
 
-    /// Stores fetched leaves; they are not read until [`LeafStore::accept_fetched`].
-    /// Leaves that are not missing are ignored.
+    /// Stores fetched leaves, which stay unreadable until [`LeafStore::accept_fetched`]. Ignores leaves that are not
+    /// missing.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub async fn store_fetched(
         &self,
         first_index: u64,
@@ -281,10 +278,10 @@ impl LeafStore {
         self.flush().await
     }
 
-    /// The fetched leaves below `size` hash to the root of the state.
+    /// Marks the fetched leaves below `size` as verified against the state's root.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub async fn accept_fetched(&self, size: u64) -> Result<(), StoreError> {
         {
             let mut memory = self.memory();
@@ -294,10 +291,10 @@ impl LeafStore {
         self.flush().await
     }
 
-    /// They do not: all that was fetched is missing again.
+    /// Marks all unverified leaves as missing again, after a root mismatch.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub async fn reject_fetched(&self) -> Result<(), StoreError> {
         {
             let mut memory = self.memory();
@@ -310,15 +307,15 @@ impl LeafStore {
         self.flush().await
     }
 
-    /// Waits until the disk refuses a write.
+    /// Waits until a write fails with a disk error.
     pub async fn wait_for_failure(&self) -> StoreError {
         self.0.database.wait_for_failure().await
     }
 
-    /// Puts what is left of leaves in their places. Leaves that are not here stay away.
+    /// Overwrites leaves with their placeholders. Skips leaves that are missing or unverified.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), StoreError> {
         {
             let mut memory = self.memory();
@@ -334,10 +331,10 @@ impl LeafStore {
         self.flush().await
     }
 
-    /// Makes everything durable that was appended.
+    /// Makes all appended leaves durable.
     ///
     /// # Errors
-    /// When the disk fails; the file then takes no further write.
+    /// Fails on a disk error, after which the file rejects all writes.
     pub async fn flush(&self) -> Result<(), StoreError> {
         let _in_order = self.0.writing.lock().await;
         let (waiting, manifest) = {
@@ -372,11 +369,10 @@ impl LeafStore {
         Ok(())
     }
 
-    /// The leaves from `start` up to, not including, `end`; at least one unless the
-    /// range is empty, fewer than asked when they take more than `bytes_max`.
+    /// Reads the leaves in `start..end`, stopping early at `bytes_max`. Returns at least one unless the range is empty.
     ///
     /// # Errors
-    /// When the range is not all here.
+    /// Fails if part of the range is not available locally.
     pub async fn read(
         &self,
         start: u64,
@@ -387,10 +383,10 @@ impl LeafStore {
         self.read_but(absent, start, end, bytes_max).await
     }
 
-    /// As [`LeafStore::read`], with leaves that were fetched and that nobody has verified yet.
+    /// Like [`LeafStore::read`], but includes unverified leaves.
     ///
     /// # Errors
-    /// When the range is not all here.
+    /// Fails if part of the range is not available locally.
     pub async fn read_unverified(
         &self,
         start: u64,
@@ -425,18 +421,17 @@ impl LeafStore {
         })
     }
 
-    /// As [`LeafStore::read`], unverified leaves included. Missing ones are an error of
-    /// the store.
+    /// Like [`LeafStore::read`], but includes unverified leaves and reports missing ones as a store error.
     ///
     /// # Errors
-    /// When a leaf is not here or damaged.
+    /// Fails if a leaf is missing or damaged.
     pub async fn read_raw(
         &self,
         start: u64,
         end: u64,
         bytes_max: usize,
     ) -> Result<Vec<Bytes>, StoreError> {
-        // What waits is taken first: it may reach the disk meanwhile, never the reverse.
+        // Read the buffer first: leaves may move from it to disk in the meantime, but never back.
         let waiting: BTreeMap<u64, Bytes> = self
             .memory()
             .waiting
@@ -498,7 +493,7 @@ impl LeafRanges {
         }
     }
 
-    /// The disk did not give back what was written.
+    /// Marks a damaged or unreadable leaf as missing.
     fn lose(&mut self, index: u64) {
         let next = index.saturating_add(1);
         let manifest = &mut self.manifest;
@@ -516,7 +511,7 @@ impl LeafRanges {
 }
 
 impl Manifest {
-    /// The first leaf of the range that nobody may read yet.
+    /// Returns the first missing or unverified leaf in the range.
     fn first_unreadable(&self, start: u64, end: u64) -> Option<u64> {
         [&self.missing, &self.unverified]
             .into_iter()

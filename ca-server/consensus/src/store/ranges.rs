@@ -1,9 +1,6 @@
-//! A set of indices, kept as ranges.
-//!
-//! Responsible for: which leaves are missing. Always holds: ranges are half-open,
-//! disjoint, not empty and in order. Not here: what the indices are of.
+//! A set of indices stored as ranges, used to track missing leaves.
 
-/// A set of indices.
+/// Sorted, disjoint, non-empty, half-open ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RangeSet(Vec<(u64, u64)>);
 
@@ -17,12 +14,10 @@ impl RangeSet {
         ranges
     }
 
-    /// The ranges in order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.0.iter().copied()
     }
 
-    /// True if there is no index.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -31,7 +26,7 @@ impl RangeSet {
         self.0.first().copied()
     }
 
-    /// The first index that lies in the set and in `start..end`.
+    /// Returns the lowest index in the set that is within `start..end`.
     pub fn first_within(&self, start: u64, end: u64) -> Option<u64> {
         self.iter()
             .map(|(from, to)| (from.max(start), to.min(end)))
@@ -57,7 +52,7 @@ impl RangeSet {
         self.0.insert(at, (start, end));
     }
 
-    /// Takes `start..end` out.
+    /// Removes `start..end`.
     pub fn remove(&mut self, start: u64, end: u64) {
         if start >= end {
             return;

@@ -1,8 +1,6 @@
-//! The envelope of every stored record: version, checksum, content.
+//! The envelope of every stored record: version, checksum and content.
 //!
-//! Responsible for: noticing any record that is not byte for byte what was written at
-//! this place. Always holds: the checksum covers the table and the key too, so a record
-//! that turns up at another key is damage. Not here: the content.
+//! The checksum also covers the table and the key, so a record found under the wrong key is detected as damaged.
 
 use thiserror::Error;
 
@@ -11,7 +9,7 @@ const VERSION: u8 = 1;
 /// Version byte and CRC32C.
 const HEADER_LEN: usize = 5;
 
-/// Why a record is not what was written.
+/// The way in which a record is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum RecordDamage {
     /// Shorter than its header.
@@ -20,18 +18,17 @@ pub enum RecordDamage {
     /// Written by a newer server, or damaged.
     #[error("its version {0} is unknown")]
     UnknownVersion(u8),
-    /// The content changed.
     #[error("its checksum does not match")]
     ChecksumMismatch,
-    /// The checksum matches and yet it cannot be read.
+    /// The checksum matches, but the content is malformed.
     #[error("its content cannot be decoded")]
     UndecodableContent,
-    /// It stands where another one belongs.
+    /// The record is stored under the wrong key.
     #[error("it belongs to another place")]
     Misplaced,
 }
 
-/// Wraps `content` for its place.
+/// Wraps `content` in an envelope bound to `table` and `key`.
 #[must_use]
 pub fn encode(table: &str, key: &[u8], content: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_LEN.saturating_add(content.len()));
@@ -41,10 +38,10 @@ pub fn encode(table: &str, key: &[u8], content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The content, if it is what was written at this place.
+/// Verifies a record against `table` and `key`, and returns its content.
 ///
 /// # Errors
-/// On any difference.
+/// Fails on any mismatch.
 pub fn decode<'a>(table: &str, key: &[u8], record: &'a [u8]) -> Result<&'a [u8], RecordDamage> {
     let (version, rest) = record.split_first().ok_or(RecordDamage::Truncated)?;
     let (sum, content) = rest
