@@ -1,12 +1,13 @@
-//! Serving and calling gRPC.
+//! Serves tonic services on any [`Listener`], and creates gRPC channels over any [`Network`](crate::network::Network).
 //!
-//! Responsible for running tonic services on any [`Listener`] and for channels over any
-//! [`Network`](crate::network::Network). tonic's own server is not used: it adds a `date` header
-//! from the real clock, which breaks replay in the simulator, and fixes TLS identities at build
-//! time. Always holds: every call has a deadline or is a stream whose peer is probed; what clients
-//! make the server hold is bounded for each of them; a panicking handler costs one caller an
-//! `INTERNAL`, not the process. Not here: message size limits of single services, which they set,
-//! and authorisation.
+//! tonic's own server is not used: it adds a `date` header from the real clock, which breaks replay in the simulator,
+//! and it fixes the TLS identity at construction.
+//!
+//! - Every call has a deadline, or is a stream with keep-alive probes.
+//! - Memory use is bounded per client.
+//! - A handler panic returns `INTERNAL` to one caller and does not stop the process.
+//!
+//! Services set their own message size limits and do their own authorization.
 
 use std::convert::Infallible;
 use std::io;
@@ -57,47 +58,45 @@ mod response_body;
 pub use self::channel::{ChannelOptions, DialTarget, NewTlsConnection, create_channel};
 pub use self::introspection::{ReflectionError, ServiceHealth, with_health, with_reflection};
 
-/// Bounds on one gRPC listener.
+/// Limits of one gRPC listener.
 #[derive(Clone, Debug)]
 pub struct GrpcLimits {
-    /// Bounds on its connections.
+    /// Connection limits.
     pub connections: ConnectionLimits,
-    /// Calls at one time on one connection.
+    /// Maximum concurrent calls per connection.
     pub max_concurrent_streams: u32,
-    /// How often an idle peer is probed.
+    /// Interval between keep-alive probes of an idle peer.
     pub keep_alive_interval: Duration,
-    /// How long a probed peer may take to answer.
+    /// Timeout for a keep-alive probe.
     pub keep_alive_timeout: Duration,
-    /// Deadline for the response to begin, for calls that bring none of their own.
+    /// Deadline for the start of the response, for calls that set none.
     pub default_deadline: Option<Duration>,
-    /// Bytes of request headers.
+    /// Maximum size of the request headers, in bytes.
     pub max_header_list_size: u32,
-    /// Time for a message of a request to come whole: the first one from the call's beginning, any
-    /// other from its first byte.
+    /// Timeout for receiving a complete request message. It runs from the start of the call for the first message, and
+    /// from the first byte for later ones.
     pub message_timeout: Duration,
-    /// Bytes that a connection may have sent and no service has read; what is lost when it is small is
-    /// speed on a long way.
+    /// Maximum bytes received on a connection but not yet read by a service. A small window limits throughput on
+    /// high-latency links.
     pub flow_control_window_bytes: u32,
-    /// What is different on a connection on which the client could have shown a certificate and did
-    /// not.
+    /// Overrides for connections on which the client was asked for a certificate and presented none.
     pub anonymous_clients: AnonymousClientLimits,
 }
 
-/// Bounds on a client without a certificate, where others have one. What such a client may ask for is
-/// small.
+/// Limits for clients without a certificate, on a listener that asks for one. Their legitimate requests are small.
 #[derive(Clone, Debug)]
 pub struct AnonymousClientLimits {
-    /// Calls at one time on one connection.
+    /// Maximum concurrent calls per connection.
     pub max_concurrent_streams: u32,
-    /// Bytes of request headers.
+    /// Maximum size of the request headers, in bytes.
     pub max_header_list_size: u32,
-    /// Bytes of a message.
+    /// Maximum size of a message, in bytes.
     pub max_message_size: usize,
-    /// Time for a message to come whole.
+    /// Timeout for receiving a complete message.
     pub message_timeout: Duration,
-    /// Time for the first call.
+    /// Time allowed before the first call.
     pub first_call_timeout: Duration,
-    /// Time from the end of a call to the next one.
+    /// Idle time allowed between calls.
     pub between_calls_timeout: Duration,
 }
 
@@ -130,10 +129,10 @@ impl Default for GrpcLimits {
     }
 }
 
-/// The window that every HTTP/2 connection begins with, RFC 9113 section 6.9.2; none can be smaller.
+/// The initial window of an HTTP/2 connection (RFC 9113 section 6.9.2), which cannot be reduced.
 const WINDOW_MIN: u32 = 65_535;
 
-/// What holds for one connection.
+/// The limits that apply to one connection.
 struct ConnectionPolicy {
     max_concurrent_streams: u32,
     max_header_list_size: u32,
@@ -160,7 +159,7 @@ impl GrpcLimits {
             max_header_list_size: self.max_header_list_size,
             flow_control_window_bytes: self.flow_control_window_bytes.max(WINDOW_MIN),
             messages: MessageLimits {
-                // One that is larger could never be held. Services set limits far below.
+                // A larger message could never be buffered. Services set much lower limits.
                 max_size: self.connections.max_request_bytes_per_connection / 2,
                 timeout: self.message_timeout,
             },
@@ -172,15 +171,15 @@ impl GrpcLimits {
 pub struct GrpcServer {
     /// The gRPC services that this listener offers.
     pub routes: Routes,
-    /// For clients that speak HTTP/1.1, which are turned away without it. With TLS, all speak HTTP/2.
+    /// Serves HTTP/1.1 clients, which are otherwise rejected. TLS connections always use HTTP/2.
     pub http1_router: Option<axum::Router>,
     /// How many connections, calls and bytes callers may use.
     pub limits: GrpcLimits,
-    /// TLS; without it, plain text (Unix sockets).
+    /// TLS configuration, or `None` for plaintext (Unix sockets).
     pub tls: Option<ServerConfigSource>,
-    /// Draws the jitter of connection ages.
+    /// Source of jitter for the maximum connection age.
     pub entropy: Arc<dyn Entropy>,
-    /// Counts connections.
+    /// Connection metrics.
     pub metrics: ListenerMetrics,
 }
 
@@ -193,7 +192,7 @@ impl std::fmt::Debug for GrpcServer {
     }
 }
 
-/// What every connection of a listener shares.
+/// State shared by all connections of a listener.
 struct ListenerContext {
     routes: Routes,
     http1_router: Option<axum::Router>,
@@ -206,7 +205,7 @@ struct ListenerContext {
 }
 
 impl GrpcServer {
-    /// Services with default limits and without TLS.
+    /// Creates a server with default limits and no TLS.
     #[must_use]
     pub fn new(routes: Routes, entropy: Arc<dyn Entropy>) -> Self {
         Self {
@@ -219,36 +218,36 @@ impl GrpcServer {
         }
     }
 
-    /// With other limits.
+    /// Sets the limits.
     #[must_use]
     pub fn with_limits(mut self, limits: GrpcLimits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// With something for clients that speak HTTP/1.1.
+    /// Sets the router for HTTP/1.1 clients.
     #[must_use]
     pub fn with_http1(mut self, router: axum::Router) -> Self {
         self.http1_router = Some(router);
         self
     }
 
-    /// With TLS. The source is asked for each connection.
+    /// Enables TLS. The source is called for each connection.
     #[must_use]
     pub fn with_tls(mut self, tls: ServerConfigSource) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Counting into `metrics`.
+    /// Sets the connection metrics.
     #[must_use]
     pub fn with_metrics(mut self, metrics: ListenerMetrics) -> Self {
         self.metrics = metrics;
         self
     }
 
-    /// Serves until the drain begins. Returns when no further connection is taken; those that are
-    /// open run on in `tasks`, hold a guard of the drain, and end with it.
+    /// Accepts connections until draining starts. Open connections keep running in `tasks`, hold a drain guard, and
+    /// close when the drain ends.
     pub async fn serve(self, mut listener: Box<dyn Listener>, tasks: &Tasks, drain: DrainWatch) {
         let admission = ConnectionAdmission::new(&self.limits.connections, self.metrics.clone());
         let shared = Arc::new(ListenerContext {
@@ -279,12 +278,12 @@ impl GrpcServer {
 /// ALPN name of HTTP/2.
 const ALPN_H2: &[u8] = b"h2";
 
-/// What the calls of one connection share.
+/// State shared by all calls on a connection.
 struct Connection {
     info: ConnectionInfo,
     slot: Arc<ConnectionSlot>,
     messages: MessageLimits,
-    /// Counted only where a connection without calls is closed.
+    /// Tracked only if the connection is to be closed when idle.
     calls: Option<OpenCalls>,
 }
 
@@ -315,7 +314,7 @@ impl ListenerContext {
         }
     }
 
-    /// With a connection of HTTP/1.1 comes the router for it.
+    /// Also returns the router if the client speaks HTTP/1.1.
     async fn establish_connection(
         &self,
         stream: BoxStream,
@@ -334,7 +333,7 @@ impl ListenerContext {
             established.stream = stream;
             return Ok((established, Some(router)));
         }
-        // Over TCP an authority names the host that was dialled.
+        // Over TCP, the authority is the host that was dialled.
         established.stream = match established.info.peer {
             ConnectionPeer::Unix(_) => {
                 authority_header::filter_authority(stream, self.limits.max_header_list_size)
@@ -398,7 +397,7 @@ impl ListenerContext {
         }
     }
 
-    /// Returns when a connection whose calls are counted has been without any for too long.
+    /// Completes when a connection with call tracking has been idle for too long.
     async fn ceased(&self, calls: Option<OpenCalls>) {
         let Some(calls) = calls else {
             return std::future::pending().await;

@@ -1,16 +1,15 @@
-//! What a process that holds keys asks of its machine.
+//! Process hardening and resource limits for daemons that hold keys.
 //!
-//! Responsible for: keeping the memory of a daemon out of core dumps and away from other processes of
-//! the same user; as many open files as the machine allows. Always holds: it never keeps a daemon from
-//! running. Not here: swap, which is the machine's to encrypt or switch off.
+//! Keeps memory out of core dumps and inaccessible to other processes of the same user, and raises the open-file limit.
+//! A failure here never stops a daemon. Encrypting or disabling swap is left to the operator.
 
 use nix::sys::{
     prctl::set_dumpable,
     resource::{Resource, getrlimit, setrlimit},
 };
 
-/// Leaves no core dump, and lets no process of the same user attach: memory holds private keys. Call it
-/// once, as early as there is a log to say that it failed.
+/// Disables core dumps and ptrace by the same user, because memory holds private keys. Call it once, as soon as logging
+/// is available to report a failure.
 pub fn disable_dumps_and_ptrace() {
     let done = setrlimit(Resource::RLIMIT_CORE, 0, 0).and_then(|()| set_dumpable(false));
     if let Err(error) = done {
@@ -18,14 +17,14 @@ pub fn disable_dumps_and_ptrace() {
     }
 }
 
-/// Limits this process to `memory_bytes` on top of what it has already mapped, and to `cpu_seconds` of CPU time. A child process
-/// calls this before it runs untrusted work.
+/// Limits this process to `memory_bytes` on top of what it has already mapped, and to `cpu_seconds` of CPU time. A
+/// child process calls this before it runs untrusted work.
 ///
 /// # Errors
-/// When the system sets no limits.
+/// Fails if a limit cannot be set.
 pub fn limit_memory_and_cpu(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
-    // The limit counts what is mapped, used or not: the allocator's reserve, and a stack for each processor.
+    // The limit counts all mappings, used or not, including the allocator's reserve and a stack per processor.
     let data_max = mapped_data_bytes()
         .unwrap_or(0)
         .saturating_add(memory_bytes);
@@ -34,7 +33,7 @@ pub fn limit_memory_and_cpu(memory_bytes: u64, cpu_seconds: u64) -> std::io::Res
     Ok(())
 }
 
-/// What the kernel compares with `RLIMIT_DATA`.
+/// Returns the value that the kernel checks against `RLIMIT_DATA`.
 #[expect(
     clippy::disallowed_methods,
     reason = "the limit applies to the real process, not to a simulated host"
@@ -46,13 +45,13 @@ fn mapped_data_bytes() -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// Descriptors that connections leave to files, other daemons and probes.
+/// File descriptors reserved for files, connections to other daemons, and probes.
 const RESERVED_DESCRIPTORS: u64 = 256;
 const RESERVED_DESCRIPTORS_MAX: u64 = 2048;
-/// Descriptors of a connection: its socket, and for a local one the process at its other end.
+/// File descriptors per local connection: its socket and a handle on the peer process.
 const DESCRIPTORS_PER_CONNECTION: u64 = 2;
 
-/// Opens as many files as the machine allows. Service managers begin with 1,024, for programs that cannot count further.
+/// Raises the open-file limit to the hard limit. Service managers default to 1,024 for the sake of legacy programs.
 pub fn raise_open_files_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -61,7 +60,7 @@ pub fn raise_open_files_limit() {
     }
 }
 
-/// How many files this process may have open; 0 if the system does not tell.
+/// Returns the open-file limit, or 0 if it is unavailable.
 #[must_use]
 pub fn open_files_max() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(limit, _)| limit)
@@ -76,7 +75,7 @@ pub fn tcp_connections_within(open_files: u64) -> usize {
     room.unwrap_or(usize::MAX).max(1)
 }
 
-/// As many of these Unix connections as fit beside everything else that is open. Says so if not all do.
+/// Caps the number of Unix connections to fit the open-file limit, and logs a warning if that lowers it.
 #[must_use]
 pub fn cap_connections_to_fd_limit(max_connections: usize) -> usize {
     let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) else {

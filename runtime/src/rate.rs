@@ -1,9 +1,6 @@
-//! Rate limiting.
+//! Per-caller rate limiting with token buckets.
 //!
-//! Always: a caller that asks too often is refused for the price of one look-up, and the memory that
-//! remembers callers is bounded.
-//!
-//! Not here: what is limited, and how far.
+//! Rejecting a caller costs one lookup, and the number of tracked callers is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,19 +8,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Callers that are remembered at once; those that were idle longest are forgotten first, and a
-/// forgotten one starts with a full bucket.
+/// Maximum number of tracked callers. The least recently used are evicted first, and start again with a full bucket.
 const CALLERS_MAX: usize = 16_384;
 
-/// Longest time for which a caller pays off what [`RateLimiter::charge`] took beyond its bucket.
+/// Maximum overdraft from [`RateLimiter::charge`], in seconds of refill.
 const DEBT_SECONDS_MAX: f64 = 30.0;
 
-/// How often one caller may do something.
+/// The rate limit of one caller.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rate {
-    /// What it may do at once after a pause.
+    /// Bucket capacity.
     pub burst: u32,
-    /// What it may do in each second for ever.
+    /// Sustained rate.
     pub per_second: u32,
 }
 
@@ -41,7 +37,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// A limiter that has seen nobody.
+    /// Creates a limiter with no tracked callers.
     #[must_use]
     pub fn new(rate: Rate) -> Self {
         Self {
@@ -50,18 +46,18 @@ impl RateLimiter {
         }
     }
 
-    /// Takes `count` from the caller's bucket. `Err`: how long to wait until it holds that many.
+    /// Takes `count` tokens from the caller's bucket.
     ///
     /// # Errors
-    /// The wait, when the bucket holds less.
+    /// Returns the time to wait if the bucket has too few.
     pub fn try_acquire(&self, caller: &str, count: usize) -> Result<(), Duration> {
         self.try_acquire_at_rate(caller, count, self.rate.per_second)
     }
 
-    /// The same for a caller that may do it `per_second` for ever, and not as often as others.
+    /// Like [`Self::try_acquire`], with a caller-specific sustained rate.
     ///
     /// # Errors
-    /// As [`Self::try_acquire`].
+    /// Returns the time to wait if the bucket has too few tokens.
     pub fn try_acquire_at_rate(
         &self,
         caller: &str,
@@ -132,7 +128,7 @@ fn wait_for(wanted: f64, tokens: f64, per_second: f64) -> Result<(), Duration> {
     }
 }
 
-/// Forgets an eighth of the callers at once, so that a flood of new ones does not cost a scan each.
+/// Evicts an eighth of the callers at once, so that a flood of new ones does not cost a scan each.
 fn forget_idle(buckets: &mut BTreeMap<String, Bucket>) {
     let mut last_used: Vec<Instant> = buckets.values().map(|bucket| bucket.at).collect();
     let mut remaining = last_used.len() / 8;

@@ -1,9 +1,8 @@
-//! The life of accepted connections, whatever is spoken on them.
+//! The protocol-independent connection lifecycle: accept, TLS handshake, maximum age and draining. [`crate::grpc`] and
+//! [`crate::http`] build on it.
 //!
-//! Responsible for accepting, the TLS handshake, maximum age and draining. Always holds: nothing a
-//! peer does ends a listener; every wait for a peer is bounded; handshakes queue for the CPU, and a
-//! connection beyond a limit is closed. Not here: whose places are how many (`admission`), and the
-//! protocol ([`crate::grpc`], [`crate::http`]).
+//! No peer behavior can stop a listener, and every wait for a peer has a timeout. Handshakes queue for the CPU, and
+//! connections over a limit are closed.
 
 use std::fmt;
 use std::future::Future;
@@ -28,29 +27,27 @@ pub(crate) use self::admission::{ConnectionAdmission, ConnectionSlot, ReservedBy
 pub use self::connection_cache::ConnectionCache;
 pub use self::metrics::ListenerMetrics;
 
-/// What handlers may know about the connection that a request came over. It is in every
-/// request's extensions.
+/// Connection details, available to handlers in every request's extensions.
 #[derive(Clone)]
 pub struct ConnectionInfo {
     /// Address or local process of the peer.
     pub peer: ConnectionPeer,
     /// The certificates that the peer presented and the TLS verifier accepted, leaf first.
     pub peer_certificates: Arc<[CertificateDer<'static>]>,
-    /// A value that both ends of this TLS connection share and nobody else; see
-    /// [`tls::EXPORTER_LABEL`].
+    /// A secret shared only by the two ends of this TLS connection; see [`tls::EXPORTER_LABEL`].
     pub tls_exporter: Option<[u8; 32]>,
-    /// What handlers keep for the next request on this connection.
+    /// Data that handlers cache between requests on this connection.
     pub cache: ConnectionCache,
 }
 
 impl ConnectionInfo {
-    /// Whether the peer showed who it is: by a certificate, or as a local process.
+    /// Returns true if the peer presented a certificate or is a local process.
     #[must_use]
     pub fn has_identity(&self) -> bool {
         !self.peer_certificates.is_empty() || self.peer.unix().is_some()
     }
 
-    /// What its requests are counted by: the name in its certificate, its user, or else its address.
+    /// Returns the key for rate limiting: the certificate's name, the UID, or the IP address.
     #[must_use]
     pub fn rate_limit_key(&self) -> String {
         match (&self.peer, self.peer_certificates.first()) {
@@ -74,42 +71,41 @@ impl fmt::Debug for ConnectionInfo {
     }
 }
 
-/// Bounds on the connections of one listener, and on the bytes of requests and answers that are held for them.
+/// Limits on a listener's connections, and on the request and response bytes buffered for them.
 ///
-/// A network client that shows a certificate is bounded by the name in it, so that a rack of agents
-/// behind one address gets in. Any other is bounded by its address (of IPv6, by the /64), and all others
-/// together by a part of the listener; handshakes have a part of their own. The rest is kept for clients
-/// with a certificate.
+/// A network client with a certificate is limited by the name in it, so that many agents can share one address. Other
+/// clients are limited per address (per /64 for IPv6), and together get only a share of the listener. Handshakes have
+/// their own share. The rest is reserved for clients with a certificate.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// Connections at one time.
+    /// Maximum concurrent connections.
     pub max_connections: usize,
-    /// Connections that wait for their TLS handshake or are in it; from one address half as many.
+    /// Maximum queued or running TLS handshakes. One address may use half.
     pub max_handshakes: usize,
-    /// Connections at one time of network clients without a certificate.
+    /// Maximum concurrent connections from network clients without a certificate.
     pub max_anonymous_connections: usize,
-    /// The same, from one address.
+    /// Maximum concurrent connections without a certificate from one address.
     pub max_anonymous_connections_per_ip: usize,
-    /// Connections at one time of clients that show a certificate with one name.
+    /// Maximum concurrent connections per certificate name.
     pub max_connections_per_identity: usize,
-    /// Connections at one time from one local user (Unix sockets only). The users of one range of
-    /// 65,536 ids share a quarter of the listener, but for the first range.
+    /// Maximum concurrent connections per local user (Unix sockets only). Each range of 65,536 UIDs, except the first,
+    /// is limited to a quarter of the listener.
     pub max_connections_per_uid: usize,
-    /// Bytes of requests, and of answers that were not sent yet, that are held at one time. Clients without a certificate share a quarter of
-    /// them, and one address has a quarter of that.
+    /// Maximum buffered bytes of requests and unsent responses. Clients without a certificate share a quarter, and one
+    /// address may use a quarter of that.
     pub max_request_bytes: usize,
-    /// The same, for one name or local user.
+    /// Maximum buffered bytes per certificate name or local user.
     pub max_request_bytes_per_client: usize,
-    /// The same, for one connection.
+    /// Maximum buffered bytes per connection.
     pub max_request_bytes_per_connection: usize,
-    /// The same, for one connection on which the client could have shown a certificate and did not.
+    /// Maximum buffered bytes per connection whose client was asked for a certificate and presented none.
     pub max_bytes_per_anonymous_connection: usize,
-    /// Time for the TLS handshake, and again for the first bytes of the protocol.
+    /// Timeout for the TLS handshake, and separately for the first bytes of the protocol.
     pub handshake_timeout: Duration,
-    /// A connection this old is drained, so that load spreads and certificates are seen again.
-    /// Lengthened by up to a tenth at random.
+    /// Age at which a connection is drained, to rebalance load and verify certificates again. Up to 10% of jitter is
+    /// added.
     pub max_connection_age: Option<Duration>,
-    /// How long the requests of a connection that is drained for its age may still run.
+    /// Time allowed for requests to finish after a connection reaches its maximum age.
     pub max_connection_age_grace: Duration,
 }
 
@@ -118,19 +114,19 @@ const MIB: usize = 1024 * 1024;
 impl Default for ConnectionLimits {
     fn default() -> Self {
         Self {
-            // Descriptors are the scarce thing; services run with a limit of at least 65536.
+            // File descriptors are the limiting resource. Services run with a limit of at least 65536.
             max_connections: 16_384,
             max_handshakes: 1024,
             max_anonymous_connections: 4096,
-            // New nodes attest within a second, so hundreds behind one address get in.
+            // New nodes attest within a second, so this admits hundreds behind one address.
             max_anonymous_connections_per_ip: 128,
-            // An agent has two or three; a name may also be that of many replicas.
+            // An agent needs two or three, but many replicas may share a name.
             max_connections_per_identity: 256,
             max_connections_per_uid: 1024,
             max_request_bytes: 256 * MIB,
             max_request_bytes_per_client: 64 * MIB,
             max_request_bytes_per_connection: 64 * MIB,
-            // Several messages of the largest size that a stranger may send.
+            // Room for several messages of the maximum size allowed without a certificate.
             max_bytes_per_anonymous_connection: MIB / 2,
             handshake_timeout: Duration::from_secs(10),
             max_connection_age: None,
@@ -139,13 +135,12 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// First and longest wait after a failure to accept. Short: such failures pass when any
-/// connection closes.
+/// Backoff limits after an accept error. They are short, because such errors clear when any connection closes.
 const ACCEPT_RETRY_MIN: Duration = Duration::from_millis(10);
 const ACCEPT_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Accepts until the drain begins, handing each admitted connection to `spawn_connection`. `expects_tls_handshake` says
-/// whether one will tell who the peer is.
+/// Accepts connections until draining starts, and passes each admitted one to `spawn_connection`.
+/// `expects_tls_handshake` is true if a handshake will identify the peer.
 pub(crate) async fn accept_loop(
     listener: &mut dyn Listener,
     admission: &ConnectionAdmission,
@@ -185,26 +180,25 @@ pub(crate) async fn accept_loop(
     }
 }
 
-/// A connection on which the protocol can begin.
+/// A connection that is ready for the application protocol.
 pub(crate) struct EstablishedConnection {
     pub(crate) stream: BoxStream,
     pub(crate) info: ConnectionInfo,
     pub(crate) slot: ConnectionSlot,
 }
 
-/// Why a connection came to nothing.
+/// A failure to establish a connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EstablishError {
     /// The handshake failed, or took too long.
     #[error("the connection failed before the first request")]
     HandshakeFailed(#[from] io::Error),
-    /// Others have all places that this peer might have had; that is counted already.
+    /// The peer's quota is exhausted. This has already been counted in the metrics.
     #[error("too many connections")]
     QuotaExceeded,
 }
 
 impl EstablishError {
-    /// Counts it and tells of it.
     pub(crate) fn count_and_log(&self, metrics: &ListenerMetrics, peer: &str) {
         match self {
             Self::HandshakeFailed(error) => {
@@ -218,7 +212,7 @@ impl EstablishError {
     }
 }
 
-/// Brings an accepted stream to the point where the protocol begins.
+/// Prepares an accepted stream for the application protocol.
 pub(crate) async fn establish_connection(
     stream: BoxStream,
     peer: ConnectionPeer,
@@ -274,11 +268,11 @@ pub(crate) struct ConnectionLifetime {
     pub(crate) drain: DrainWatch,
 }
 
-/// Time for the last words on a connection that nobody uses.
+/// Grace period for shutting down an idle connection.
 const IDLE_GRACE: Duration = Duration::from_secs(5);
 
-/// Serves a connection until it ends by itself, is of no more use (`ceased`), is too old, or the process drains.
-/// Its requests then get a grace period.
+/// Serves a connection until it closes, `close_signal` completes, it reaches its maximum age, or the process drains.
+/// Running requests then get a grace period.
 pub(crate) async fn serve_connection<C: Future>(
     connection: C,
     begin_shutdown: impl Fn(Pin<&mut C>),

@@ -1,8 +1,7 @@
-//! Owned tasks.
+//! Spawns and tracks every task of a process, reports panics, and shuts tasks down.
 //!
-//! Responsible for starting every task of a process, knowing which still run, reporting panics
-//! and ending them. Always holds: no task is detached; each has a name and ends with its
-//! [`Tasks`]. Not here: what tasks do, and draining work in progress ([`crate::drain`]).
+//! No task is detached: each has a name and is owned by a [`Tasks`]. See [`crate::drain`] for finishing work in
+//! progress.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -24,7 +23,7 @@ pub mod periodic;
 
 pub use self::executor::{Executor, without_blocking_priority_tasks};
 
-/// The tasks of one process (or of one simulated one). A clone shares them.
+/// The tasks of one real or simulated process. Clones share state.
 #[derive(Clone)]
 pub struct Tasks(Arc<Inner>, Executor);
 
@@ -40,7 +39,7 @@ struct Inner {
 struct RunningTasks {
     next_id: u64,
     tasks: BTreeMap<u64, Task>,
-    /// Set when the stragglers of a shutdown are aborted: nothing starts after that.
+    /// Set once shutdown aborts the remaining tasks. No task starts afterwards.
     closed: bool,
 }
 
@@ -50,7 +49,7 @@ struct Task {
     abort: Option<AbortHandle>,
 }
 
-/// A task panicked: the process is in doubt and should end.
+/// A panic in a critical task. The process should exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("task {name} panicked: {message}")]
 pub struct TaskPanic {
@@ -60,10 +59,9 @@ pub struct TaskPanic {
     pub message: String,
 }
 
-/// What a panic means.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnPanic {
-    /// The process cannot go on: [`Tasks::failed`] returns.
+    /// The process must exit: [`Tasks::wait_for_panic`] returns.
     Fail,
     /// One connection or request is lost; it is counted and logged.
     Count,
@@ -76,7 +74,7 @@ impl Default for Tasks {
 }
 
 impl Tasks {
-    /// No tasks yet.
+    /// Creates an empty task set.
     #[must_use]
     pub fn new() -> Self {
         let inner = Arc::new(Inner {
@@ -95,13 +93,13 @@ impl Tasks {
         Self(Arc::clone(&self.0), executor)
     }
 
-    /// Starts a task that the process cannot do without. If it panics, `Tasks::failed` returns.
+    /// Spawns a critical task. If it panics, [`Tasks::wait_for_panic`] returns.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.start(name, OnPanic::Fail, Box::pin(future));
     }
 
-    /// Starts a task on behalf of one caller (a connection, a request). If it panics, that is
-    /// logged and counted in [`Tasks::panic_count`]; the process goes on.
+    /// Spawns a task for a single connection or request. A panic is logged and counted in [`Tasks::panic_count`], and
+    /// the process continues.
     pub fn spawn_isolated(
         &self,
         name: &'static str,
@@ -118,7 +116,7 @@ impl Tasks {
         };
         let id = registered.id;
         let tasks = self.clone();
-        // The registration lives inside the task, so that aborting ends it as well.
+        // The task owns its registration, so that aborting it also deregisters it.
         let guarded = async move {
             let registered = registered;
             if let Err(panic) = AssertUnwindSafe(future).catch_unwind().await {
@@ -127,8 +125,8 @@ impl Tasks {
         };
         #[expect(clippy::disallowed_methods, reason = "this is where tasks are owned")]
         let handle = self.1.scope(|| tokio::spawn(guarded)).abort_handle();
-        // The lock is taken only now: a runtime that is going away drops the task, and with it
-        // its registration, inside `spawn`.
+        // Lock only after spawning: a runtime that is shutting down drops the task, and its registration, inside
+        // `spawn`.
         let mut running = self.0.lock();
         if running.closed {
             handle.abort();
@@ -166,25 +164,25 @@ impl Tasks {
         }
     }
 
-    /// Logs and counts a panic that was caught somewhere else (in a request handler, say).
+    /// Logs and counts a panic caught elsewhere, such as in a request handler.
     pub fn record_panic(&self, name: &'static str, message: &str) {
         self.0.panics.fetch_add(1, Ordering::Relaxed);
         tracing::error!(task = name, message, "panic");
     }
 
-    /// Panics of any task so far. A simulator requires zero.
+    /// Returns the number of panics so far. The simulator requires zero.
     #[must_use]
     pub fn panic_count(&self) -> u64 {
         self.0.panics.load(Ordering::Relaxed)
     }
 
-    /// Cancelled when the tasks should end.
+    /// Returns the token that is cancelled on shutdown.
     #[must_use]
     pub fn cancellation_token(&self) -> CancellationToken {
         self.0.token.clone()
     }
 
-    /// The names of the tasks that run now, oldest first.
+    /// Returns the names of the running tasks, oldest first.
     #[must_use]
     pub fn running_names(&self) -> Vec<&'static str> {
         let running = self.0.lock();
@@ -201,8 +199,8 @@ impl Tasks {
         }
     }
 
-    /// Asks all tasks to end (through the token), waits for them up to `timeout`, then aborts
-    /// the rest. Returns the names of those that had to be aborted.
+    /// Cancels the token, waits up to `timeout` for the tasks to exit, and aborts the rest. Returns the names of the
+    /// aborted tasks.
     pub async fn shutdown(&self, timeout: Duration) -> Vec<&'static str> {
         self.0.token.cancel();
         let _ = tokio::time::timeout(timeout, self.wait_until_all_ended()).await;
@@ -246,7 +244,7 @@ impl fmt::Debug for Tasks {
     }
 }
 
-/// The entry of a task in the list of running ones; removed when the task is gone.
+/// Removes a task from the running set when dropped.
 struct TaskRegistration {
     id: u64,
     name: &'static str,

@@ -1,9 +1,7 @@
-//! TLS over any [`Stream`](crate::network::Stream).
+//! TLS handshakes, with a timeout, over any [`Stream`](crate::network::Stream).
 //!
-//! Responsible for running a handshake within a time limit and for telling what it established: the
-//! peer's certificates and a value bound to this very connection. Always holds: the configuration
-//! is the caller's and is read again for each connection, so certificates rotate without restarting
-//! a listener. Not here: whom to trust; the verifiers live in `mintmark_identity::tls`.
+//! A handshake yields the peer's certificates and a channel binding value. The caller's configuration is read for each
+//! connection, so certificates rotate without restarting a listener. The verifiers are in `mintmark_identity::tls`.
 
 use std::fmt;
 use std::io;
@@ -30,12 +28,11 @@ pub type ClientConfigSource = Arc<dyn Fn() -> Arc<ClientConfig> + Send + Sync>;
 
 /// An established TLS connection.
 pub struct TlsStream {
-    /// The bytes inside.
+    /// The plaintext stream.
     pub stream: BoxStream,
-    /// What the peer presented, leaf first; empty if it presented nothing. The configuration's
-    /// verifier has accepted it.
+    /// The peer's verified certificate chain, leaf first. Empty if it presented none.
     pub peer_certificates: Vec<CertificateDer<'static>>,
-    /// The same 32 bytes on both sides of this connection, and on no other.
+    /// A channel binding value, identical on both sides and unique to this connection.
     pub tls_exporter: Option<[u8; 32]>,
 }
 
@@ -55,7 +52,7 @@ impl fmt::Debug for TlsStream {
 /// Accepts a TLS connection.
 ///
 /// # Errors
-/// `TimedOut`, or what rustls said (`InvalidData` with a [`rustls::Error`] inside).
+/// Returns `TimedOut`, or `InvalidData` wrapping a [`rustls::Error`].
 pub async fn accept(
     stream: BoxStream,
     config: Arc<ServerConfig>,
@@ -95,7 +92,7 @@ pub(crate) async fn answer_client_hello(
 /// Opens a TLS connection to the server called `name`.
 ///
 /// # Errors
-/// `TimedOut`, or what rustls said (`InvalidData` with a [`rustls::Error`] inside).
+/// Returns `TimedOut`, or `InvalidData` wrapping a [`rustls::Error`].
 pub async fn connect(
     stream: BoxStream,
     config: Arc<ClientConfig>,
@@ -112,7 +109,7 @@ pub async fn connect(
     })
 }
 
-/// The same configuration, offering `protocol` by ALPN unless it names protocols of its own.
+/// Sets `protocol` as the server's ALPN protocol, unless the configuration already lists some.
 pub(crate) fn with_default_server_alpn(
     config: Arc<ServerConfig>,
     protocol: &'static [u8],
@@ -126,7 +123,7 @@ pub(crate) fn with_default_server_alpn(
     }
 }
 
-/// The same configuration, asking for `protocol` by ALPN unless it names protocols of its own.
+/// Sets `protocol` as the client's ALPN protocol, unless the configuration already lists some.
 pub(crate) fn with_default_client_alpn(
     config: Arc<ClientConfig>,
     protocol: &'static [u8],
@@ -153,7 +150,7 @@ async fn within<T>(
     }
 }
 
-/// What the peer presented, and the value that both sides of this connection have.
+/// Returns the peer's certificates and the connection's exporter value.
 fn established<D>(
     connection: &ConnectionCommon<D>,
 ) -> (Vec<CertificateDer<'static>>, Option<[u8; 32]>) {

@@ -1,11 +1,9 @@
-//! Who has how many places on a listener, and how many bytes of requests are held for whom.
+//! Enforces the connection and memory quotas of [`ConnectionLimits`].
 //!
-//! Responsible for the bounds of [`ConnectionLimits`]. A connection belongs to several parties at one
-//! time (everybody, those without a certificate, those from its address), and each party has a bound
-//! of its own, so that nobody takes the places or the memory of others. Always holds: what is over a
-//! bound is refused, at once or after a bounded wait; a party is remembered only while it has a connection, so
-//! there are no more of them than connections allow. Not here: the connections themselves
-//! ([`super`]), and what a request is charged ([`crate::grpc`]).
+//! A connection counts against several quotas at once, such as all connections, those without a certificate, and those
+//! from its address, so that no client can starve the others. Anything over a quota is rejected, immediately or after a
+//! bounded wait. A quota holder is tracked only while it has a connection, so the connection limit also bounds the
+//! bookkeeping.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,10 +19,9 @@ use super::{ConnectionLimits, EstablishError, ListenerMetrics};
 use crate::network::{ConnectionPeer, rate_limit_address};
 use crate::work_queue::{Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads};
 
-/// How long a TLS handshake is let alone, however many others wait: two round trips to the other side
-/// of the world.
+/// Time during which a TLS handshake cannot be evicted: two round trips around the world.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
-/// How often a longer one is looked at.
+/// Interval between eviction checks after that.
 const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Handshakes that each worker thread starts before established connections are served again.
@@ -45,34 +42,34 @@ const USER_RANGE_BITS: u32 = 16;
 /// How the peer is identified.
 #[derive(Clone, Debug)]
 enum PeerIdentity {
-    /// Nothing yet: it is in the TLS handshake.
+    /// Not identified yet: the TLS handshake is in progress.
     Newcomer(IpAddr),
-    /// It showed no certificate.
+    /// Presented no certificate.
     Stranger(IpAddr),
     /// There is no TLS, so it was not asked for a certificate.
     Plain(IpAddr),
-    /// It showed one with this name.
+    /// Presented a certificate with this name.
     Certified(Box<str>),
-    /// It is a process of this user.
+    /// A local process with this UID.
     Local(u32),
 }
 
-/// What a connection is counted by.
+/// A group of connections that shares a quota.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum QuotaHolder {
     /// All open connections.
     All,
-    /// Connections whose handshake is not over.
+    /// Connections in the handshake.
     Handshakes,
-    /// Newcomers from one address.
+    /// Handshakes from one address.
     HandshakesFrom(IpAddr),
     /// Network clients without a certificate.
     Strangers,
-    /// The same, from one address.
+    /// Clients without a certificate from one address.
     StrangersFrom(IpAddr),
-    /// One connection without a certificate, where others have one.
+    /// One connection without a certificate, on a listener that asks for one.
     Stranger(u64),
-    /// Who has a certificate of this name.
+    /// Clients whose certificate has this name.
     Identity(Box<str>),
     /// A local user.
     User(u32),
@@ -82,16 +79,16 @@ enum QuotaHolder {
     Connection(u64),
 }
 
-/// What a party has, or may have.
+/// A quota holder's usage or limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Quota {
     connections: usize,
-    /// Of requests that are held.
+    /// Buffered request bytes.
     bytes: usize,
 }
 
 impl QuotaHolder {
-    /// As metrics name the bound.
+    /// Returns the quota's metric label.
     const fn name(&self) -> &'static str {
         match self {
             Self::All => "listener",
@@ -110,9 +107,9 @@ impl QuotaHolder {
         let client = limits.max_request_bytes_per_client;
         let (connections, bytes) = match self {
             Self::All => (limits.max_connections, all),
-            // Nobody sends a request before the handshake is over.
+            // No request is read before the handshake completes.
             Self::Handshakes => (limits.max_handshakes, 0),
-            // Whoever is at another address finds a place.
+            // Leaves room for other addresses.
             Self::HandshakesFrom(_) => (limits.max_handshakes.div_ceil(2), 0),
             Self::Strangers => (limits.max_anonymous_connections, all / 4),
             Self::StrangersFrom(_) => (
@@ -130,7 +127,7 @@ impl QuotaHolder {
 }
 
 impl PeerIdentity {
-    /// With whom its connection number `id` is counted, the narrowest bound first.
+    /// Returns the quotas that connection `id` counts against, narrowest first.
     fn parties(&self, id: u64) -> Vec<QuotaHolder> {
         match self {
             Self::Newcomer(from) => {
@@ -163,7 +160,7 @@ impl PeerIdentity {
                     QuotaHolder::User(*uid),
                     QuotaHolder::All,
                 ];
-                // Those of the machine itself are in the first range; they are no one user's.
+                // The first range holds the host's own users, which are independent of each other.
                 let range = uid >> USER_RANGE_BITS;
                 parties.extend((range > 0).then_some(QuotaHolder::UserRange(range)));
                 parties
@@ -172,8 +169,7 @@ impl PeerIdentity {
     }
 }
 
-/// The name in a certificate that the TLS verifier has accepted. An SVID has exactly one URI; another
-/// certificate goes by its serial number.
+/// Returns the name of a verified certificate: an SVID's single URI, or otherwise the serial number.
 pub(super) fn uri_or_serial(certificate: &CertificateDer<'_>) -> Box<str> {
     let Ok(certificate) = Certificate::parse(certificate) else {
         return Box::default();
@@ -182,7 +178,7 @@ pub(super) fn uri_or_serial(certificate: &CertificateDer<'_>) -> Box<str> {
     uri.unwrap_or(&certificate.content.serial).into()
 }
 
-/// Counts connections and what is held for them. A clone counts into the same.
+/// Tracks connections and their buffered bytes. Clones share state.
 #[derive(Clone)]
 pub(crate) struct ConnectionAdmission(Arc<Inner>);
 
@@ -202,7 +198,7 @@ struct QuotaLedger {
 }
 
 impl QuotaLedger {
-    /// Adds to what each of the parties has, or to none of them. Returns the one that is full.
+    /// Charges all of `parties` or none of them. Returns the one whose quota would be exceeded.
     fn add(
         &mut self,
         parties: &[QuotaHolder],
@@ -281,8 +277,8 @@ impl ConnectionAdmission {
         self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A place for a connection that was just accepted, or none. `expects_tls_handshake` says whether a TLS
-    /// handshake will tell who the peer is.
+    /// Reserves a slot for a newly accepted connection, if the quotas allow it. `expects_tls_handshake` is true if a
+    /// handshake will identify the peer.
     pub(crate) fn admit(
         &self,
         peer: &ConnectionPeer,
@@ -314,7 +310,7 @@ impl ConnectionAdmission {
     }
 }
 
-/// The place of one connection; dropping it frees the place.
+/// One connection's share of the quotas, released on drop.
 pub(crate) struct ConnectionSlot {
     id: u64,
     peer_identity: PeerIdentity,
@@ -349,8 +345,8 @@ impl ConnectionSlot {
         }
     }
 
-    /// Returns when a handshake has lasted long while others wait for places, so that slow ones keep
-    /// nobody out.
+    /// Completes when a handshake has outlasted its grace period while slots are scarce, so that slow clients cannot
+    /// block others.
     async fn wait_until_evicted(&self) {
         tokio::time::sleep(HANDSHAKE_GRACE).await;
         while !self.is_crowded() {
@@ -388,7 +384,7 @@ impl ConnectionSlot {
         self.try_move_to_peer_quota(certificates)
     }
 
-    /// The same without waiting.
+    /// Like `move_to_peer_quota`, but does not wait.
     fn try_move_to_peer_quota(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
         let changed = self.change_quota(certificates, None);
         changed
@@ -396,7 +392,8 @@ impl ConnectionSlot {
             .is_ok()
     }
 
-    /// If the peer's quota is full, the connection stays in that of handshakes, and `wake` is told when there is room.
+    /// If the peer's quota is full, the connection stays in the handshake quota, and `wake` is notified when there is
+    /// room.
     fn change_quota(
         &mut self,
         certificates: &[CertificateDer<'_>],
@@ -437,12 +434,12 @@ impl ConnectionSlot {
         self.admission.metrics()
     }
 
-    /// Whether the peer could have shown a certificate and did not.
+    /// Returns true if the peer was asked for a certificate and presented none.
     pub(crate) const fn is_anonymous(&self) -> bool {
         matches!(self.peer_identity, PeerIdentity::Stranger(_))
     }
 
-    /// Holds bytes for a request of this connection, or tells whose bound is reached.
+    /// Reserves bytes for a request on this connection, or returns the name of the exceeded quota.
     pub(crate) fn reserve_bytes(
         self: &Arc<Self>,
         bytes: usize,
@@ -469,14 +466,14 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// Bytes that are held for a request; dropping it gives them back.
+/// Bytes reserved for a request, released on drop.
 pub(crate) struct ReservedBytes {
     slot: Arc<ConnectionSlot>,
     bytes: usize,
 }
 
 impl ReservedBytes {
-    /// Holds this much from now on, unless it does already, or tells whose bound is reached.
+    /// Grows the reservation to at least `bytes`, or returns the name of the exceeded quota.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), &'static str> {
         let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What is logged on one thread, for tests that read it.
+//! Captures one thread's log output for tests.
 
 use std::io;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -6,8 +6,8 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use tracing::Dispatch;
 use tracing::subscriber::{DefaultGuard, NoSubscriber};
 
-/// While only one subscriber exists, `tracing` lets the first thread that reaches a message decide whether any thread
-/// wants it. Another test, which captures nothing, would switch the message off. With a second one, it asks them all.
+/// With a single subscriber, `tracing` lets the first thread that reaches a callsite decide whether it is enabled for
+/// all threads, so a test that captures nothing could disable it. A second subscriber makes it consult them all.
 static SECOND_SUBSCRIBER: LazyLock<Dispatch> =
     LazyLock::new(|| Dispatch::new(NoSubscriber::default()));
 
@@ -38,19 +38,19 @@ impl CapturedLog {
         tracing::subscriber::set_default(subscriber.finish())
     }
 
-    /// Everything so far.
+    /// Returns the output captured so far.
     #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.bytes()).into_owned()
     }
 
-    /// All lines so far.
+    /// Returns the lines captured so far.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.text().lines().map(str::to_owned).collect()
     }
 
-    /// How many lines contain all of these texts.
+    /// Counts the lines that contain all of `texts`.
     #[must_use]
     pub fn count(&self, texts: &[&str]) -> usize {
         let has_all = |line: &&str| texts.iter().all(|text| line.contains(text));

@@ -1,24 +1,21 @@
-//! A disk that forgets, tears, rots, fills up and fails, all from a seed.
+//! A simulated [`Disk`] and `redb` backend with seeded faults: lost and torn writes, bit rot, a full disk and I/O
+//! errors.
 //!
-//! Responsible for: the disk seam ([`Disk`], and the backend of `redb` stores) on simulated
-//! storage, and the switches by which a simulation breaks it. Always holds: what a call
-//! acknowledged is there after any `SimDisk::crash` (unless a sync failed or a bit was flipped
-//! on purpose); what is there was written at some time; a handle of an ended life does no I/O; the
-//! same seed and the same calls give the same disk, byte by byte. What a call did *not*
-//! acknowledge may be there wholly, partly or not at all.
+//! - Acknowledged data survives [`SimDisk::cut_power`], unless a sync failed or a bit was flipped deliberately.
+//!   Unacknowledged data may survive fully, partly or not at all.
+//! - All stored data was written at some point.
+//! - Handles from before a restart perform no I/O.
+//! - The same seed and calls produce the same disk, byte for byte.
 //!
-//! Every call is made of the operations that the machine's disk would make (see
-//! `crate::disk`): replacing a file is create, write, sync, rename, sync of the
-//! folder, and a crash can hit each of them (`SimDisk::crash_at`).
+//! Each call consists of the operations that the real disk (`crate::disk`) performs. Replacing a file, for example, is
+//! create, write, sync, rename and directory sync, and [`SimDisk::cut_power_at_operation`] can interrupt any of them.
 //!
-//! Slowness: the calls are synchronous and run in the simulator's only thread, where waiting would
-//! stop the whole world and not just the disk. So a delay is awaited (in simulated time) by
-//! [`Disk::run_blocking`] before the work runs, once for the piece of work and not for each
-//! operation in it; calls made outside `run_blocking` take no time.
+//! Calls are synchronous and run on the simulator's only thread, where blocking would stall everything. Latency is
+//! therefore awaited in simulated time by [`Disk::run_blocking`], once before each unit of work. Calls made outside
+//! `run_blocking` take no time.
 //!
-//! Not here: what the disk holds in its hands (`disk_model`), what a power cut leaves of unsynced
-//! writes ([`survival`]), and disks that acknowledge a sync and forget it: for a member that was
-//! rolled back there is [`SimDisk::image`].
+//! [`survival`] decides which unsynced writes survive. Disks that lose acknowledged syncs are not modelled; use
+//! [`SimDisk::image`] to simulate a rollback.
 
 #![allow(
     clippy::expect_used,
@@ -48,7 +45,7 @@ pub use self::fault::{DiskFaults, DiskOperation, FaultCoverage, Latency, Operati
 use self::handle::{FileReader, HeldLock, SimStore};
 pub use self::survival::{CrashReport, WriteSurvival};
 
-/// [`Disk`] in the simulator. A clone is the same disk, seen by the same life of its machine.
+/// A simulated [`Disk`]. Clones share the disk and belong to the same boot.
 #[derive(Clone)]
 pub struct SimDisk {
     platter: Arc<Mutex<DiskModel>>,
@@ -63,10 +60,9 @@ impl fmt::Debug for SimDisk {
     }
 }
 
-/// What a simulation does to the disk. These work from any handle, also of an ended life, and are
-/// not operations.
+/// Simulation controls. They work on any handle, including stale ones, and do not count as operations.
 impl SimDisk {
-    /// An empty disk, powered, with a root folder.
+    /// Creates an empty, powered disk with a root directory.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -75,59 +71,57 @@ impl SimDisk {
         }
     }
 
-    /// Power goes, now: every handle is dead, and the seed decides what of the unsynced writes and
-    /// names is left. Call it *before* dropping the host: `redb` writes when it is dropped, and a
-    /// host that lost power writes nothing. Without power already, nothing happens.
+    /// Cuts power, which invalidates every handle. The seed decides which unsynced writes and names survive. Call this
+    /// *before* dropping the host, because `redb` writes on drop. Has no effect if power is already off.
     pub fn cut_power(&self) -> Option<CrashReport> {
         self.platter().crash(None)
     }
 
-    /// As `SimDisk::crash`, with a given kind of survival.
+    /// Like [`SimDisk::cut_power`], with a given survival mode.
     pub fn cut_power_with(&self, survival: WriteSurvival) -> Option<CrashReport> {
         self.platter().crash(Some(survival))
     }
 
-    /// The process is killed, now: every handle is dead, but the machine runs on, so whatever was
-    /// written can be read by the next life, and is still unsynced.
+    /// Kills the process, which invalidates every handle. The machine keeps running, so all writes remain readable
+    /// after a restart, but are still unsynced.
     pub fn kill_process(&self) {
         self.platter().kill();
     }
 
-    /// The operation of this number (counted over the whole life of the disk, from 0, as
-    /// [`OperationCounts::total`] does) is the one that power goes in. It may have happened wholly,
-    /// partly or not at all.
+    /// Cuts power during the given operation, numbered from 0 over the disk's lifetime as in
+    /// [`OperationCounts::total`]. The operation may take effect fully, partly or not at all.
     pub fn cut_power_at_operation(&self, operation: u64) {
         self.platter().crash_at = Some(operation);
     }
 
-    /// The effect of this number is the one in which the power of the whole machine goes. It may have happened
-    /// wholly, partly or not at all; who then waits for the disk or the network does so until the host is dropped.
+    /// Cuts power to the whole machine during the given effect, which may happen fully, partly or not at all. Disk and
+    /// network operations then block until the host is dropped.
     pub fn cut_power_at_effect(&self, effect: u64) {
         self.platter().halt_at = Some(effect);
     }
 
-    /// Whether the machine stands still because of that.
+    /// Returns true if [`SimDisk::cut_power_at_effect`] has halted the machine.
     #[must_use]
     pub fn has_lost_power(&self) -> bool {
         self.platter().has_halted
     }
 
-    /// The machine is about to send something, which is an effect as a write is. False when it cannot, because it
-    /// has no power, or loses it now.
+    /// Records an outgoing message, which counts as an effect like a write. Returns false if power is off or is cut
+    /// now.
     #[must_use]
     pub fn record_send(&self, kind: &str) -> bool {
         let mut platter = self.platter();
         platter.is_alive(self.life) && platter.record_send(kind)
     }
 
-    /// What the machine did to the world so far.
+    /// Returns the machine's externally visible effects so far.
     #[must_use]
     pub fn effects(&self) -> MachineEffects {
         self.platter().effects.clone()
     }
 
-    /// Takes back every `SimDisk::crash_at`, `SimDisk::halt_at`, [`SimDisk::fail_next`] and [`SimDisk::fail_after`]
-    /// that has not happened.
+    /// Cancels all pending faults from [`SimDisk::cut_power_at_operation`], [`SimDisk::cut_power_at_effect`],
+    /// [`SimDisk::fail_next`] and [`SimDisk::fail_after`].
     pub fn clear_planned_faults(&self) {
         let mut platter = self.platter();
         platter.crash_at = None;
@@ -135,8 +129,8 @@ impl SimDisk {
         platter.armed.clear();
     }
 
-    /// The disk as the next life of its machine sees it. Handles of former lives are dead from now
-    /// on; without a crash in between nothing is lost, as when a process is restarted.
+    /// Returns a handle for the next boot and invalidates all earlier ones. Without a preceding power cut, no data is
+    /// lost, as in a process restart.
     #[must_use]
     pub fn restart(&self) -> Self {
         let life = self.platter().restart();
@@ -152,19 +146,19 @@ impl SimDisk {
         self.platter().is_alive(self.life)
     }
 
-    /// What the last power cut left, if one happened.
+    /// Returns the report of the last power cut, if any.
     #[must_use]
     pub fn last_crash(&self) -> Option<CrashReport> {
         self.platter().last_crash
     }
 
-    /// Which faults happen from now on.
+    /// Sets the faults to inject from now on.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.platter().faults = faults;
     }
 
-    /// Bytes that the disk holds, in blocks of 4096; no limit with `None`. A write that needs more
-    /// fails with `StorageFull`, having written what still fitted.
+    /// Sets the capacity in bytes, allocated in blocks of 4096, or removes the limit. A write that exceeds it stores
+    /// what fits and fails with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.platter().capacity = bytes;
     }
@@ -175,8 +169,8 @@ impl SimDisk {
         self.platter().used_bytes()
     }
 
-    /// The next operation of this kind fails, once; with a path, the next on that file. For a
-    /// rename the path is the temporary file's, so leave it out there.
+    /// Fails the next operation of this kind once, optionally only on `path`. A rename is matched by the temporary
+    /// file's path, so pass `None` for it.
     pub fn fail_next(&self, operation: DiskOperation, path: Option<&Path>) {
         self.platter().armed.push(PlannedError {
             operation,
@@ -185,7 +179,7 @@ impl SimDisk {
         });
     }
 
-    /// After `skip` more operations of this kind, on whichever file, the next one fails, once.
+    /// Fails one operation of this kind, on any file, after `skip` more have succeeded.
     pub fn fail_after(&self, operation: DiskOperation, skip: u64) {
         self.platter().armed.push(PlannedError {
             operation,
@@ -211,26 +205,26 @@ impl SimDisk {
         self.platter().operations.clone()
     }
 
-    /// Which faults became active so far.
+    /// Returns counts of the faults triggered so far.
     #[must_use]
     pub fn coverage(&self) -> FaultCoverage {
         self.platter().coverage
     }
 
-    /// Every file as the running machine reads it, sorted by path: for oracles.
+    /// Returns every file's current content, sorted by path, for use by test oracles.
     #[must_use]
     pub fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
         self.platter().files()
     }
 
-    /// What would be there after a power cut that kills everything unsynced: a backup.
+    /// Returns a backup of all synced data.
     #[must_use]
     pub fn image(&self) -> DiskImage {
         self.platter().image()
     }
 
-    /// Puts a backup in the place of everything: the disk was rolled back, or (with
-    /// [`DiskImage::default`]) replaced by an empty one. Every handle is dead.
+    /// Replaces the disk's content with `image`, to simulate a rollback or, with [`DiskImage::default`], a wipe.
+    /// Invalidates every handle.
     pub fn set_image(&self, image: &DiskImage) {
         self.platter().set_image(image);
     }

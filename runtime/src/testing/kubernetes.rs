@@ -1,7 +1,5 @@
-//! A small Kubernetes API.
-//!
-//! Responsible for: serving whatever a test gives it behind TLS, and the kubeconfig file that leads there; objects that can
-//! be changed. Not here: what else Kubernetes would answer.
+//! A minimal fake Kubernetes API: serves a test's routes and mutable objects over TLS, and writes a matching
+//! kubeconfig.
 #![allow(
     clippy::unwrap_used,
     clippy::missing_panics_doc,
@@ -38,8 +36,7 @@ pub struct FakeKubernetesApi {
 }
 
 impl FakeKubernetesApi {
-    /// Serves these routes at an address of the machine's network. `folder` gets the root that vouches for it, as
-    /// `ca.crt`.
+    /// Serves `router` on the host's network, and writes the root certificate to `ca.crt` in `folder`.
     pub async fn start(host: &Host, at: &str, folder: &str, router: Router) -> Self {
         let listener = host.network.listen(&at.parse().unwrap()).await.unwrap();
         let address: Address = listener.local_address().parse().unwrap();

@@ -1,7 +1,6 @@
-//! A small identity provider (OpenID Connect) at which everybody is signed in already.
+//! A minimal fake OpenID Connect provider at which the user is always signed in.
 //!
-//! Responsible for: the authorization-code flow with PKCE, refresh tokens that are good once, and whatever a test wants the
-//! provider to do wrong. Not here: what real providers do besides.
+//! It implements the authorization-code flow with PKCE, single-use refresh tokens, and configurable misbehavior.
 #![allow(
     clippy::unwrap_used,
     clippy::missing_panics_doc,
@@ -29,52 +28,52 @@ use crate::host::Host;
 use crate::http::HttpServer;
 use crate::task::Tasks;
 
-/// What the provider calls its only client.
+/// The ID of the provider's only client.
 pub const CLIENT_ID: &str = "mintmark";
 
-/// Rules that only some real providers have. The usual ones are those of most.
+/// Quirks of real providers. The default matches most of them.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
-    /// Dex and Okta name their scopes, refuse others, and tell groups only to those who ask for `groups`.
+    /// Dex and Okta advertise their scopes, reject others, and return groups only for the `groups` scope.
     pub scopes: Option<Vec<String>>,
-    /// Dex, Okta and Auth0 send a browser back to this address only, port included.
+    /// Dex, Okta and Auth0 require an exact redirect URI, including the port.
     pub redirect: Option<String>,
-    /// Google wants a secret, also from programs on people's machines.
+    /// Google requires a client secret even from native applications.
     pub client_secret: Option<String>,
-    /// Tokens of Entra ID say that they are older than they are.
+    /// Entra ID backdates its tokens.
     pub token_age: Duration,
-    /// Some give no refresh token.
+    /// Some providers issue no refresh token.
     pub no_refresh_token: bool,
-    /// Some say who somebody is only once.
+    /// Some providers return no ID token on refresh.
     pub no_later_id_token: bool,
-    /// Some answer with this status when they are asked too often.
+    /// Some providers respond to a refresh with this status when rate limiting.
     pub renewal_status: Option<u16>,
 }
 
-/// What the provider does, which a test may change at any time.
+/// The provider's behavior, which a test may change at any time.
 #[derive(Debug)]
 pub struct ProviderBehaviour {
-    /// What it has of its own.
+    /// Provider-specific quirks.
     pub rules: Rules,
     /// Signs the tokens.
     pub signer: TokenSigner,
-    /// Claims about the person, which take the place of the usual ones.
+    /// Claims about the user, which override the defaults.
     pub claims: Value,
-    /// Answers nothing but errors.
+    /// Whether every request fails.
     pub is_down: bool,
-    /// How long each answer takes.
+    /// Delay before each response.
     pub delay: Duration,
-    /// What it says to be, if not what it is.
+    /// Overrides the issuer that the provider advertises.
     pub says_to_be: Option<String>,
-    /// Whether it agrees to refresh tokens.
+    /// Whether refresh tokens are accepted.
     pub agrees: bool,
-    /// Whether somebody may stay signed in while away (scope `offline_access`).
+    /// Whether the `offline_access` scope is allowed.
     pub allows_offline: bool,
-    /// How often its keys were asked for.
+    /// Number of requests for the provider's keys.
     pub keys_asked: u32,
 }
 
-/// Codes and refresh tokens that are good, with what they are for.
+/// Valid authorization codes and refresh tokens, with their request parameters.
 type Good = BTreeMap<String, BTreeMap<String, String>>;
 
 /// A provider that runs until this is dropped.
@@ -95,7 +94,7 @@ struct Shared {
 }
 
 impl FakeIdentityProvider {
-    /// Serves at a loopback address of the machine's network; port 0 is any that is free.
+    /// Serves on a loopback address of the host's network. Port 0 picks a free port.
     pub async fn start(host: &Host, at: &str) -> Self {
         let listener = host.network.listen(&at.parse().unwrap()).await.unwrap();
         let issuer = format!("http://{}", listener.local_address());
@@ -139,7 +138,7 @@ impl FakeIdentityProvider {
         self.shared.provider_behaviour.lock().unwrap()
     }
 
-    /// An ID token as it gives one, with these claims instead of the usual ones.
+    /// Returns an ID token with `changes` applied to the default claims.
     #[must_use]
     pub fn id_token(&self, changes: &Value) -> String {
         self.shared.id_token(changes)
@@ -161,7 +160,7 @@ impl Shared {
         manner.signer.sign(&claims)
     }
 
-    /// Waits as long as an answer takes; an answer if there is nothing but errors.
+    /// Waits for the configured delay. Returns an error response if the provider is down.
     async fn begin(&self) -> Option<Response> {
         let (delay, is_down) = {
             let manner = self.provider_behaviour.lock().unwrap();
@@ -171,7 +170,7 @@ impl Shared {
         is_down.then(|| StatusCode::SERVICE_UNAVAILABLE.into_response())
     }
 
-    /// Makes something that is good once.
+    /// Creates a single-use code or token.
     fn make(&self, fields: BTreeMap<String, String>) -> String {
         let drawn = URL_SAFE_NO_PAD.encode(draw_bytes::<16>(&*self.host.entropy));
         self.good.lock().unwrap().insert(drawn.clone(), fields);

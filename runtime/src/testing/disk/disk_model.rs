@@ -1,10 +1,9 @@
-//! The disk itself: files, names, power, and the operations that change them.
+//! The simulated disk's state (files, names and power), and the execution of single operations under faults. [`super`]
+//! maps calls to operations.
 //!
-//! Responsible for: carrying out one operation, or as much of it as faults let happen. Always
-//! holds: names that were created, renamed or removed are unsynced until their folder was synced,
-//! and a power cut leaves a prefix of the unsynced ones (they are journaled in order); every draw
-//! comes from the disk's own generators, one for power cuts and one for faults, in the order of
-//! operations. Not here: which operations a call is made of ([`super`]).
+//! Creations, renames and removals are unsynced until their directory is synced, and a power cut keeps a prefix of
+//! them, as a journal would. All randomness is drawn in operation order from the disk's two generators, one for power
+//! cuts and one for faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -21,7 +20,7 @@ use super::fault::{DiskFaults, DiskOperation, FaultCoverage, OperationCounts};
 use super::file::SimFile;
 use super::survival::{CrashReport, PendingWritesFate, WriteSurvival};
 
-/// A file, whatever it is called now.
+/// Identifies a file independently of its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileId(u64);
 
@@ -42,7 +41,7 @@ pub(super) enum NameChange {
     Remove(PathBuf),
 }
 
-/// A lock of a file, and of the store in a file, exclude only their own kind.
+/// File locks and store locks conflict only with locks of the same kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LockKind {
     File,
@@ -108,7 +107,7 @@ pub struct DiskImage {
     files: Vec<(PathBuf, u32, Vec<u8>)>,
 }
 
-/// An error that waits for its operation.
+/// An error to inject into a future operation.
 #[derive(Debug)]
 pub(super) struct PlannedError {
     pub operation: DiskOperation,
@@ -123,7 +122,6 @@ impl PlannedError {
     }
 }
 
-/// What shall become of an operation.
 enum OperationFate {
     Proceed,
     Fail,
@@ -138,14 +136,13 @@ pub(super) struct DiskModel {
     synced: Names,
     now: Names,
     pending: Vec<NameChange>,
-    /// Open handles of this life.
+    /// Open handles of the current boot.
     open: BTreeMap<FileId, u64>,
     locks: BTreeMap<(LockKind, PathBuf), u64>,
     next_id: u64,
     pub crash_at: Option<u64>,
-    /// The effect that power goes in, with which the machine stands still.
+    /// The effect during which power is cut and the machine halts.
     pub halt_at: Option<u64>,
-    /// Whether it stands still.
     pub has_halted: bool,
     pub faults: DiskFaults,
     pub armed: Vec<PlannedError>,
@@ -216,7 +213,7 @@ impl DiskModel {
         self.life
     }
 
-    /// What belongs to the processes of a life goes with them.
+    /// Releases the handles and locks of the current boot.
     fn end_life(&mut self) {
         self.open.clear();
         self.locks.clear();
@@ -283,7 +280,7 @@ impl DiskModel {
         (pending.len() - kept) as u64
     }
 
-    /// Forgets files that nothing leads to, nor would after a power cut.
+    /// Drops files that have no name, and would have none after a power cut.
     fn drop_nameless(&mut self) {
         let names = [&self.synced, &self.now].into_iter();
         let nodes = names.flat_map(|names| names.values());
@@ -303,7 +300,6 @@ impl DiskModel {
 
     // ---- operations ----
 
-    /// Carries out an operation.
     pub fn perform(&mut self, path: &Path, change: DiskChange) -> io::Result<()> {
         match self.begin(change.operation(), path) {
             OperationFate::Proceed => self.apply(change),
@@ -314,7 +310,7 @@ impl DiskModel {
             OperationFate::LosePower => {
                 let number = self.operations.total() - 1;
                 if let Some(happened) = self.part_of(change) {
-                    // Whether it succeeds does not matter: nobody is told.
+                    // The result is never observed.
                     let _ = self.apply(happened);
                 }
                 self.crash_in_operation(number);
@@ -352,7 +348,7 @@ impl DiskModel {
         }
     }
 
-    /// Counts an effect. True when power goes in it.
+    /// Counts an effect. Returns true if power is cut during it.
     fn halts_in(&mut self, effect: &str) -> bool {
         let number = self.effects.count(effect);
         let halts = self.halt_at == Some(number);
@@ -360,7 +356,7 @@ impl DiskModel {
         halts
     }
 
-    /// Something is about to be sent. False when power goes instead.
+    /// Records an outgoing message. Returns false if power is cut instead.
     pub fn record_send(&mut self, kind: &str) -> bool {
         let halts = self.halts_in(kind);
         if halts {
@@ -459,7 +455,7 @@ impl DiskModel {
         }
     }
 
-    /// What happens in an operation that fails.
+    /// Applies the side effects of a failed operation.
     fn fail(&mut self, change: DiskChange) {
         match change {
             DiskChange::Sync { file } => {
@@ -477,8 +473,8 @@ impl DiskModel {
         }
     }
 
-    /// After a failed sync the machine thinks that the writes are on the disk, some of which are
-    /// not: it reads them until power goes, and no later sync writes them.
+    /// Models a failed sync: some writes never reach the disk, but remain readable until a power cut, and no later sync
+    /// writes them.
     fn drop_writes(&mut self, file: FileId) {
         let rng = &mut self.fault_rng;
         let survival = WriteSurvival::draw(rng);
@@ -489,7 +485,7 @@ impl DiskModel {
         }
     }
 
-    /// As much of an operation as happens before it is cut off: all, some or nothing.
+    /// Picks how much of an interrupted operation takes effect: all, part or none.
     fn part_of(&mut self, change: DiskChange) -> Option<DiskChange> {
         let rng = &mut self.crash_rng;
         match (rng.gen_range(0..3), change) {
@@ -509,7 +505,7 @@ impl DiskModel {
                     bytes,
                 })
             }
-            // Half a sync is what the crash leaves of the unsynced writes.
+            // The crash itself models a partial sync.
             (1, DiskChange::Sync { .. } | DiskChange::SyncNames) => None,
             (_, change) => Some(change),
         }
@@ -581,7 +577,7 @@ impl DiskModel {
         }
     }
 
-    /// As the machine's disk names them.
+    /// Returns a temporary path, named as the real disk would name it.
     pub fn temporary_beside(&mut self, path: &Path) -> PathBuf {
         let mut name = OsString::from(".");
         name.push(path.file_name().unwrap_or_default());
@@ -654,8 +650,8 @@ impl DiskModel {
         *self.open.entry(file).or_default() += 1;
     }
 
-    /// A store begins with what is on the platter: as the machine's disk does, it has clean pages
-    /// forgotten, some of which an earlier life may have failed to sync.
+    /// Opens a store on the durable content. Like the real disk, this discards clean pages, which a previous process
+    /// may have failed to sync.
     pub fn open_store(&mut self, file: FileId) {
         if !self.open.contains_key(&file) {
             self.file(file).discard_cached();
@@ -663,7 +659,7 @@ impl DiskModel {
         self.open(file);
     }
 
-    /// A handle of this life was closed.
+    /// Closes a handle, unless it belongs to an earlier boot.
     pub fn close(&mut self, life: u64, file: FileId) {
         if !self.is_alive(life) {
             return;
@@ -677,7 +673,7 @@ impl DiskModel {
         }
     }
 
-    // ---- what the simulation looks at and breaks ----
+    // ---- inspection and fault injection ----
 
     pub fn length(&self, file: FileId) -> u64 {
         self.files[&file].length()

@@ -1,13 +1,10 @@
-//! Which faults a disk has, and which of them became active.
-//!
-//! Responsible for: the words of faults and counters. Always holds: the default has no fault. Not
-//! here: how a fault changes an operation (`super::disk_model`).
+//! Fault configuration and counters of the simulated disk. The default injects no faults.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A kind of operation that a crash can hit and an error can come from.
+/// A kind of operation that can fail or be interrupted by a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskOperation {
     /// Reads bytes of a file.
@@ -35,13 +32,13 @@ pub enum DiskOperation {
 pub struct OperationCounts(BTreeMap<DiskOperation, u64>);
 
 impl OperationCounts {
-    /// Of one kind.
+    /// Returns the count for one kind.
     #[must_use]
     pub fn count_of(&self, operation: DiskOperation) -> u64 {
         self.0.get(&operation).copied().unwrap_or(0)
     }
 
-    /// Of all kinds: the number of the next one.
+    /// Returns the total count, which is also the number of the next operation.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.0.values().sum()
@@ -52,36 +49,36 @@ impl OperationCounts {
     }
 }
 
-/// How long a piece of blocking work waits before it runs.
+/// The delay before a unit of blocking work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
-    /// At least.
+    /// Minimum delay.
     pub min: Duration,
-    /// At most.
+    /// Maximum delay.
     pub max: Duration,
 }
 
-/// Faults that come by themselves, each operation drawing from the seed.
+/// Random faults, drawn from the seed for each operation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DiskFaults {
     /// Probability that an operation of a kind fails.
     pub errors: BTreeMap<DiskOperation, f64>,
     /// Probability that a bit of synced content flips before an operation.
     pub rot: f64,
-    /// Only files under this path have errors and rot; all with `None`.
+    /// Restricts errors and bit rot to files under this path.
     pub only: Option<PathBuf>,
     /// Delay of blocking operations.
     pub latency: Option<Latency>,
 }
 
-/// Which faults became active: a simulation whose faults never did tests nothing.
+/// Counts of triggered faults, to check that a simulation exercised them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FaultCoverage {
     /// Power cuts.
     pub crashes: u64,
-    /// Of these, in the middle of an operation.
+    /// Power cuts during an operation.
     pub crashes_in_operation: u64,
-    /// Of these, with unsynced writes or names.
+    /// Power cuts with unsynced writes or names.
     pub crashes_with_unsynced: u64,
     /// Processes killed.
     pub kills: u64,
@@ -109,6 +106,6 @@ pub struct FaultCoverage {
     pub flips_read: u64,
     /// Pieces of work that waited.
     pub delays: u64,
-    /// I/O tried by an ended life.
+    /// I/O attempted through stale handles.
     pub after_end: u64,
 }

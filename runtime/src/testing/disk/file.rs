@@ -1,7 +1,6 @@
-//! The content of one file: what the machine reads, and what a power cut would leave.
+//! The content of one simulated file: synced data with unsynced changes on top.
 //!
-//! Responsible for: unsynced changes on top of synced content. Always holds: while no sync failed,
-//! synced content with all pending changes applied is what the machine reads. Not here: names.
+//! Unless a sync has failed, reads return the synced content with all pending changes applied.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +12,8 @@ pub(super) const BLOCK_SIZE: u64 = 4096;
 /// A change that is not synced.
 #[derive(Debug, Clone)]
 pub(super) enum PendingChange {
-    /// Bytes at a place. If it made the file longer, each part of it that survives does so too,
-    /// and so may the length alone; otherwise it lies in a length that a change of length made,
-    /// and is gone with that.
+    /// A write. If it extends the file, any surviving part extends it too, and the new length may survive alone.
+    /// Otherwise it depends on the preceding length change, and is lost with it.
     Write {
         offset: u64,
         bytes: Vec<u8>,
@@ -24,7 +22,7 @@ pub(super) enum PendingChange {
     SetLength(u64),
 }
 
-/// What became of pending changes.
+/// Counts of pending changes by outcome.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct SurvivalCounts {
     pub lost: u64,
@@ -136,7 +134,7 @@ impl SimFile {
         self.pending.push(PendingChange::SetLength(length));
     }
 
-    /// The machine forgets what it has in memory of synced content, and reads it from the platter.
+    /// Discards cached pages, so that synced content is read from the disk again.
     pub fn discard_cached(&mut self) {
         self.now.clone_from(&self.synced);
         for change in &self.pending {
@@ -157,7 +155,7 @@ impl SimFile {
         self.settle(&PendingWritesFate::everything());
     }
 
-    /// Power goes: pending changes meet their fate, and nothing else is left.
+    /// Simulates a power cut: only synced content and the changes that `fate` keeps remain.
     pub fn crash(&mut self, fate: &PendingWritesFate) -> SurvivalCounts {
         let settled = self.settle(fate);
         self.now.clone_from(&self.synced);
@@ -165,8 +163,7 @@ impl SimFile {
         settled
     }
 
-    /// Pending changes meet their fate without a power cut: the machine reads on what it wrote,
-    /// and no later sync writes what was dropped.
+    /// Applies `fate` without a power cut. Dropped changes remain readable, but no later sync writes them.
     pub fn settle(&mut self, fate: &PendingWritesFate) -> SurvivalCounts {
         let mut settled = SurvivalCounts::default();
         for (number, change) in std::mem::take(&mut self.pending).into_iter().enumerate() {
@@ -234,7 +231,7 @@ impl SimFile {
         true
     }
 
-    /// True if the machine reads this byte as it is synced: nothing was written over it since.
+    /// Returns true if this byte has not been overwritten since it was synced.
     fn is_cached(&self, at: u64) -> bool {
         self.now.get(index(at)) == self.synced.get(index(at))
     }

@@ -1,7 +1,6 @@
-//! Open files: readers, locks and stores.
+//! Open handles of the simulated disk: readers, locks and stores.
 //!
-//! Responsible for: what a life holds of the disk between two calls. Always holds: a handle of an
-//! ended life does nothing, not even when it is dropped. Not here: what happens to bytes.
+//! A handle from an earlier boot has no effect, even when it is dropped.
 
 use std::io;
 use std::ops::Bound;
@@ -49,7 +48,6 @@ impl Drop for FileReader {
     }
 }
 
-/// A lock that is held.
 #[derive(Debug)]
 pub(super) struct HeldLock {
     disk: SimDisk,

@@ -1,11 +1,9 @@
-//! What a power cut leaves of unsynced writes.
+//! Draws from the seed which blocks of the unsynced writes survive a power cut.
 //!
-//! Responsible for: drawing, from the seed, which blocks of which writes reach the platter. Always
-//! holds: a block that survives with a write has all earlier writes to the same block, because the
-//! machine's page cache writes whole blocks; blocks are independent of each other; changes of
-//! length, and the length that a write at the end brings, survive as a prefix, because they are
-//! journaled in order, with or without the blocks: what is missing then reads as zeros. Not here:
-//! applying it (`super::file`).
+//! - A surviving block includes all earlier writes to it, because the page cache writes whole blocks. Blocks are
+//!   independent of each other.
+//! - Length changes, including those from appends, survive as a prefix, because they are journaled in order. They may
+//!   survive without their blocks, which then read as zeros.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +13,7 @@ use rand::rngs::SmallRng;
 
 use super::file::PendingChange;
 
-/// A kind of survival; drawn from the seed unless given.
+/// How unsynced writes survive a power cut. Drawn from the seed unless specified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteSurvival {
     /// Nothing that was not synced.
@@ -26,7 +24,7 @@ pub enum WriteSurvival {
     Prefix,
     /// Some writes, each whole.
     Subset,
-    /// Every block for itself: writes are torn at random blocks.
+    /// Each block survives independently, which tears writes at random.
     Scattered,
 }
 
@@ -42,7 +40,7 @@ impl WriteSurvival {
     }
 }
 
-/// What a power cut did.
+/// The effects of a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CrashReport {
     /// How unsynced writes survived.
